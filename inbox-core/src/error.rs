@@ -1,21 +1,33 @@
-//! The error that a handler returns, and how errors print themselves.
+//! The error that a handler returns, and helpers for formatting errors.
 
 use std::error::Error;
 use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
 
-/// Any error, boxed.
+/// A boxed error that is `Send` and `Sync`.
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 
-/// The error of a handler: `?` makes one from any other, and it can say what shall become of the message.
+/// An error returned by a handler, which can also delay the next attempt or reject the message.
+///
+/// The `?` operator converts any error into a `HandlerError`, and the message is then retried according to the retry
+/// policy. Use [`retry_after`](Self::retry_after) to wait longer, or [`reject`](Self::reject) to dead-letter the
+/// message.
+///
+/// Anything that converts into [`BoxError`] also converts into this type, including `anyhow::Error` and strings. Like
+/// `anyhow::Error`, it therefore cannot implement [`Error`] itself. It dereferences to `dyn Error`, so it can be the
+/// `#[source]` of your own error type, and `?` converts it into an `anyhow::Error`.
+///
+/// A handler can also return such a wrapping error. A delay or rejection anywhere in its `source()` chain still
+/// applies.
+///
+/// # Examples
 ///
 /// ```
-/// use std::time::Duration;
-/// use inbox_core::HandlerError;
-///
+/// # use std::time::Duration;
+/// # use inbox_core::HandlerError;
 /// fn check(stock: &str) -> Result<(), HandlerError> {
-///     match stock.parse::<i64>()? { // tried again by the usual policy
+///     match stock.parse::<i64>()? { // A parse error is retried according to the retry policy.
 ///         0 => Err(HandlerError::retry_after(Duration::from_secs(60), "out of stock")),
 ///         ..0 => Err(HandlerError::reject("negative stock")),
 ///         _ => Ok(()),
@@ -23,20 +35,14 @@ pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 /// }
 /// # assert!(check("1").is_ok() && ["0", "-1", "x"].iter().all(|stock| check(stock).is_err()));
 /// ```
-///
-/// It is made from whatever converts into [`BoxError`]: every `Error + Send + Sync`, `anyhow::Error`, a text. The price
-/// is that, like `anyhow::Error`, it does not implement [`Error`] itself. It dereferences to one, so it can be the
-/// `#[source]` of your own error type, and `?` turns it into an `anyhow::Error`.
-///
-/// A handler may return such other errors too. A delay or rejection counts if it is in their `source()` chain.
 pub struct HandlerError(Outer);
 
-/// Wrappers such as anyhow's hide the error that they wrap, and show only its source. This one is there to be hidden.
+/// Wrappers such as anyhow's hide the outermost error and expose only its source. This layer keeps `Marked` visible.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Outer(#[source] Marked);
 
-/// An error with what its handler asked for.
+/// An error with the delay or rejection that its handler requested.
 #[derive(Debug, thiserror::Error)]
 #[error("{source}")]
 struct Marked {
@@ -52,26 +58,54 @@ enum Kind {
 }
 
 impl HandlerError {
-    /// The handler failed; the message is tried again by the usual policy. `?` does the same.
+    /// Creates an error that retries the message according to the retry policy. The `?` operator does the same.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let error = HandlerError::new("the account does not exist yet");
+    /// assert!(!error.is_rejected());
+    /// ```
     pub fn new(source: impl Into<Self>) -> Self {
         source.into()
     }
 
-    /// The upper limit of a delay: ten years.
+    /// The maximum delay of [`retry_after`](Self::retry_after): ten years.
     pub const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
-    /// The handler failed and asks for the next try no earlier than after `delay`, or after
-    /// [`MAX_DELAY`](Self::MAX_DELAY) where it asks for more.
+    /// Creates an error that retries the message no earlier than `delay` from now.
+    ///
+    /// The failure counts as an attempt. The delay is capped at [`MAX_DELAY`](Self::MAX_DELAY).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # use std::time::Duration;
+    /// let error = HandlerError::retry_after(Duration::from_secs(60), "rate limit exceeded");
+    /// assert_eq!(error.delay(), Some(Duration::from_secs(60)));
+    /// ```
     pub fn retry_after(delay: Duration, source: impl Into<Self>) -> Self {
         source.into().marked(Kind::RetryAfter(delay))
     }
 
-    /// The message can never be handled: it becomes a dead letter at once, whatever `max_attempts` says.
+    /// Creates an error that dead-letters the message immediately, regardless of `max_attempts`.
+    ///
+    /// Use it when the message can never succeed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let error = HandlerError::reject("the amount is negative");
+    /// assert!(error.is_rejected());
+    /// ```
     pub fn reject(source: impl Into<Self>) -> Self {
         source.into().marked(Kind::Rejected)
     }
 
-    /// The delay that the handler asked for.
+    /// Returns the delay that was passed to [`retry_after`](Self::retry_after), if any.
     #[must_use]
     pub const fn delay(&self) -> Option<Duration> {
         match self.0.0.kind {
@@ -80,19 +114,29 @@ impl HandlerError {
         }
     }
 
-    /// Whether the handler rejected the message.
+    /// Returns `true` if this error [rejects](Self::reject) the message.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         self.0.0.kind == Kind::Rejected
     }
 
-    /// The error inside.
+    /// Returns the wrapped error.
     #[must_use]
     pub fn inner(&self) -> &(dyn Error + Send + Sync + 'static) {
         &*self.0.0.source
     }
 
-    /// An ordinary error that keeps the delay or rejection, for a function that returns [`BoxError`].
+    /// Converts this into a type that implements [`Error`], keeping the delay or rejection.
+    ///
+    /// Use it in a function that returns [`BoxError`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let boxed: BoxError = HandlerError::reject("the amount is negative").into_error().into();
+    /// assert!(HandlerError::from(boxed).is_rejected());
+    /// ```
     #[must_use]
     pub fn into_error(self) -> impl Error + Send + Sync + 'static {
         self.0
@@ -113,14 +157,14 @@ impl<E: Into<BoxError>> From<E> for HandlerError {
     }
 }
 
-/// Without this `bail!` would take it for a mere text, and a rejected message would be tried again.
+/// Keeps the delay or rejection. Without this conversion, `bail!` would keep only the text.
 impl From<HandlerError> for anyhow::Error {
     fn from(error: HandlerError) -> Self {
         Self::new(error.0)
     }
 }
 
-/// For `main` and for tests.
+/// Allows `?` in `main` and in tests.
 impl From<HandlerError> for Box<dyn Error> {
     fn from(error: HandlerError) -> Self {
         Box::new(error.0)
@@ -147,14 +191,14 @@ impl fmt::Debug for HandlerError {
     }
 }
 
-/// The error and everything in its `source()` chain, outermost first.
+/// Iterates over the error and its `source()` chain, outermost first.
 pub fn chain<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// An error and its causes as one text.
+/// Formats an error and its causes as one string.
 #[must_use]
 pub fn with_causes(error: &(dyn Error + 'static)) -> String {
     let mut text = String::new();
@@ -174,7 +218,8 @@ pub fn with_causes(error: &(dyn Error + 'static)) -> String {
     text
 }
 
-/// sqlx adds a line of PostgreSQL's own source to its message, which people look for in their SQL. Returns both texts.
+/// Returns the text with and without the line number that sqlx appends. The number refers to PostgreSQL's source code,
+/// but users would look for it in their SQL.
 fn with_source_line<'a>(error: &'a (dyn Error + 'static)) -> Option<(String, &'a str)> {
     let error = error.downcast_ref::<sqlx::Error>()?.as_database_error()?;
     let (text, message) = (error.to_string(), error.message());
@@ -182,7 +227,7 @@ fn with_source_line<'a>(error: &'a (dyn Error + 'static)) -> Option<(String, &'a
     has_line.then_some((text, message))
 }
 
-/// Makes `Debug` of an error its text and its causes, for that is what `main` and `unwrap` print.
+/// Implements `Debug` as the error's text and causes, because `main` and `unwrap` print errors with `Debug`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! debug_in_words {

@@ -1,4 +1,4 @@
-//! Makes `&mut Tx` an executor of sqlx that watches a handler's statements and their errors.
+//! Implements sqlx's `Executor` for `&mut Tx`, observing the handler's statements and their errors.
 
 use futures_core::future::BoxFuture;
 use futures_core::stream::BoxStream;
@@ -10,7 +10,7 @@ use sqlx_core::error::BoxDynError;
 use crate::database::Database;
 use crate::tx::{DirtyFlag, Tx};
 
-/// A handler's query, whose text can be seen only at the moment when the driver takes it.
+/// Wraps a handler's query, whose SQL is only accessible at the moment when the driver consumes it.
 struct Watched<'f, Query> {
     query: Query,
     dirty: &'f mut DirtyFlag,
@@ -36,7 +36,7 @@ impl<'q, Db: Database, Query: Execute<'q, Db>> Execute<'_, Db> for Watched<'_, Q
     }
 }
 
-/// A macro, because sqlx implements `Executor` for concrete connections only.
+/// This is a macro because sqlx implements `Executor` only for concrete connections.
 macro_rules! executor_for_tx {
     ($db:ty) => {
         impl<'c> Executor<'c> for &'c mut Tx<$db> {
@@ -95,7 +95,7 @@ macro_rules! executor_for_tx {
                 Box::pin(result.inspect_err(|error| last_error.note::<$db>(error)))
             }
 
-            // Exists with sqlx-core's feature `offline`, which our manifest always switches on.
+            // Requires sqlx-core's `offline` feature, which our manifest always enables.
             fn describe<'e>(self, sql: SqlStr) -> BoxFuture<'e, sqlx::Result<Describe<$db>>>
             where
                 'c: 'e,

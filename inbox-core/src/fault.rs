@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Counts the statements that handlers run outside of savepoints, and fails the one that was asked for.
+/// Counts the statements that handlers run outside savepoints, and fails a chosen one.
 #[derive(Debug, Default)]
 pub struct StatementFault(Mutex<State>);
 
@@ -10,19 +10,19 @@ pub struct StatementFault(Mutex<State>);
 enum State {
     #[default]
     Off,
-    /// So many statements still succeed.
+    /// This many more statements succeed.
     After(usize),
-    /// This one has failed.
+    /// The statement that failed.
     Failed(String),
 }
 
 impl StatementFault {
-    /// Lets so many statements succeed, and the next one fail.
+    /// Lets `statements` statements succeed, and fails the next one.
     pub fn after(&self, statements: usize) {
         *self.lock() = State::After(statements);
     }
 
-    /// Fails no more, and returns the statement that it has failed.
+    /// Disables the fault, and returns the statement that it failed, if any.
     pub fn take(&self) -> Option<String> {
         match std::mem::take(&mut *self.lock()) {
             State::Failed(statement) => Some(statement),
@@ -30,7 +30,7 @@ impl StatementFault {
         }
     }
 
-    /// Counts a statement. Returns whether it is to be [struck](Self::inject).
+    /// Counts a statement, and returns `true` if it must fail.
     pub(crate) fn is_due(&self) -> bool {
         let state = &mut *self.lock();
         let State::After(left) = *state else {
@@ -40,7 +40,7 @@ impl StatementFault {
         left == 0
     }
 
-    /// The error of an outage, which costs the message no attempt.
+    /// Records the statement and returns an outage error, which does not count as an attempt.
     pub(crate) fn inject(&self, statement: &str) -> sqlx::Error {
         *self.lock() = State::Failed(statement.to_owned());
         sqlx::Error::PoolTimedOut

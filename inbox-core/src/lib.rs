@@ -1,16 +1,16 @@
-//! The traits, transaction and message types that a library of handlers or a broker adapter needs.
+//! The traits and types that handler libraries and broker adapters need.
 //!
-//! Applications depend on `inbox-runtime`, which re-exports these items. A library of handlers can depend on this
-//! crate alone, which has no async runtime and no broker client.
+//! Applications should depend on `inbox-runtime`, which re-exports these items. A library that only defines handlers
+//! can depend on this crate instead, which has no async runtime and no broker client.
 //!
 //! # Features
 //!
-//! | feature | default | what it adds |
+//! | feature | default | enables |
 //! |---|---|---|
 //! | `postgres` | yes | [`Database`] for PostgreSQL |
 //! | `mysql` | no | [`Database`] for MariaDB and MySQL |
 //! | `sqlite` | no | [`Database`] for SQLite |
-//! | `macros` | yes | the attribute [`macro@inbox_handler`] |
+//! | `macros` | yes | the [`macro@inbox_handler`] attribute |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[doc(hidden)]

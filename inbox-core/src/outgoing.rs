@@ -1,4 +1,4 @@
-//! What a transaction knows for the messages that it publishes: where they are written, and what has caused them.
+//! The outbox that a transaction publishes to, and the metadata that published messages inherit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::database::outbox::{OutboxRow, channel, storable_key};
 use crate::message::{Envelope, Headers, MAX_ID_BYTES, MessageId};
 use crate::tables::{TableKind, Tables};
 
-/// The header with the id of the message whose handler published this one.
+/// The header that holds the id of the message whose handler published this one.
 pub const CAUSATION_ID: &str = "causation-id";
 
 /// The headers of W3C Trace Context.
@@ -70,7 +70,7 @@ impl Target {
         match Db::insert_outbox_row(conn, &row).await? {
             1 => Ok(()),
             _ => Err(sqlx::Error::Protocol(
-                "the message was not written to the outbox (a trigger on the table?)".to_owned(),
+                "the message was not written to the outbox; check the table for a trigger that skips inserts".to_owned(),
             )),
         }
     }
@@ -82,7 +82,7 @@ impl fmt::Debug for Target {
     }
 }
 
-/// What a message passes on to those that its handler publishes.
+/// The metadata that published messages inherit from the message being handled.
 pub(crate) struct Cause {
     id: MessageId,
     correlation_id: Option<String>,
@@ -99,7 +99,7 @@ impl Cause {
         }
     }
 
-    /// Fills in what the handler has not set itself.
+    /// Fills in the values that the handler has not set.
     pub(crate) fn propagate(&self, envelope: &mut Envelope) {
         let id = portable(self.id.as_str());
         let correlation_id = || self.correlation_id.clone().or_else(|| id.clone());
@@ -108,7 +108,7 @@ impl Cause {
         if let (None, Some(id)) = (headers.get(CAUSATION_ID), id) {
             headers.push(CAUSATION_ID, id);
         }
-        // A state belongs to its parent.
+        // `tracestate` is only valid with its own `traceparent`, so inherit both or neither.
         if TRACE.iter().all(|name| headers.get(name).is_none()) {
             for (name, value) in TRACE.into_iter().zip(self.trace.clone()) {
                 if let Some(value) = value {
@@ -119,7 +119,7 @@ impl Cause {
     }
 }
 
-/// The text, if every broker can carry it. What a producer wrote must not make our own message fail.
+/// Returns the text if every broker accepts it. An inherited value must not make our own message fail.
 fn portable(text: &str) -> Option<String> {
     let is_plain = text.trim() == text && !text.contains(char::is_control);
     (is_plain && (1..=MAX_ID_BYTES).contains(&text.len())).then(|| text.to_owned())

@@ -1,4 +1,4 @@
-//! Publishing through a transaction: the message is written to the outbox, and is sent if that transaction commits.
+//! Publishing through a transaction. The message is written to the outbox, and sent if the transaction commits.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,12 +20,23 @@ use crate::outgoing::Target;
 use crate::tables::{TableKind, Tables};
 use crate::tx::Tx;
 
-/// The most bytes of a destination in the outbox.
+/// The maximum length of a destination, in bytes.
 pub const MAX_DESTINATION_BYTES: usize = 1000;
 const MAX_DELAY: Duration = Duration::from_hours(36_525 * 24);
 
 impl<Db: Database> Tx<Db> {
-    /// Publishes `message` as JSON if this transaction commits. What a destination is, says the relay's publisher.
+    /// Publishes `message` as JSON if this transaction commits.
+    ///
+    /// Awaiting the returned [`Publishing`] writes the message to the outbox, and the relay sends it after the commit.
+    /// The format of `destination` depends on the relay's [`Publisher`](crate::Publisher), for example a Kafka topic.
+    ///
+    /// Published messages inherit the correlation id, `traceparent` and `tracestate` of the message being handled. If
+    /// that message has no correlation id, its id is used instead. Its id also becomes the
+    /// [`causation-id`](crate::CAUSATION_ID) header. Messages published by a batch handler inherit nothing.
+    ///
+    /// See [`Publishing`] for errors and cancel safety.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # #[derive(serde::Serialize)] struct Charged { cents: i64 }
@@ -33,9 +44,6 @@ impl<Db: Database> Tx<Db> {
     /// tx.publish("charges", &Charged { cents: 4200 }).key("ada").await?;
     /// # Ok(()) }
     /// ```
-    ///
-    /// The message in hand passes on its correlation id (or else its id), `traceparent` and `tracestate`, and its id
-    /// becomes the header [`causation-id`](crate::CAUSATION_ID). A batch passes on nothing.
     pub fn publish(
         &mut self,
         destination: impl Into<String>,
@@ -44,7 +52,15 @@ impl<Db: Database> Tx<Db> {
         self.publish_bytes(destination, Bytes::new()).json(message)
     }
 
-    /// Like [`publish`](Self::publish), for a payload that is encoded already.
+    /// Publishes an already encoded payload if this transaction commits. See [`publish`](Self::publish).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// tx.publish_bytes("reports", "17,4200").content_type("text/csv").await?;
+    /// # Ok(()) }
+    /// ```
     pub fn publish_bytes(
         &mut self,
         destination: impl Into<String>,
@@ -60,7 +76,11 @@ impl<Db: Database> Tx<Db> {
     }
 }
 
-/// Lets any transaction of sqlx publish, as [`Tx::publish`] does in a handler. No inbox has to run in the process.
+/// An extension trait that lets any sqlx transaction publish through the outbox, like [`Tx::publish`] in a handler.
+///
+/// The process does not need to run an inbox. See [`Publishing`] for options, errors and cancel safety.
+///
+/// # Examples
 ///
 /// ```no_run
 /// use inbox_core::Publish as _;
@@ -82,7 +102,7 @@ pub trait Publish<Db: Database> {
         self.publish_bytes(destination, Bytes::new()).json(message)
     }
 
-    /// Like [`publish`](Self::publish), for a payload that is encoded already.
+    /// Publishes an already encoded payload if this transaction commits.
     fn publish_bytes(
         &mut self,
         destination: impl Into<String>,
@@ -106,12 +126,29 @@ impl<Db: Database> Publish<Db> for Transaction<'_, Db> {
     }
 }
 
-/// A message on its way into the outbox. `.await` writes it, and returns its id: a UUIDv7 that every copy will have.
+/// A builder for a message to publish. Awaiting it writes the message to the outbox and returns the message's id.
+///
+/// The id is a UUIDv7, and stays the same if the relay sends the message more than once.
 ///
 /// # Errors
 ///
-/// What the database answers. Or [`sqlx::Error::Encode`], with nothing written, for a message that cannot be serialised
-/// or is known never to go out ([`PublishError::Invalid`]). In a handler the publisher of its inbox's relay is asked.
+/// Returns the database's error if the insert fails.
+///
+/// Returns [`sqlx::Error::Encode`], without writing anything, if the message cannot be serialized or could never be
+/// sent ([`PublishError::Invalid`]). In a handler, the publisher of the inbox's relay also validates the message.
+///
+/// # Cancel safety
+///
+/// The future is not cancel safe. If it is dropped, the message may or may not have been written to the transaction.
+///
+/// # Examples
+///
+/// ```no_run
+/// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+/// let id = tx.publish("orders", &order).message_type("OrderPlaced").key("account-7").await?;
+/// println!("published {id}");
+/// # Ok(()) }
+/// ```
 #[must_use = "nothing is published without `.await`"]
 pub struct Publishing<'t, Db: Database> {
     writer: Writer<'t, Db>,
@@ -152,45 +189,110 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         self
     }
 
-    /// Keeps it in order with the other messages of this key, whatever their destinations. The broker gets the key too.
+    /// Sets the ordering key, which is also passed to the broker. By default, a message has no key.
     ///
-    /// Transactions that overlap have no order, unless one waits for the other: change the row first, then publish.
+    /// Messages with the same key are sent in order, even if their destinations differ. Concurrent transactions have no
+    /// defined order unless one waits for the other, so update the affected row before you publish.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// sqlx::query("UPDATE accounts SET orders = orders + 1 WHERE id = 7").execute(&mut *tx).await?;
+    /// tx.publish("orders", &order).key("account-7").await?;
+    /// # Ok(()) }
+    /// ```
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.envelope.key = Some(key.into());
         self
     }
 
-    /// Sets the type, by which the next service chooses its handler (`on = ".."`). By default it has none.
+    /// Sets the message type, which selects the receiver's handler through its `on` option. Defaults to no type.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// tx.publish("orders", &order).message_type("OrderPlaced").await?;
+    /// # Ok(()) }
+    /// ```
     pub fn message_type(mut self, message_type: impl Into<String>) -> Self {
         self.envelope.message_type = Some(message_type.into());
         self
     }
 
-    /// Sets the media type of the payload.
+    /// Sets the media type of the payload. Defaults to `application/json` for `publish`, and none for `publish_bytes`.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// tx.publish_bytes("reports", "17,4200").content_type("text/csv").await?;
+    /// # Ok(()) }
+    /// ```
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         self.envelope.content_type = Some(content_type.into());
         self
     }
 
-    /// Sets the correlation id.
+    /// Sets the correlation id. In a handler, it is inherited from the message being handled by default.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// tx.publish("orders", &order).correlation_id("checkout-5").await?;
+    /// # Ok(()) }
+    /// ```
     pub fn correlation_id(mut self, correlation_id: impl Into<String>) -> Self {
         self.envelope.correlation_id = Some(correlation_id.into());
         self
     }
 
-    /// Adds a header.
+    /// Appends a header.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// tx.publish("orders", &order).header("x-tenant", "acme").await?;
+    /// # Ok(()) }
+    /// ```
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.envelope.headers.push(name, value);
         self
     }
 
-    /// Sends it no sooner than this, up to 100 years. It then has no place in the order of its key.
+    /// Delays sending the message by at least `delay`, which can be up to 100 years. Defaults to no delay.
+    ///
+    /// A delayed message is not ordered with other messages that have the same key.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// # use std::time::Duration;
+    /// tx.publish("reminders", &order).delay(Duration::from_secs(24 * 60 * 60)).await?;
+    /// # Ok(()) }
+    /// ```
     pub const fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
     }
 
-    /// Writes to the outbox of these tables. By default a handler has those of its inbox, and others the default names.
+    /// Selects the outbox table to write to.
+    ///
+    /// In a handler, this defaults to the tables of its inbox. Elsewhere, it defaults to [`Tables::default`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// # use inbox_core::Tables;
+    /// let tables = Tables::default().prefix("billing");
+    /// tx.publish("orders", &order).tables(&tables).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn tables(mut self, tables: &Tables) -> Self {
         self.problem = self.problem.or(tables.check().err().map(Into::into));
         self.target = Arc::new(Target {
@@ -200,8 +302,18 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         self
     }
 
-    /// Wakes the relays of other processes that have `listen_notify()`, as the handlers of such an inbox always do.
-    /// PostgreSQL lets only one such commit finish at a time; on other databases this does nothing.
+    /// Notifies the relays in other processes that use `listen_notify()` when the transaction commits.
+    ///
+    /// This is off by default, except in the handlers of an inbox that uses `listen_notify()`. PostgreSQL commits
+    /// notifying transactions one at a time, which limits throughput. On other databases, this has no effect.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// tx.publish("orders", &order).notify().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn notify(mut self) -> Self {
         Arc::make_mut(&mut self.target).notifies = true;
         self
@@ -212,13 +324,15 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         let reason = if !(1..=MAX_DESTINATION_BYTES).contains(&destination.len())
             || destination.contains('\0')
         {
-            format!("a destination has 1 to {MAX_DESTINATION_BYTES} bytes, and no U+0000")
+            format!(
+                "a destination must have 1 to {MAX_DESTINATION_BYTES} bytes and must not contain U+0000"
+            )
         } else if self.delay > MAX_DELAY {
             format!("its delay of {:?} is more than 100 years", self.delay)
         } else if bytes as u64 > self.target.max_payload {
             let limit = self.target.max_payload;
             format!(
-                "it has {bytes} bytes, and the database takes {limit}; publish a reference to its content"
+                "it has {bytes} bytes, but the database accepts at most {limit}; publish a reference to its content instead"
             )
         } else {
             let publisher = self.target.publisher.as_ref();
@@ -293,9 +407,9 @@ impl<Db: Database> fmt::Debug for Publishing<'_, Db> {
     }
 }
 
-/// Tells a relay when a transaction of the application has written to an outbox of this name, which is before its commit.
+/// Returns a receiver that is notified when an application transaction writes to this outbox, before it commits.
 ///
-/// One for the whole process, because such a transaction knows no inbox.
+/// The signal is global to the process, because such a transaction has no reference to an inbox.
 #[must_use]
 pub fn application_writes(tables: &Tables) -> watch::Receiver<()> {
     with_signal(tables.name(TableKind::Outbox), watch::Sender::subscribe)

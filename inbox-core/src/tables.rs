@@ -73,6 +73,8 @@ impl TableKind {
 /// be empty, be longer than [`Tables::MAX_BYTES`], or contain quotes, brackets, semicolons, backslashes or control
 /// characters.
 ///
+/// # Examples
+///
 /// ```
 /// use inbox_core::{TableKind, Tables};
 ///
@@ -103,6 +105,14 @@ impl Tables {
     pub const MAX_BYTES: usize = 48;
 
     /// Sets the schema. Defaults to the connection's own schema, which is looked up once at startup.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let tables = Tables::default().schema("messaging");
+    /// assert_eq!(tables.schema_name(), Some("messaging"));
+    /// ```
     #[must_use]
     pub fn schema(mut self, name: impl Into<String>) -> Self {
         self.schema = Some(name.into());
@@ -112,6 +122,14 @@ impl Tables {
     /// Names all tables `{prefix}_processed`, `{prefix}_outbox` and so on, for a second inbox in the same schema.
     ///
     /// The prefix can have up to 35 bytes. It replaces a name that was set with [`processed`](Self::processed).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let tables = Tables::default().prefix("billing");
+    /// assert_eq!(tables.name(TableKind::DeadLetters), "billing_dead_letters");
+    /// ```
     #[must_use]
     pub fn prefix(mut self, prefix: &str) -> Self {
         for (name, kind) in self.names.iter_mut().zip(TableKind::ALL) {
@@ -121,7 +139,16 @@ impl Tables {
         self
     }
 
-    /// Sets the name of the table of claims, for example to keep an existing one. Defaults to `inbox_processed_messages`.
+    /// Sets the name of the table of claims, for example to keep an existing one. Defaults to
+    /// `inbox_processed_messages`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let tables = Tables::default().processed("handled_events");
+    /// assert_eq!(tables.name(TableKind::Processed), "handled_events");
+    /// ```
     #[must_use]
     pub fn processed(mut self, name: impl Into<String>) -> Self {
         self.names[TableKind::Processed as usize] = name.into().into();
@@ -184,7 +211,7 @@ fn problem_of(role: &str, name: &str, max_bytes: usize) -> Option<String> {
     Some(format!("the {role} {name:?} cannot be used: {reason}"))
 }
 
-/// Names that cannot be used.
+/// The error returned when a schema name, table prefix or table name is invalid.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("; "))]
 pub struct InvalidTableNames(Vec<String>);
@@ -192,7 +219,7 @@ pub struct InvalidTableNames(Vec<String>);
 crate::debug_in_words!(InvalidTableNames);
 
 impl InvalidTableNames {
-    /// One sentence for each name.
+    /// Returns a description of each problem.
     #[must_use]
     pub fn problems(&self) -> &[String] {
         &self.0

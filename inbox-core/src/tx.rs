@@ -1,4 +1,4 @@
-//! The handler's side of a worker's connection.
+//! The transaction that a handler receives.
 
 use std::fmt;
 use std::future::{Ready, ready};
@@ -16,70 +16,106 @@ use crate::message::{Envelope, Headers, MessageId};
 use crate::outgoing::{Cause, Target};
 use crate::tables::Tables;
 
-/// The transaction that a handler works in: the claim of its message is already in it.
+/// The transaction in which a handler runs. It already contains the claim of the message.
 ///
-/// `&mut Tx<Db>` is an executor of sqlx and dereferences to the connection, so every statement of sqlx works
-/// on it. It cannot be committed: the runtime commits when the handler returned `Ok(())`, and rolls back when
-/// it returned `Err(..)`, panicked or took too long.
+/// `&mut Tx<Db>` is an sqlx executor, so pass `&mut *tx` to any query. `Tx` also dereferences to the connection.
 ///
-/// A unit test makes one with [`Tx::begin`]; it is rolled back when it is dropped.
+/// A handler cannot commit the transaction. The runtime commits when the handler returns `Ok`, and rolls back when it
+/// returns `Err`, panics or times out.
+///
+/// In a unit test, create a transaction with [`Tx::begin`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(order: Order, tx: &mut Tx<Postgres>) -> Result<(), sqlx::Error> {
+///     sqlx::query("INSERT INTO charges (cents) VALUES ($1)").bind(order.cents).execute(&mut *tx).await?;
+///     Ok(())
+/// }
+/// ```
 pub struct Tx<Db: Database> {
     conn: PoolConnection<Db>,
     last_error: LastError,
     dirty: DirtyFlag,
     on_drop: OnDrop,
     pub(crate) target: Arc<Target>,
-    /// The message in hand.
+    /// The message being handled.
     pub(crate) cause: Option<Cause>,
     /// Whether the open transaction may have written to the outbox.
     pub(crate) has_published: bool,
-    /// Only in tests.
+    /// Set only in tests.
     fault: Option<Arc<StatementFault>>,
 }
 
-/// What happens to the connection when the `Tx` goes.
+/// What happens to the connection when the `Tx` is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnDrop {
-    /// A unit test's: roll back and return it to the pool.
+    /// Rolls back and returns it to the pool. Used in unit tests.
     RollBack,
-    /// Its session is prepared for a worker, or in the middle of something. Never back to the pool.
+    /// Closes it, because its session is configured for a worker or is in an unknown state.
     Close,
-    /// A worker's, reset.
+    /// Returns it to the pool, after the worker has reset it.
     Return,
 }
 
 impl<Db: Database> Tx<Db> {
-    /// Begins a transaction on a connection of `pool`, for calling a handler in a unit test.
+    /// Begins a transaction on a connection from `pool`, for calling a handler in a unit test.
     ///
-    /// There is no claim in it, and it is rolled back on drop. Dropping this future closes the connection.
+    /// The transaction contains no claim, and is rolled back when it is dropped.
     ///
     /// # Errors
     ///
-    /// What the pool or the database answers.
+    /// Returns an error if no connection can be acquired or the `BEGIN` statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. If the future is dropped after it acquired a connection, that connection is closed.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_core::Tx;
+    /// # async fn charge(_: i64, _: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> { Ok(()) }
+    /// # async fn example(pool: sqlx::PgPool, order: i64) -> sqlx::Result<()> {
+    /// let mut tx = Tx::begin(&pool).await?;
+    /// charge(order, &mut tx).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn begin(pool: &Pool<Db>) -> Result<Self, sqlx::Error> {
         let target = Arc::new(Target::new::<Db>(&Tables::default()));
-        // Until BEGIN is answered, the driver knows of nothing to roll back.
+        // Until BEGIN returns, the driver does not know that it has a transaction to roll back.
         let mut tx = Self::new(pool.acquire().await?, OnDrop::Close, target);
         Db::TransactionManager::begin(&mut tx.conn, None).await?;
         tx.on_drop = OnDrop::RollBack;
         Ok(tx)
     }
 
-    /// Begins a savepoint: what is done through it can be rolled back alone.
-    ///
-    /// ```no_run
-    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>) -> Result<(), sqlx::Error> {
-    /// let mut attempt = tx.savepoint().await?;
-    /// match sqlx::query("INSERT INTO receipts (id) VALUES (1)").execute(&mut *attempt).await {
-    ///     Ok(_) => attempt.release().await?,
-    ///     Err(_) => attempt.rollback().await?,
-    /// }
-    /// # Ok(()) }
-    /// ```
+    /// Creates a savepoint, so that later statements can be rolled back without aborting the transaction.
     ///
     /// # Errors
     ///
-    /// What the database answers.
+    /// Returns an error if the `SAVEPOINT` statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is not cancel safe. If the future is dropped, the state of the transaction is unknown, and the
+    /// handler should return an error.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// let mut savepoint = tx.savepoint().await?;
+    /// match sqlx::query("INSERT INTO receipts (id) VALUES (1)").execute(&mut *savepoint).await {
+    ///     Ok(_) => savepoint.release().await?,
+    ///     Err(_) => savepoint.rollback().await?,
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn savepoint(&mut self) -> Result<Savepoint<'_, Db>, sqlx::Error> {
         Db::TransactionManager::begin(&mut self.conn, None).await?;
         Ok(Savepoint {
@@ -119,12 +155,13 @@ impl<Db: Database> Tx<Db> {
         }
     }
 
-    /// Whether something ran since the last call that may have changed the session itself.
+    /// Returns `true` if a statement may have changed the session since the last call.
     pub(crate) fn take_dirty(&mut self) -> bool {
         std::mem::take(&mut self.dirty.0)
     }
 
-    /// The fault by which a test fails the next statement. In a savepoint a handler may carry on after an error.
+    /// Returns the fault if a test wants the next statement to fail. Statements in a savepoint are skipped, because a
+    /// handler may recover from their errors.
     pub(crate) fn due_fault(&self) -> Option<Arc<StatementFault>> {
         let is_outermost = || Db::TransactionManager::get_transaction_depth(&self.conn) <= 1;
         let fault = self.fault.as_ref();
@@ -140,7 +177,7 @@ impl<Db: Database> Tx<Db> {
         error
     }
 
-    /// Forgets the last error, and lends the executor what it needs for a statement.
+    /// Clears the last error, and returns the parts that the executor needs for a statement.
     pub(crate) fn start_statement(
         &mut self,
     ) -> (&mut Db::Connection, &mut LastError, &mut DirtyFlag) {
@@ -153,8 +190,8 @@ impl<Db: Database> Drop for Tx<Db> {
     fn drop(&mut self) {
         match self.on_drop {
             OnDrop::RollBack => {
-                // Once per level: savepoints can be open that were forgotten. Counted first, because not every
-                // driver counts down at once.
+                // Roll back once per level, because leaked savepoints may still be open. Read the depth first, because
+                // not every driver decrements it immediately.
                 for _ in 0..Db::TransactionManager::get_transaction_depth(&self.conn) {
                     Db::TransactionManager::start_rollback(&mut self.conn);
                 }
@@ -175,7 +212,7 @@ impl<Db: Database> Deref for Tx<Db> {
 
 impl<Db: Database> DerefMut for Tx<Db> {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        // What runs on the connection itself is not seen.
+        // Statements that run directly on the connection cannot be observed.
         self.dirty.0 = true;
         &mut self.conn
     }
@@ -255,10 +292,10 @@ impl<Db: Database> WorkerTx<Db> {
     }
 }
 
-/// The error of the last statement that went through [`Tx`] as an executor.
+/// The error of the last statement that used [`Tx`] as its executor.
 ///
-/// Wrappers such as `anyhow::Error` can hide a database error so that it is found in no source chain; what a
-/// failed handler's last statement answered is then known from here.
+/// Wrappers such as `anyhow::Error` can hide a database error from the source chain. This copy lets the runtime
+/// classify the failure anyway.
 #[derive(Debug, Default)]
 pub(crate) struct LastError(Option<(ErrorClass, String)>);
 
@@ -268,43 +305,62 @@ impl LastError {
     }
 }
 
-/// Whether a handler may have changed what outlives its transaction: settings, databases, temporary tables.
+/// Whether a handler may have changed session state, such as settings, attached databases or temporary tables.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyFlag(bool);
 
 impl DirtyFlag {
-    /// Looks at a text that is about to run.
+    /// Inspects a statement that is about to run.
     #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
     pub(crate) fn watch<Db: Database>(&mut self, text: &str) {
         self.0 |= Db::may_outlive_transaction(text);
     }
 }
 
-/// A savepoint in a handler's transaction; rolled back on drop unless it was released.
+/// A savepoint in a handler's transaction, created by [`Tx::savepoint`].
 ///
-/// Dereferences to the [`Tx`], so `&mut *savepoint` is an executor.
+/// It is rolled back when it is dropped, unless it was released. It dereferences to [`Tx`], so `&mut *savepoint` is an
+/// sqlx executor.
+///
+/// # Examples
+///
+/// ```no_run
+/// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+/// let mut savepoint = tx.savepoint().await?;
+/// sqlx::query("INSERT INTO receipts (id) VALUES (1)").execute(&mut *savepoint).await?;
+/// savepoint.release().await?;
+/// # Ok(()) }
+/// ```
 pub struct Savepoint<'t, Db: Database> {
     tx: &'t mut Tx<Db>,
     open: bool,
 }
 
 impl<Db: Database> Savepoint<'_, Db> {
-    /// Keeps what was done since the savepoint, as part of the handler's transaction.
+    /// Releases the savepoint, and keeps its changes as part of the handler's transaction.
     ///
     /// # Errors
     ///
-    /// What the database answers.
+    /// Returns an error if the `RELEASE SAVEPOINT` statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is not cancel safe. See [`Tx::savepoint`].
     pub async fn release(mut self) -> Result<(), sqlx::Error> {
         Db::TransactionManager::commit(&mut self.tx.conn).await?;
         self.open = false;
         Ok(())
     }
 
-    /// Undoes what was done since the savepoint.
+    /// Rolls back all changes made since the savepoint.
     ///
     /// # Errors
     ///
-    /// What the database answers.
+    /// Returns an error if the `ROLLBACK TO SAVEPOINT` statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is not cancel safe. See [`Tx::savepoint`].
     pub async fn rollback(mut self) -> Result<(), sqlx::Error> {
         Db::TransactionManager::rollback(&mut self.tx.conn).await?;
         self.open = false;
@@ -342,7 +398,7 @@ impl<Db: Database> fmt::Debug for Savepoint<'_, Db> {
     }
 }
 
-/// Implemented by nothing.
+/// Never implemented, so that calling `commit` gives a helpful compile error.
 #[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "the inbox runtime commits this transaction, not the handler",
@@ -350,7 +406,7 @@ impl<Db: Database> fmt::Debug for Savepoint<'_, Db> {
 )]
 pub trait CommitBelongsToTheRuntime {}
 
-/// Implemented by nothing.
+/// Never implemented, so that calling `rollback` gives a helpful compile error.
 #[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "the inbox runtime ends this transaction, not the handler",

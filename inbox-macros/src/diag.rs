@@ -1,16 +1,15 @@
-//! Findings: what is wrong, under which tokens, and what to type instead.
+//! Compile errors: a message, the tokens to underline, and a suggested fix.
 
 use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens, quote_spanned};
 
-/// One mistake.
 pub(crate) struct Diagnostic {
     tokens: TokenStream,
     message: String,
 }
 
 impl Diagnostic {
-    /// A mistake in `tokens`; all of them are underlined.
+    /// Creates an error that underlines all of `tokens`.
     pub(crate) fn new(tokens: impl ToTokens, message: impl Into<String>) -> Self {
         Self {
             tokens: tokens.into_token_stream(),
@@ -18,12 +17,12 @@ impl Diagnostic {
         }
     }
 
-    /// A mistake at a place of which no token is at hand.
+    /// Creates an error at a span for which no token is available.
     pub(crate) fn at(span: Span, message: impl Into<String>) -> Self {
         Self::new(quote_spanned!(span=> _), message)
     }
 
-    /// A mistake that no token shows; the whole attribute is underlined.
+    /// Creates an error that underlines the whole attribute.
     pub(crate) fn at_attribute(message: impl Into<String>) -> Self {
         Self::new(TokenStream::new(), message)
     }
@@ -40,7 +39,7 @@ impl Diagnostic {
     }
 }
 
-/// All findings of one definition, in source order.
+/// All errors of one definition, in source order.
 #[derive(Default)]
 pub(crate) struct Diagnostics {
     diagnostics: Vec<Diagnostic>,
@@ -55,7 +54,6 @@ impl Diagnostics {
         self.diagnostics.extend(diagnostics);
     }
 
-    /// How many were found so far.
     pub(crate) fn count(&self) -> usize {
         self.diagnostics.len()
     }

@@ -1,4 +1,4 @@
-//! The attribute `#[inbox_handler]`. Its documentation is at the re-exports in `inbox-core` and `inbox-runtime`.
+//! The `#[inbox_handler]` attribute. It is documented where `inbox-core` and `inbox-runtime` re-export it.
 #![deny(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,15 +18,15 @@ mod tests;
 use parse::Root;
 use proc_macro::TokenStream;
 
-/// Makes an inbox handler of an `async fn`: register it with `.register(name::handler())`.
+/// Turns an `async fn` into an inbox handler. Register it with `.register(name::handler())`.
 #[proc_macro_attribute]
 pub fn inbox_handler(args: TokenStream, item: TokenStream) -> TokenStream {
     stages::expand(args.into(), item.into(), Root::Crate("inbox_core")).into()
 }
 
-/// Makes an inbox handler of an `async fn`: register it with `.register(name::handler())`.
+/// Turns an `async fn` into an inbox handler. Register it with `.register(name::handler())`.
 ///
-/// This one serves a crate that depends on `inbox-runtime` alone.
+/// This version is for crates that depend only on `inbox-runtime`.
 #[proc_macro_attribute]
 pub fn inbox_handler_runtime(args: TokenStream, item: TokenStream) -> TokenStream {
     stages::expand(args.into(), item.into(), Root::Crate("inbox_runtime")).into()

@@ -1,4 +1,4 @@
-//! The questions of an editor about a text, and the answers as a test needs them.
+//! Sends an editor's requests to rust-analyzer, and converts the responses for the tests.
 
 use crate::markup::{Mark, Marked, Place};
 use crate::server::{Server, uri};
@@ -9,17 +9,17 @@ use std::process::Command;
 
 const ANALYZER: &str = "bin/rust-analyzer";
 
-/// How often a question is asked that makes the server panic.
+/// How many times to send a request that makes the server panic.
 const ATTEMPTS: usize = 3;
 
-/// What a toolchain must have. Without the source of the standard library rust-analyzer knows neither `Result` nor
+/// The required toolchain components. Without the standard library's source, rust-analyzer cannot resolve `Result` or
 /// `compile_error!`.
 const COMPONENTS: [(&str, &str); 2] = [
     ("rust-analyzer", ANALYZER),
     ("rust-src", "lib/rustlib/src/rust/library"),
 ];
 
-/// rust-analyzer, with the library of one crate open.
+/// A rust-analyzer session with one crate's `lib.rs` open.
 pub struct Editor {
     server: Server,
     document: String,
@@ -35,11 +35,11 @@ impl std::fmt::Debug for Editor {
 }
 
 impl Editor {
-    /// Opens the crate, which is written below `folder`.
+    /// Writes the crate into `folder` and opens it.
     ///
     /// # Errors
     ///
-    /// What is missing, or what rust-analyzer does not do, in words.
+    /// Returns an error if a toolchain component is missing or rust-analyzer fails.
     pub fn open(folder: &Path) -> Result<Self, String> {
         let toolchain = toolchain()?;
         let root =
@@ -48,7 +48,7 @@ impl Editor {
             "cachePriming": { "enable": false },
             "cargo": { "sysroot": toolchain },
             "checkOnSave": false,
-            // What it counts as experimental is all that says "unresolved".
+            // "Unresolved" diagnostics count as experimental.
             "diagnostics": { "experimental": { "enable": true } },
         });
         let server = Server::start(&toolchain.join(ANALYZER), &root, settings)?;
@@ -66,7 +66,7 @@ impl Editor {
         Ok(editor)
     }
 
-    /// Replaces all that stands below the imports and types of the crate.
+    /// Replaces the text after the crate's imports and types.
     fn write(&mut self, text: &str) -> Result<(), String> {
         self.version += 1;
         self.server.notify(
@@ -84,8 +84,8 @@ impl Editor {
             let line = cursor.line + prelude_lines();
             parameters["position"] = json!({ "line": line, "character": cursor.column });
         }
-        // At times an assertion of its own fails in its store of results ("changed_at"), which no user notices: an
-        // editor asks again at the next key.
+        // rust-analyzer occasionally fails an internal assertion in its query cache ("changed_at"). Users do not
+        // notice, because an editor repeats the request at the next keystroke.
         let mut failure = String::new();
         for _ in 0..ATTEMPTS {
             self.write(&text.source)?;
@@ -97,11 +97,11 @@ impl Editor {
         Err(failure)
     }
 
-    /// The names that are offered at the cursor.
+    /// Returns the completions at the cursor.
     ///
     /// # Errors
     ///
-    /// What rust-analyzer does not do, in words.
+    /// Returns an error if rust-analyzer fails.
     pub fn completion(&mut self, text: &Marked) -> Result<Vec<String>, String> {
         let answer = self.ask("textDocument/completion", text)?;
         let items = answer["items"].as_array().or(answer.as_array());
@@ -113,11 +113,11 @@ impl Editor {
         Ok(items.into_iter().flatten().map(name).collect())
     }
 
-    /// What is shown under the mouse at the cursor.
+    /// Returns the hover text at the cursor.
     ///
     /// # Errors
     ///
-    /// What rust-analyzer does not do, in words.
+    /// Returns an error if rust-analyzer fails.
     pub fn hover(&mut self, text: &Marked) -> Result<String, String> {
         let answer = self.ask("textDocument/hover", text)?;
         Ok(answer["contents"]["value"]
@@ -126,11 +126,11 @@ impl Editor {
             .to_owned())
     }
 
-    /// Where one is taken from the cursor.
+    /// Returns the targets of "go to definition" at the cursor.
     ///
     /// # Errors
     ///
-    /// What rust-analyzer does not do, in words.
+    /// Returns an error if rust-analyzer fails.
     pub fn definition(&mut self, text: &Marked) -> Result<Vec<Mark>, String> {
         let answer = self.ask("textDocument/definition", text)?;
         let targets = answer.as_array().into_iter().flatten();
@@ -145,11 +145,11 @@ impl Editor {
             .collect()
     }
 
-    /// The headlines of what is wrong.
+    /// Returns the first line of each diagnostic.
     ///
     /// # Errors
     ///
-    /// What rust-analyzer does not do, in words.
+    /// Returns an error if rust-analyzer fails.
     pub fn diagnostics(&mut self, text: &Marked) -> Result<Vec<Mark>, String> {
         let answer = self.ask("textDocument/diagnostic", text)?;
         let Some(items) = answer["items"].as_array() else {
@@ -192,7 +192,7 @@ fn prelude_lines() -> usize {
     PRELUDE.lines().count()
 }
 
-/// The folder of the toolchain whose rust-analyzer is tested: `INBOX_IDE_TOOLCHAIN`, or the one that compiles this.
+/// Returns the directory of the toolchain under test: `INBOX_IDE_TOOLCHAIN`, or else the active toolchain.
 fn toolchain() -> Result<PathBuf, String> {
     let sysroot = match std::env::var_os("INBOX_IDE_TOOLCHAIN") {
         Some(folder) => PathBuf::from(folder),
@@ -205,7 +205,7 @@ fn toolchain() -> Result<PathBuf, String> {
     for (component, file) in COMPONENTS {
         if !sysroot.join(file).exists() {
             return Err(format!(
-                "the toolchain {} has no {component}\n  help: `tests/run --all --test ide` installs one beside yours",
+                "the toolchain {} has no {component}\n  help: `tests/run --all --test ide` installs a separate toolchain that has it",
                 sysroot.display()
             ));
         }

@@ -1,4 +1,4 @@
-//! The editor keeps working where `#[inbox_handler]` is written, also while it is being typed.
+//! Tests that rust-analyzer works on handlers, including incomplete ones.
 
 mod cases;
 
@@ -73,7 +73,7 @@ impl Report {
 mod slow {
     use super::*;
 
-    /// One test: the server that answers all questions takes a while to load.
+    /// All cases share one test, because the server takes a while to load.
     #[test]
     fn the_editor_keeps_working() {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));

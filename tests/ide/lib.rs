@@ -1,5 +1,4 @@
-//! An editor without a screen: rust-analyzer on a small crate that uses the framework, and texts that show a place or
-//! a range in themselves.
+//! A headless editor that runs rust-analyzer on a small crate, and a markup for positions and ranges in test cases.
 
 mod editor;
 mod markup;

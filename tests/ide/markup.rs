@@ -1,21 +1,21 @@
-//! Places in a source text: `$0` is the cursor, and a line of `^^^` marks what lies above it, perhaps with a message.
+//! Markup for test cases: `$0` is the cursor, and a line of `^^^` marks the range above it, with an optional message.
 
 use std::fmt::Write;
 
 const CURSOR: &str = "$0";
 
-/// A source text that showed where the cursor is.
+/// A source text with its markup parsed.
 #[derive(Debug)]
 pub struct Marked {
-    /// The text as the editor has it.
+    /// The text without markup.
     pub source: String,
-    /// Where the cursor is.
+    /// The position of the cursor.
     pub cursor: Option<Place>,
-    /// The text with the `^^^` lines that it had, to compare [`annotated`] with.
+    /// The text with its original `^^^` lines, for comparison with the output of [`annotated`].
     pub expected: String,
 }
 
-/// A line and a column, both from 0. The texts are ASCII, so a column is a byte.
+/// A zero-based line and column. The texts are ASCII, so a column is a byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// The line.
@@ -24,19 +24,19 @@ pub struct Place {
     pub column: usize,
 }
 
-/// What is marked and why.
+/// A marked range and its message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark {
     /// The first character.
     pub start: Place,
-    /// Behind the last character.
+    /// The position after the last character.
     pub end: Place,
-    /// Stands behind the `^^^`.
+    /// The text after the `^^^`.
     pub message: String,
 }
 
 impl Marked {
-    /// Takes the marks out of `text`.
+    /// Parses and removes the markup in `text`.
     #[must_use]
     pub fn read(text: &str) -> Self {
         assert!(text.is_ascii(), "columns are counted in ASCII: {text}");
@@ -61,8 +61,8 @@ fn is_marks(line: &str) -> bool {
     line.trim_start().starts_with('^')
 }
 
-/// The text with a `^^^` line under each mark. A mark of several lines shows the first, and says so; one outside the
-/// text stands at its end.
+/// Returns the text with a `^^^` line under each mark. A multiline mark underlines its first line and is labeled as
+/// such. A mark outside the text is listed at the end.
 #[must_use]
 pub fn annotated(source: &str, marks: &[Mark]) -> String {
     let mut marks = marks.to_vec();

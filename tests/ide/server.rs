@@ -1,4 +1,4 @@
-//! rust-analyzer as a process that speaks the Language Server Protocol on its standard input and output.
+//! Runs rust-analyzer as a child process, and speaks the Language Server Protocol over its standard input and output.
 
 use serde_json::{Value, json};
 use std::fs::File;
@@ -9,13 +9,13 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-/// To load the crate, which builds its procedural macros and build scripts.
+/// The timeout for loading the crate, which builds its procedural macros and build scripts.
 const LOAD_LIMIT: Duration = Duration::from_secs(900);
-/// To answer. The first answer analyses all dependencies.
+/// The timeout for a response. The first request analyzes all dependencies.
 const ANSWER_LIMIT: Duration = Duration::from_secs(300);
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(10);
 
-/// The server no longer knows, or does not yet know, the text that was asked about.
+/// The request refers to a version of the text that the server does not have.
 const CONTENT_MODIFIED: i64 = -32801;
 const SERVER_CANCELLED: i64 = -32802;
 
@@ -100,7 +100,7 @@ impl Server {
         }
     }
 
-    /// Asks, and asks again if the server was still busy with the text before.
+    /// Sends a request, and repeats it if the server was still processing the previous text.
     pub(crate) fn request(&mut self, method: &str, parameters: &Value) -> Result<Value, String> {
         let deadline = Instant::now() + ANSWER_LIMIT;
         loop {
@@ -122,7 +122,7 @@ impl Server {
                 }
                 Some(_) => {
                     let error = &answer["error"]["message"];
-                    return Err(self.failure(&format!("rust-analyzer refuses {method}: {error}")));
+                    return Err(self.failure(&format!("rust-analyzer rejected {method}: {error}")));
                 }
             }
         }
@@ -132,7 +132,7 @@ impl Server {
         self.send(&json!({ "jsonrpc": "2.0", "method": method, "params": parameters }))
     }
 
-    /// The next message of the server. What it asks itself is answered here.
+    /// Returns the server's next message. Requests from the server are handled here.
     fn next(&mut self, task: &str, deadline: Instant) -> Result<Value, String> {
         let left = deadline.saturating_duration_since(Instant::now());
         let message = match self.messages.recv_timeout(left) {
@@ -141,7 +141,7 @@ impl Server {
                 return Err(self.failure(&format!("rust-analyzer did not {task} in time")));
             }
             Err(RecvTimeoutError::Disconnected) => {
-                return Err(self.failure(&format!("rust-analyzer ended; it was to {task}")));
+                return Err(self.failure(&format!("rust-analyzer exited before it could {task}")));
             }
         };
         if let (Some(id), Some(method)) = (message.get("id"), message.get("method")) {
@@ -164,7 +164,7 @@ impl Server {
             .map_err(|error| self.failure(&format!("cannot write to rust-analyzer: {error}")))
     }
 
-    /// `what`, and the end of the server's log.
+    /// Formats an error with the end of the server's log.
     fn failure(&self, what: &str) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
@@ -186,7 +186,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It stops by itself, and with it the server of the procedural macros, if it is told so. It need not answer.
+        // A graceful shutdown also stops the procedural macro server. No response is required.
         let shutdown = json!({ "jsonrpc": "2.0", "id": 0, "method": "shutdown" });
         let told = self
             .send(&shutdown)

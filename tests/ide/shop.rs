@@ -1,9 +1,9 @@
-//! The crate that is edited: an application that depends on the facade, as a user's does.
+//! The crate under edit: an application that depends on `inbox-runtime`, as a user's would.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// What stands above each case.
+/// The text that precedes each case.
 pub(crate) const PRELUDE: &str = "\
 use inbox_runtime::{Batch, HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::Postgres;
@@ -21,8 +21,8 @@ pub struct Rates {
 }
 ";
 
-/// Writes the crate below `folder`, as a workspace of its own: an editor opened on this one would load, and build,
-/// all of it.
+/// Writes the crate into `folder` as a separate workspace. Otherwise rust-analyzer would load and build this entire
+/// one.
 pub(crate) fn write(folder: &Path) -> io::Result<PathBuf> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../..")
@@ -45,7 +45,7 @@ sqlx = {{ version = "0.9", default-features = false, features = ["postgres", "ru
         repository.join("inbox-runtime").display()
     );
     fs::write(root.join("Cargo.toml"), manifest)?;
-    // The versions that everything else is tested with.
+    // Use the same dependency versions as the other tests.
     fs::copy(repository.join("Cargo.lock"), root.join("Cargo.lock"))?;
     fs::write(root.join("src/lib.rs"), PRELUDE)?;
     Ok(root)

@@ -7,16 +7,16 @@ use inbox_core::HandlerError;
 pub struct OrderPlaced {
     /// The account to charge.
     pub account: String,
-    /// How much.
+    /// The amount, in cents.
     pub amount_cents: i64,
 }
 
-/// A value of the application.
+/// Application state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rates {
     /// The commission.
     pub percent: i64,
 }
 
-/// What the handlers return.
+/// The return type of the handlers.
 pub type Outcome = Result<(), HandlerError>;

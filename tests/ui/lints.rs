@@ -1,7 +1,6 @@
-//! The attribute adds nothing that a lint of rustc or clippy complains about: clippy finds in handlers what it finds
-//! in the same functions without the attribute.
+//! Tests that the attribute triggers no rustc or clippy lints: clippy must report the same lints with and without it.
 
-// clippy does not recognise helpers as test code.
+// clippy does not recognize helpers as test code.
 #![allow(clippy::expect_used)]
 
 use serde_json::Value;
@@ -14,7 +13,7 @@ use std::{env, fs};
 const HANDLERS: &str = include_str!("lints/handlers.rs");
 const EDITIONS: [&str; 3] = ["2018", "2021", "2024"];
 
-/// Lints of the group `restriction` that see the types of the signature where the expansion repeats them.
+/// `restriction` lints that fire again where the expansion repeats the signature's types.
 const OF_RESTRICTION: [&str; 7] = [
     "clippy::absolute_paths",
     "clippy::arbitrary_source_item_ordering",
@@ -25,10 +24,10 @@ const OF_RESTRICTION: [&str; 7] = [
     "clippy::single_char_lifetime_names",
 ];
 
-/// A lint and where it points: the line, and the text under it.
+/// A lint, with the line and the text that it points at.
 type Found = BTreeSet<(String, u64, String)>;
 
-/// The attribute written over, so that everything else keeps its line.
+/// Blanks out the attribute, so that all other code keeps its line numbers.
 fn without_attribute(source: &str) -> String {
     let line = |line: &str| match line.trim_start() {
         attribute if attribute.starts_with("#[inbox_handler(") => String::new(),
@@ -37,7 +36,7 @@ fn without_attribute(source: &str) -> String {
     source.lines().map(|text| line(text) + "\n").collect()
 }
 
-/// What cargo has built for this test. The flags are those of `tests/run`, so no dependency is built a second time.
+/// Finds the artifacts that cargo built for this test. The flags match `tests/run`, so no dependency is rebuilt.
 static ARTIFACTS: LazyLock<Vec<Value>> = LazyLock::new(|| {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["test", "--no-run", "--workspace", "--all-features"]);
@@ -64,7 +63,7 @@ fn library(name: &str) -> &'static Path {
         .filter_map(Value::as_str)
         .filter(|file| file.ends_with(".rmeta"))
         .collect();
-    // Macros have builds of their own. The metadata of the core has the hash of the one that it uses.
+    // Procedural macros can have several builds. The core's metadata contains the hash of the one that it uses.
     if files.len() > 1 && name != "inbox_core" {
         let core = fs::read(library("inbox_core")).expect("the core's metadata");
         let core = String::from_utf8_lossy(&core);
@@ -87,7 +86,7 @@ fn json_lines(output: &[u8]) -> Vec<Value> {
     text.lines().map(parse).collect()
 }
 
-/// What clippy finds in `source`, as a library called `name`.
+/// Runs clippy on `source` as a library called `name`, and returns its lints.
 fn clippy(name: &str, source: &str, edition: &str) -> Found {
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.rs"));
     fs::write(&file, source).expect("the file is writable");

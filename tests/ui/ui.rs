@@ -1,41 +1,41 @@
-//! Wrong uses of the attribute: one mistake per file, and the compiler's answer beside it.
+//! Invalid uses of the attribute. Each file has one mistake, and a `.stderr` file with the expected compiler output.
 //!
-//! `TRYBUILD=overwrite` writes the answers anew; read every one of them.
+//! `TRYBUILD=overwrite` regenerates the `.stderr` files. Review every change.
 
 use std::fs;
 use std::path::Path;
 
-/// Files with more than one error: several mistakes, or further errors of the compiler's that no macro can prevent.
+/// Files with more than one error: they have several mistakes, or cause compiler errors that no macro can prevent.
 const SEVERAL: [(&str, usize); 15] = [
     // More than one mistake.
     ("attr/several_errors", 3),
     ("types/several_type_errors", 3),
     ("types/wrong_attribute_and_type", 2),
-    // The compiler refuses the form, and hands over the value as if it stood in parentheses.
+    // The compiler rejects this form, but passes on the value as if it were in parentheses.
     ("attr/attribute_equals", 2),
     // Without the attribute there is no handler to register.
     ("register/attribute_not_imported", 2),
-    // The database of the handler is looked for in its definition, and again where it is registered.
+    // The handler's database type is resolved in its definition, and again where it is registered.
     ("register/after_wrong_type", 2),
-    // The attribute does not see what is around its function.
+    // The attribute cannot see the code around its function.
     ("signature/in_impl", 2),
     ("signature/in_trait", 2),
     ("signature/missing_body", 2),
     ("signature/name_taken", 2),
     ("signature/name_taken_by_handler", 3),
-    // A bound of the type itself is reported for each place that mentions the type; two of them without the attribute.
+    // The type's own bound is reported wherever the type is mentioned. Two of these errors occur without the attribute.
     ("types/transaction_of_connection", 4),
     ("types/transaction_of_pool", 4),
-    // The type is refused in its role, and keeps the future from being `Send` besides.
+    // The type is invalid in its role, and also keeps the future from being `Send`.
     ("types/state_not_sync", 2),
     ("types/transaction_dyn", 2),
 ];
 
 const FOLDERS: [&str; 5] = ["attr", "signature", "types", "body", "register"];
 
-/// The answers are those of the toolchain in `rust-toolchain.toml`.
+/// The expected output is that of the toolchain in `rust-toolchain.toml`.
 ///
-/// One set of cases, all of them `compile_fail`: trybuild then checks them in a single run of cargo.
+/// All cases are `compile_fail` and form one set, so that trybuild checks them in a single run of cargo.
 #[test]
 fn each_mistake_gets_its_answer() {
     let cases = trybuild::TestCases::new();
@@ -64,7 +64,7 @@ fn one_mistake_is_one_error() {
                 "{name}"
             );
             let warns = answer.lines().any(|line| line.starts_with("warning"));
-            assert!(!warns, "{name} warns of something beside its mistake");
+            assert!(!warns, "{name} has a warning in addition to its error");
         }
     }
 }

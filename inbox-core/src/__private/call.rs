@@ -1,7 +1,7 @@
-//! The work of a generated handler, one function for each number of extractors.
+//! The code that generated handlers call, with one function per number of extractors.
 //!
-//! A handler's own code is compiled once per handler. Here it is written once, so the attribute adds one call with the
-//! steps as arguments: no block, no coroutine and no branch that the compiler would check for every handler.
+//! Keeping it here reduces each expansion to a single expression, so the compiler has no extra block, coroutine or
+//! branch to check for every handler.
 
 use std::future::{Future, ready};
 
@@ -10,12 +10,12 @@ use futures_util::FutureExt as _;
 use crate::handler::{CallError, DecodeError, ExtractError, HandlerFuture, Incoming};
 use crate::message::Response;
 
-/// What a handler answers to the runtime.
+/// The result of a handler call, as the runtime receives it.
 pub type Called = Result<Option<Response>, CallError>;
 
 macro_rules! begins {
     ($($name:ident, $batch:ident($($extractor:ident: $Extractor:ident),*);)*) => {$(
-        /// Decodes the message, makes the extractors in their order and calls the handler. The first error ends it.
+        /// Decodes the message, runs the extractors in order and calls the handler. Stops at the first error.
         #[allow(clippy::too_many_arguments)]
         pub fn $name<Transaction, Message, $($Extractor,)* Running>(
             incoming: &[Incoming<'_>],
@@ -30,7 +30,7 @@ macro_rules! begins {
             Ok(handler(message, tx, $($extractor),*))
         }
 
-        /// The same for a handler of batches.
+        /// Decodes the batch, runs the extractors in order and calls the handler. Stops at the first error.
         #[allow(clippy::too_many_arguments)]
         pub fn $batch<'a, Transaction: ?Sized, Messages, $($Extractor,)* Running>(
             incoming: &[Incoming<'_>],
@@ -66,7 +66,7 @@ begins! {
 
 /// Boxes the handler's future, or the error that kept it from starting.
 ///
-/// Separate from the functions above, because the compiler quotes this one when a handler is not `Send`.
+/// This is a separate function because the compiler quotes it when a handler is not `Send`.
 pub fn run<'a, Running, Returned>(
     begun: Result<Running, CallError>,
     outcome: fn(Returned) -> Called,
@@ -81,14 +81,14 @@ where
     }
 }
 
-/// The one message of a handler of single messages. The runtime never hands over another number.
+/// Returns the only message. The runtime always passes exactly one to a handler that does not take batches.
 fn single<'a, 'm>(incoming: &'a [Incoming<'m>]) -> Result<&'a Incoming<'m>, CallError> {
     match incoming {
         [one] => Ok(one),
         other => {
             let count = other.len();
             Err(ExtractError::new(format!(
-                "a handler of single messages was given {count} messages"
+                "a handler without `batch` was given {count} messages"
             ))
             .into())
         }

@@ -1,54 +1,56 @@
-//! What a broker can do, and what an inbox needs from it.
+//! The capabilities of a broker, and the limits of the inbox that consumes from it.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use super::reply::Peer;
 
-/// What the runtime must know of a broker to decide about a delivery that is not acked.
+/// The properties of a broker that determine how the runtime retries, delays and orders its deliveries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// Who is at the other end. Unless that is a broker, ids are scoped by the name of the source.
+    /// The kind of peer that sends the messages. Unless it is a broker, ids are scoped by the name of the source.
     pub peer: Peer,
-    /// The longest delay that the broker itself can put before a redelivery; `None`: it has no delays, and
-    /// the runtime delays or parks the message instead. Every delay from zero to this one is kept: one that the broker can only
-    /// grant in steps is rounded up by the adapter.
+    /// The maximum delay that the broker can apply to a redelivery.
+    ///
+    /// The adapter must support every delay from zero to this value, and rounds up if the broker only has fixed
+    /// intervals. If this is `None`, the runtime delays or parks the message itself.
     pub max_delay: Option<Duration>,
-    /// Whether nacking a delivery uses up a counter that makes the broker drop or move the message.
+    /// Whether a nack counts toward a limit at which the broker drops or moves the message.
     pub counts_nacks: bool,
-    /// How long the broker waits for a settle before it takes the delivery away, whatever the adapter does; `None`: no
-    /// limit is known, or the adapter extends it for as long as the delivery is unsettled (see [`lease`](Self::lease)). No
-    /// handler may run for longer.
+    /// How long a delivery can stay unsettled before the broker revokes it. No handler may run longer than this.
+    ///
+    /// This is `None` if no limit is known, or if the adapter keeps extending it (see [`lease`](Self::lease)).
     pub settle_window: Option<Duration>,
-    /// What the broker calls its settle window, for people (RabbitMQ: `consumer_timeout`).
+    /// The broker's name for the settle window, for use in error messages, such as RabbitMQ's `consumer_timeout`.
     pub settle_setting: Option<&'static str>,
-    /// How long the broker waits for a sign that a delivery is still in flight; `None`: it wants none. The adapter gives these
-    /// signs by itself while the token is unsettled and the assignment lives, so what is in flight is never taken away for it.
-    /// What was left behind comes again only after this time.
+    /// How long the broker waits for a heartbeat for an unsettled delivery, or `None` if it needs no heartbeats.
+    ///
+    /// The adapter sends heartbeats automatically until the delivery is settled or the assignment ends. After that, the
+    /// broker redelivers unsettled messages once this time has passed.
     pub lease: Option<Duration>,
-    /// Whether every delivery says how often the broker delivered the message before
-    /// ([`Delivery::earlier_deliveries`](crate::Delivery::earlier_deliveries)).
+    /// Whether every delivery reports its [`earlier_deliveries`](crate::Delivery::earlier_deliveries).
     pub counts_deliveries: bool,
-    /// Whether an ack takes effect only when everything before it is acked too (a log with one position for each
-    /// partition). After the end of an assignment, what is behind the first delivery that was not acked comes again.
+    /// Whether an ack takes effect only after all earlier deliveries are acked, as in a log with one offset per
+    /// partition. When such an assignment ends, the broker redelivers everything from the first unacknowledged message.
     pub acks_in_order: bool,
-    /// Whether [`Envelope::key`](crate::Envelope::key) says which messages have to stay in order (a partition key, a
-    /// message group), so that it orders them for handlers without an `order_by` of their own.
+    /// Whether messages with the same [`Envelope::key`](crate::Envelope::key) must stay in order, as with a partition
+    /// key or message group. If so, the key is the ordering key of handlers that have no `order_by`.
     pub orders_by_key: bool,
-    /// How long after its first delivery the broker can deliver a message once more, also after an ack (a stream that is
-    /// read again, a topic whose offsets are set back); `None`: the adapter knows no such time, [`Duration::MAX`]: for
-    /// ever. The inbox has to remember its messages for longer.
+    /// How long after the first delivery the broker can deliver a message again, even if it was acked.
+    ///
+    /// This happens when a stream is read again or a topic's offsets are reset. The inbox's retention must be longer
+    /// than this window. `None` means that the window is unknown, and [`Duration::MAX`] means that it is unlimited.
     pub redelivery_window: Option<Duration>,
-    /// What the broker calls its redelivery window, for people (JetStream: `max_age`).
+    /// The broker's name for the redelivery window, for use in error messages, such as JetStream's `max_age`.
     pub redelivery_setting: Option<&'static str>,
-    /// The largest payload that the broker delivers, in bytes; `None`: it is not known. What the database cannot store
-    /// can be neither parked nor kept as a dead letter.
+    /// The size of the largest payload that the broker delivers, in bytes, or `None` if it is unknown. A payload that
+    /// is too large for the database cannot be parked or dead-lettered.
     pub max_payload: Option<u64>,
 }
 
 impl Capabilities {
-    /// A broker without delays, that counts what is nacked, and without a known time limit.
+    /// Creates the capabilities of a broker that counts nacks, cannot delay redeliveries and has no known limits.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -67,84 +69,84 @@ impl Capabilities {
         }
     }
 
-    /// Sets who is at the other end.
+    /// Sets the kind of peer. Defaults to [`Peer::Broker`].
     #[must_use]
     pub const fn peer(mut self, peer: Peer) -> Self {
         self.peer = peer;
         self
     }
 
-    /// Sets the longest delay.
+    /// Sets the maximum delay of a redelivery. By default, the broker cannot delay redeliveries.
     #[must_use]
     pub const fn max_delay(mut self, delay: Duration) -> Self {
         self.max_delay = Some(delay);
         self
     }
 
-    /// Sets whether a nack is counted.
+    /// Sets whether a nack counts toward a delivery limit. Defaults to `true`.
     #[must_use]
     pub const fn counts_nacks(mut self, counts: bool) -> Self {
         self.counts_nacks = counts;
         self
     }
 
-    /// Sets the time limit of a delivery.
+    /// Sets how long a delivery can stay unsettled. By default, there is no limit.
     #[must_use]
     pub const fn settle_window(mut self, window: Duration) -> Self {
         self.settle_window = Some(window);
         self
     }
 
-    /// Sets what the broker calls the time limit of a delivery.
+    /// Sets the broker's name for the settle window.
     #[must_use]
     pub const fn settle_setting(mut self, name: &'static str) -> Self {
         self.settle_setting = Some(name);
         self
     }
 
-    /// Sets how long the broker waits for a heartbeat.
+    /// Sets how long the broker waits for a heartbeat. By default, it needs no heartbeats.
     #[must_use]
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
         self
     }
 
-    /// Sets whether every delivery is counted.
+    /// Sets whether every delivery reports the number of earlier deliveries. Defaults to `false`.
     #[must_use]
     pub const fn counts_deliveries(mut self, counts: bool) -> Self {
         self.counts_deliveries = counts;
         self
     }
 
-    /// Sets whether acks take effect in the order of the deliveries alone.
+    /// Sets whether acks take effect only in delivery order. Defaults to `false`.
     #[must_use]
     pub const fn acks_in_order(mut self, in_order: bool) -> Self {
         self.acks_in_order = in_order;
         self
     }
 
-    /// Sets whether the key of a message orders it among others.
+    /// Sets whether messages with the same key must stay in order. Defaults to `false`.
     #[must_use]
     pub const fn orders_by_key(mut self, orders: bool) -> Self {
         self.orders_by_key = orders;
         self
     }
 
-    /// Sets how long a message can be delivered once more.
+    /// Sets how long after the first delivery a message can be delivered again. By default, this is unknown.
     #[must_use]
     pub const fn redelivery_window(mut self, window: Duration) -> Self {
         self.redelivery_window = Some(window);
         self
     }
 
-    /// Sets what the broker calls the time for which a message can be delivered once more.
+    /// Sets the broker's name for the redelivery window.
     #[must_use]
     pub const fn redelivery_setting(mut self, name: &'static str) -> Self {
         self.redelivery_setting = Some(name);
         self
     }
 
-    /// Sets the largest payload, in bytes.
+    /// Sets the size of the largest payload, in bytes. By default, this is unknown.
     #[must_use]
     pub const fn max_payload(mut self, bytes: u64) -> Self {
         self.max_payload = Some(bytes);
@@ -158,21 +160,21 @@ impl Default for Capabilities {
     }
 }
 
-/// What an inbox asks of a source, for settings that have to go with it.
+/// The limits of an inbox, which [`Source::inspect`](crate::Source::inspect) compares with the broker's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerLimits {
-    /// The most deliveries that it has unsettled at a time.
+    /// The maximum number of unsettled deliveries.
     pub prefetch: NonZeroUsize,
     /// The longest `timeout` of the handlers that listen to the source.
     pub max_timeout: Duration,
-    /// The largest `max_attempts` of the handlers that listen to the source. The default counts as 5: after so many
-    /// deliveries a message waits in the database.
+    /// The largest `max_attempts` of the handlers that listen to the source. A handler without that option counts as 5,
+    /// because its messages are parked in the database after five deliveries.
     pub max_attempts: u32,
 }
 
 impl ConsumerLimits {
-    /// The needs of handlers that run for up to `max_timeout`, up to `max_attempts` times.
+    /// Creates the limits from their values.
     #[must_use]
     pub const fn new(prefetch: NonZeroUsize, max_timeout: Duration, max_attempts: u32) -> Self {
         Self {
@@ -183,22 +185,24 @@ impl ConsumerLimits {
     }
 }
 
-/// What a broker answered to [`Source::inspect`](crate::Source::inspect).
+/// The result of [`Source::inspect`](crate::Source::inspect).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerInfo {
-    /// What it can do, by its own settings.
+    /// The broker's capabilities, according to its current settings.
     pub capabilities: Capabilities,
-    /// Settings of the broker under which messages would be lost, or not be consumed; each finding names the setting, its
-    /// value and the remedy. What follows from the capabilities is found by the runtime and is not among these.
+    /// Broker settings that would cause messages to be lost or not consumed.
+    ///
+    /// Each entry names the setting, its value and the remedy. Do not list problems that follow from the capabilities,
+    /// because the runtime checks those itself.
     pub problems: Vec<String>,
-    /// Risks that the broker's owner may have chosen, and what could not be checked. They refuse nothing; the runtime
-    /// logs each when it is new.
+    /// Risky settings that may be intentional, and settings that could not be checked. Warnings do not prevent startup.
+    /// The runtime logs each one when it first appears.
     pub warnings: Vec<String>,
 }
 
 impl BrokerInfo {
-    /// Nothing wrong.
+    /// Creates a result with no problems or warnings.
     #[must_use]
     pub const fn new(capabilities: Capabilities) -> Self {
         Self {
@@ -208,14 +212,14 @@ impl BrokerInfo {
         }
     }
 
-    /// Adds what is wrong.
+    /// Adds problems.
     #[must_use]
     pub fn problems(mut self, problems: impl IntoIterator<Item = String>) -> Self {
         self.problems.extend(problems);
         self
     }
 
-    /// Adds what is risky.
+    /// Adds warnings.
     #[must_use]
     pub fn warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
         self.warnings.extend(warnings);

@@ -1,25 +1,25 @@
-//! A message as a source yields it.
+//! A message received from a source.
 
 use super::settle::SettleToken;
 use crate::message::Envelope;
 
-/// One delivery of a message: its envelope, the token that settles it, and what the broker counts.
+/// One delivery of a message: its envelope, the token that settles it, and the broker's redelivery information.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Delivery {
     /// The message.
     pub envelope: Envelope,
-    /// Consumed by the one settle of this delivery.
+    /// The token that settles this delivery.
     pub token: SettleToken,
-    /// Whether the broker says that it delivered this message before. A hint: `false` proves nothing.
+    /// Whether the broker marked this delivery as a redelivery. This is only a hint: a duplicate may be unmarked.
     pub redelivered: bool,
-    /// The broker's own number of earlier deliveries, where it counts them. Never compared with
-    /// `max_attempts`: it also grows when a connection drops.
+    /// The number of earlier deliveries, if the broker counts them. It is never compared with `max_attempts`, because
+    /// it also increases when a connection drops.
     pub earlier_deliveries: Option<u32>,
 }
 
 impl Delivery {
-    /// A first delivery.
+    /// Creates a first delivery.
     #[must_use]
     pub const fn new(envelope: Envelope, token: SettleToken) -> Self {
         Self {
@@ -30,14 +30,14 @@ impl Delivery {
         }
     }
 
-    /// Notes that the broker delivered this message before.
+    /// Sets whether the broker marked this delivery as a redelivery. Defaults to `false`.
     #[must_use]
     pub const fn redelivered(mut self, redelivered: bool) -> Self {
         self.redelivered = redelivered;
         self
     }
 
-    /// Notes how often the broker says that it delivered this message before.
+    /// Sets the number of earlier deliveries that the broker reported. Defaults to `None`.
     #[must_use]
     pub const fn earlier_deliveries(mut self, count: Option<u32>) -> Self {
         self.earlier_deliveries = count;

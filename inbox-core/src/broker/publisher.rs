@@ -6,33 +6,35 @@ use futures_util::future::join_all;
 use crate::error::BoxError;
 use crate::message::Envelope;
 
-/// How many messages the provided [`Publisher::publish_all`] has unconfirmed at a time.
+/// The maximum number of unconfirmed messages in the default [`Publisher::publish_all`].
 const IN_FLIGHT: usize = 64;
 
-/// Publishes messages to a broker and knows when the broker has them.
+/// A client that publishes messages to a broker and waits for its confirmations.
 #[async_trait]
 pub trait Publisher: Send + Sync {
-    /// Publishes `envelope` to `destination` and returns when the broker has confirmed it.
+    /// Publishes `envelope` to `destination` and waits until the broker confirms it.
     ///
     /// # Errors
     ///
-    /// [`PublishError`]: without a positive confirm the message counts as not published.
+    /// Returns an error unless the broker confirmed the message. The message then counts as not published.
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError>;
 
-    /// Says without asking the broker whether it can ever take this message. By default it can.
+    /// Validates a message without contacting the broker. The default implementation accepts every message.
     ///
     /// # Errors
     ///
-    /// [`PublishError::Invalid`], as [`publish`](Self::publish) would answer.
+    /// Returns [`PublishError::Invalid`] if [`publish`](Self::publish) would return that error.
     fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let _ = (destination, envelope);
         Ok(())
     }
 
-    /// Publishes `envelopes` to `destination` and answers each, in their order, as [`publish`](Self::publish) would.
+    /// Publishes `envelopes` to `destination` and returns one result per envelope, in the same order.
     ///
-    /// Each succeeds or fails by itself, and they may arrive in any order. So where order matters, a call has one message
-    /// of each key. By default 64 are published at a time; an adapter whose broker takes batches sends those.
+    /// Each message succeeds or fails independently, and they may reach the broker in any order. A caller that needs
+    /// ordering must therefore pass at most one message per key.
+    ///
+    /// The default implementation publishes 64 messages concurrently. Override it if the broker accepts batches.
     async fn publish_all(
         &self,
         destination: &str,
@@ -47,40 +49,41 @@ pub trait Publisher: Send + Sync {
     }
 }
 
-/// Why a message counts as not published.
+/// The error returned when a message was not published, or the broker did not confirm it.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// The broker took it and knows no place to put it.
+    /// The broker received the message but has no queue or topic to route it to.
     #[error(
         "the broker cannot route the message to `{destination}`; create that queue or topic, start the consumer that declares it, or correct the name"
     )]
     Unroutable {
-        /// Where it should have gone.
+        /// The destination of the message.
         destination: String,
     },
-    /// The broker refused it, and may take it later: a queue is full, a permission is missing.
-    #[error("the broker refused the message for `{destination}`: {reason}")]
+    /// The broker rejected the message but may accept it later, for example if a queue is full or a permission is
+    /// missing.
+    #[error("the broker rejected the message for `{destination}`: {reason}")]
     Rejected {
-        /// Where it should have gone.
+        /// The destination of the message.
         destination: String,
-        /// What the broker said.
+        /// The reason that the broker gave.
         reason: String,
     },
-    /// The broker will never take it: it is too large, or has a header that the protocol cannot carry.
+    /// The broker will never accept the message, for example because it is too large or has an unsupported header.
     #[error("the message for `{destination}` cannot be published: {reason}")]
     Invalid {
-        /// Where it should have gone.
+        /// The destination of the message.
         destination: String,
-        /// What is wrong with it.
+        /// The reason why the message is invalid.
         reason: String,
     },
-    /// The broker could not be asked, or did not answer.
+    /// The broker was unreachable or did not respond.
     #[error("the message for `{destination}` was not published")]
     Failed {
-        /// Where it should have gone.
+        /// The destination of the message.
         destination: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: BoxError,
     },

@@ -1,46 +1,50 @@
-//! Deliveries that are requests: who waits for them, and what they are told.
+//! Deliveries whose sender waits for a reply, such as HTTP requests.
 
 use crate::message::Response;
 
-/// Who is at the other end of a source. That decides who keeps a message that cannot be processed now.
+/// The kind of peer that sends a source's messages. It determines who keeps a message that cannot be processed yet.
 ///
-/// | | `Broker` | `Sender` | `Client` |
+/// | situation | `Broker` | `Sender` | `Client` |
 /// |---|---|---|---|
-/// | no id | dead letter | refused | refused |
-/// | no handler, undecodable, rejected | dead letter | dead letter | refused |
-/// | the handler fails | counted, tried again | counted, nacked; parked from the fourth attempt on | refused |
-/// | the handler asks for a later try | tried again then | parked | nacked |
-/// | an outage | waits | waits | waits while the client does |
-/// | every message fails permanently | the circuit breaker opens | goes on | goes on |
-/// | a copy is in work | waits | waits, or is nacked | refused |
-/// | another payload under a known id | duplicate | duplicate | refused |
+/// | The message has no id. | dead letter | error reply | error reply |
+/// | It has no handler, cannot be decoded or is rejected. | dead letter | dead letter | error reply |
+/// | The handler fails. | counted and retried | counted and nacked; parked from the fourth attempt | error reply |
+/// | The handler asks for a delay. | retried after the delay | parked | nacked |
+/// | There is an outage. | waits | waits | waits as long as the client does |
+/// | Every message fails permanently. | the circuit breaker opens | processing continues | processing continues |
+/// | A copy is in flight. | waits | waits, or is nacked | error reply |
+/// | A known id arrives with a different payload. | duplicate | duplicate | error reply |
 ///
-/// "Refused" is a nack with a [`Reply`] that says why. Nothing is written for it. A source whose peer waits can
-/// [delay](crate::Capabilities::max_delay) without limit, and does not count nacks.
+/// An error reply is a nack with a [`Reply`] that gives the reason. Nothing is written to the database for it.
+///
+/// A source whose peer is a `Sender` or `Client` supports an unlimited [delay](crate::Capabilities::max_delay) and does
+/// not count nacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Peer {
-    /// It keeps a message until the ack, however long that takes.
+    /// A broker, which keeps each message until it is acked.
     Broker,
-    /// It waits to hear that its message is safe, and may send it again: a webhook.
+    /// The sender of a webhook, which waits for confirmation that its message is durable and may send it again.
     Sender,
-    /// It waits for the handler's [`Response`] and decides by it. So nothing is kept to be run later.
+    /// An API client, which waits for the handler's [`Response`] and acts on it. Its requests are never retried in the
+    /// background.
     Client,
 }
 
-/// What a peer that waits is told besides the disposition; see [`Settle::reply`](crate::Settle::reply).
+/// The reply that a waiting peer receives with the ack or nack. See [`Settle::reply`](crate::Settle::reply).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reply {
-    /// What the handler answered, now or the first time. The only reply that comes with an ack.
+    /// The handler's response, or the stored response if this is a duplicate. This is the only reply sent with an ack.
     Response(Response),
-    /// The message has no id or no handler, or cannot be decoded. The text says which, and quotes nothing of the payload.
+    /// The message has no id or no handler, or cannot be decoded. The text gives the reason without quoting the
+    /// payload.
     Invalid(String),
-    /// The handler [rejected](crate::HandlerError::reject) it.
+    /// The handler [rejected](crate::HandlerError::reject) the message.
     Rejected,
-    /// Another payload was processed under its id.
+    /// A message with the same id and a different payload was already processed.
     PayloadMismatch,
-    /// A copy is in work.
+    /// A copy of the message is in flight.
     InProgress,
     /// The handler failed.
     Failed,

@@ -1,11 +1,11 @@
-//! What only one source of an inbox may use at a broker.
+//! Broker resources that the sources of an inbox must not share.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-/// Something at a broker that two sources of one inbox must not share, such as a queue or the name of a member.
+/// A broker resource that two sources of one inbox must not share, such as a queue or a group member's name.
 ///
-/// Two reservations are of the same thing if they are equal. `Display` gives the description.
+/// Two reservations conflict if they are equal. `Display` prints the description.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Reservation {
     broker: u64,
@@ -13,8 +13,10 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// `broker` tells one broker from another and is never shown, so it may hold credentials. `description` continues
-    /// "the sources `a` and `b` share ..." with the thing, the harm and the remedy.
+    /// Creates a reservation.
+    ///
+    /// `broker` identifies the broker. It is never displayed, so it may contain credentials. `description` completes
+    /// the sentence "the sources `a` and `b` share ...", and should name the resource, the consequence and the remedy.
     pub fn new(broker: impl Hash, description: impl Into<String>) -> Self {
         let mut hasher = DefaultHasher::new();
         broker.hash(&mut hasher);

@@ -1,4 +1,4 @@
-//! Telling the broker what became of its deliveries.
+//! Acking and nacking deliveries.
 
 use std::time::Duration;
 
@@ -7,99 +7,112 @@ use async_trait::async_trait;
 use super::reply::Reply;
 use crate::error::BoxError;
 
-/// Settles the deliveries of one assignment.
+/// The half of an [`Assignment`](crate::Assignment) that acks and nacks its deliveries.
 ///
-/// # Many at once
+/// # Settling in batches
 ///
-/// The runtime settles in one call whatever one transaction made durable, and several workers call at the same time. How
-/// that goes over the wire is the adapter's choice, within these rules:
+/// The runtime settles all deliveries of a transaction in one call, and several workers call concurrently. The adapter
+/// chooses which requests to send to the broker, subject to these rules:
 ///
-/// 1. **Nothing is settled whose token is not in a call.** A request that reaches further than its own message goes only as
-///    far as everything before is settled too, by this call or an earlier one. What is still in flight ends it.
-/// 2. **The order in which work ends is any order.** The dispositions of a call are neither sorted nor without gaps.
-/// 3. **Deciding and sending are one step.** Nothing of another call may come between the moment at which the adapter
-///    decides what a request covers and the moment at which its place on the wire is fixed. The runtime may also drop the
-///    future at its time limit: a delivery that was decided about must then have been sent, or count as unsettled.
-/// 4. **Each disposition has an answer of its own**, in the order of the call. `Ok` says that nothing is left for the caller to
-///    do. It does not promise that the message never comes again.
+/// 1. **Settle a delivery only after its token was passed to a call.** A cumulative request may cover only deliveries
+///    from this call or earlier ones. It must stop before the first delivery that is still in flight.
+/// 2. **Accept any order.** The dispositions of a call are not sorted, and may have gaps.
+/// 3. **Build and send each request atomically.** No other call may intervene between deciding which deliveries a
+///    request covers and fixing its position on the wire. The runtime may also drop the future when its timeout
+///    expires. Each delivery must then either have been sent or still count as unsettled.
+/// 4. **Return one result per disposition,** in the same order. `Ok` means that the caller has nothing left to do. It
+///    does not guarantee that the message will not be redelivered.
 ///
-/// | broker | a request settles | so the adapter |
-/// |---|---|---|
-/// | AMQP 0-9-1 | one delivery, or (`multiple`) all up to a delivery tag of the channel | acks the run from the lowest unsettled tag on in one frame, the rest one by one; a tag that is settled already would close the channel |
-/// | Kafka | all records of a partition below an offset | keeps, for each partition, which records are done, and commits behind the longest run from the last commit on. A record behind one that is in flight is answered `Ok` and goes out when the run reaches it; a nack ends the run until the record was read again and is done |
-/// | SQS | up to ten receipt handles, each with its own result | sends tens, and tries again what failed for the server's reasons. A nack is answered by its own result. An ack is answered `Ok` and goes out with those of other calls |
-/// | JetStream, Redis | one message each, or a list of them | sends them in one go |
+/// The built-in adapters work as follows:
+///
+/// - **AMQP 0-9-1** acks one delivery or, with `multiple`, all deliveries up to a tag. The adapter acks the consecutive
+///   tags from the lowest unsettled one in a single frame, and the rest individually. Acking a tag twice would close
+///   the channel.
+/// - **Kafka** commits all records of a partition below an offset. The adapter tracks which records are done, and
+///   commits up to the first one that is not. A record that follows an unfinished one returns `Ok` and is committed
+///   later. A nacked record holds back the offset until it has been read again and is done.
+/// - **SQS** settles up to ten receipt handles per request, each with its own result. The adapter retries entries that
+///   failed because of a server error. A nack returns its actual result. An ack returns `Ok` and is sent together with
+///   the acks of other calls.
+/// - **JetStream and Redis** settle one message or a list of messages per request. The adapter sends them all together.
 #[async_trait]
 pub trait Settle: Send + Sync {
-    /// Settles each delivery by its disposition and answers each, in order; see [many at once](Self#many-at-once).
+    /// Acks or nacks each delivery, and returns one result per delivery in the same order.
     ///
-    /// An assignment that is gone answers [`SettleError::Gone`]: the broker delivers the message again.
+    /// See [Settling in batches](Self#settling-in-batches) for the rules. If the assignment has ended, the result is
+    /// [`SettleError::Gone`] and the broker redelivers the message.
     async fn settle(
         &self,
         dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>>;
 
-    /// Notes what a [`Peer`](crate::Peer) that waits is to be told. It goes out with the delivery's disposition, which
-    /// follows, and not before. Of several, any will do. Never called for a broker.
+    /// Records the reply for a waiting [`Peer`](crate::Peer).
+    ///
+    /// The runtime settles the delivery afterward. Send the reply together with that ack or nack, never before it. If a
+    /// delivery gets several replies, send any one of them. This method is never called if the peer is a broker.
     fn reply(&self, token: &SettleToken, reply: Reply) {
         let _ = (token, reply);
     }
 
-    /// Whether the assignment is known to be gone: what it delivered is not worth starting any more, because
-    /// it can no longer be settled and comes again.
+    /// Returns `true` if the assignment is known to have ended.
+    ///
+    /// The runtime then starts no more of its deliveries, because they cannot be settled and will be redelivered.
     fn is_gone(&self) -> bool {
         false
     }
 
-    /// Whether this delivery is known to be revoked, although its assignment lives on: a partition of it went to another
-    /// member of the group, or its [client](crate::Peer::Client) waits no longer.
+    /// Returns `true` if this delivery is known to be revoked, even if its assignment is still active.
     ///
-    /// Asked before the delivery is started. On `true` the runtime neither starts nor settles it.
+    /// For example, its partition moved to another member of the group, or its [client](crate::Peer::Client) stopped
+    /// waiting. The runtime calls this before starting a delivery, and neither starts nor settles a revoked one.
     fn is_revoked(&self, token: &SettleToken) -> bool {
         let _ = token;
         self.is_gone()
     }
 }
 
-/// The right to settle one delivery once. Cannot be copied; [`Settle::settle`] consumes it.
+/// A token that settles one delivery. It cannot be cloned and [`Settle::settle`] consumes it, so it is used only once.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SettleToken(u64);
 
 impl SettleToken {
-    /// A token with the adapter's own number of the delivery.
+    /// Creates a token from the number that the adapter uses for the delivery.
     #[must_use]
     pub const fn new(number: u64) -> Self {
         Self(number)
     }
 
-    /// The adapter's number.
+    /// Returns the number that the adapter uses for the delivery.
     #[must_use]
     pub const fn number(&self) -> u64 {
         self.0
     }
 }
 
-/// What becomes of a delivery.
+/// The way to settle a delivery: ack or nack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Disposition {
-    /// The message is finished: processed, known, or kept as a dead letter.
+    /// Acknowledges the message, because it was processed, is a duplicate, or is stored in the database.
     Ack,
-    /// The broker shall deliver it again, no earlier than after `delay` where it can delay.
+    /// Asks the broker to redeliver the message.
     Nack {
-        /// At most [`Capabilities::max_delay`](crate::Capabilities::max_delay); `None`: at once.
+        /// The minimum time until the redelivery, or `None` to redeliver immediately. It never exceeds
+        /// [`Capabilities::max_delay`](crate::Capabilities::max_delay).
         delay: Option<Duration>,
     },
 }
 
-/// Why a delivery was not settled. Never an error of its message: it comes again and is then a duplicate.
+/// The error returned when a delivery could not be settled.
+///
+/// This does not count against the message. The broker redelivers it, and it is skipped if it was already processed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SettleError {
-    /// The assignment ended before; the token is revoked.
-    #[error("the assignment is gone; the broker delivers the message again")]
+    /// The assignment has ended, so the token is revoked.
+    #[error("the assignment has ended; the broker will redeliver the message")]
     Gone,
-    /// The broker refused or could not be asked.
+    /// The broker rejected the request or was unreachable.
     #[error("the delivery was not settled")]
     Failed(#[source] BoxError),
 }

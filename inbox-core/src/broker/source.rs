@@ -13,122 +13,128 @@ use super::settle::Settle;
 use crate::error::BoxError;
 use crate::message::IdSource;
 
-/// A place that messages come from: a queue, a topic, a stream.
+/// A source of messages, such as a queue, topic or stream.
 ///
-/// A source is a description; [`Source::open`] connects. The runtime opens it again, with back-off, whenever
-/// an [`Assignment`] ended, so an adapter neither reconnects by itself nor hides that a connection was lost.
+/// A `Source` only holds configuration, and [`Source::open`] connects. Whenever an [`Assignment`] ends, the runtime
+/// opens the source again, with backoff. An adapter must therefore report a lost connection instead of reconnecting.
 ///
 /// # The contract of an adapter
 ///
-/// An adapter is this trait, [`Deliveries`] and [`Settle`]. It keeps no message and decides nothing about one; it says
-/// what the broker does. The `inbox-conformance` crate tests it against a real broker.
+/// An adapter implements this trait, [`Deliveries`] and [`Settle`]. It reports the broker's behavior, and leaves
+/// storing messages and all decisions about them to the runtime. The `inbox-conformance` crate tests an adapter against
+/// a real broker.
 ///
-/// **Nothing is lost, nothing is settled early.** Only [`Disposition::Ack`](crate::Disposition::Ack) takes a message from the broker. The adapter
-/// consumes without any automatic ack, position or commit. What an assignment leaves behind, whether it was dropped,
-/// stopped or lost, comes again: to the next assignment, at the latest when the [lease](Capabilities::lease) of a dead one
-/// is over. A delivery that the client library has buffered and nobody took is left behind like any other.
+/// **Never ack automatically.** Only [`Disposition::Ack`](crate::Disposition::Ack) may remove a message from the
+/// broker, so turn off automatic acks and offset commits. When an assignment is dropped, stopped or lost, its unsettled
+/// messages must be redelivered to the next one, at the latest when their [lease](Capabilities::lease) expires. This
+/// includes messages that the client library buffered but never yielded.
 ///
-/// **"Not acked" is not "redelivered".** Many brokers deliver nothing again while a connection lives. So the runtime ends
-/// every delivery in an ack, in a nack, or keeps it and tries it again from memory. It nacks only
-/// where the broker can delay ([`max_delay`](Capabilities::max_delay)), when a
-/// [`settle_window`](Capabilities::settle_window) is half over, and at a shutdown. Where nacks are counted against a
-/// message ([`counts_nacks`](Capabilities::counts_nacks)), none is made for an outage or for a copy in flight
-/// elsewhere. A nack is never a rejection: the inbox keeps the dead letters, so the adapter never tells the broker to
-/// drop or to move a message.
+/// **Expect explicit nacks.** Many brokers do not redeliver an unacknowledged message while the connection is open. The
+/// runtime therefore acks each delivery, nacks it, or retries it from memory. It nacks only if the broker supports a
+/// [delay](Capabilities::max_delay), when half of the [settle window](Capabilities::settle_window) has passed, or at
+/// shutdown. If the broker [counts nacks](Capabilities::counts_nacks), the runtime does not nack because of an outage
+/// or because a copy is in flight elsewhere. A nack is never a rejection. The inbox stores its own dead letters, so the
+/// adapter must never tell the broker to drop or move a message.
 ///
-/// **A broker's counter proves nothing about the handler.** It also grows when a connection drops. It and the flag
-/// [`redelivered`](Delivery::redelivered) only let the runtime count, before the handler starts, what may have ended a
-/// process; they are never compared with `max_attempts`. A limit of the broker that such redeliveries can reach is among
-/// the problems of [`inspect`](Self::inspect).
+/// **Report delivery limits.** A broker's delivery count also increases when a connection drops, so it is never
+/// compared with `max_attempts`. The runtime uses the count and the [`redelivered`](Delivery::redelivered) flag only to
+/// detect messages that may have crashed a process. If such redeliveries can reach a limit of the broker, report that
+/// limit as a problem in [`inspect`](Self::inspect).
 ///
-/// **Tokens belong to their assignment.** A token that is revoked, unknown or used settles nothing, neither here nor on the
-/// next assignment: a delivery tag, which starts again with each channel, cannot serve as a token. The numbers of an adapter are its
-/// own, for example from a counter of the process; a position in a log, which always means the same record, will do.
+/// **Tie tokens to their assignment.** A revoked, unknown or used token must settle nothing, on this assignment or a
+/// later one. A delivery tag is not a valid token, because tags restart on each channel. Use a process-wide counter,
+/// for example, or a position in a log, which always refers to the same record.
 ///
-/// **The runtime owns reconnection.** [`Deliveries::next`] answers an error when the assignment is lost, also while the
-/// prefetch is used up, and nothing afterwards; the client library's own recovery is switched off, or the end of its session
-/// is reported. From then on [`Settle::settle`] answers [`SettleError::Gone`](crate::SettleError::Gone), and [`Settle::is_gone`] is `true`, so that what
-/// waits is not started any more.
+/// **Leave reconnecting to the runtime.** When the assignment is lost, [`Deliveries::next`] must return an error, even
+/// if the prefetch limit is reached, and yield nothing afterward. Turn off the client library's automatic recovery, or
+/// report the end of its session. From then on, [`Settle::settle`] returns
+/// [`SettleError::Gone`](crate::SettleError::Gone) and [`Settle::is_gone`] returns `true`, so that queued deliveries
+/// are not started.
 ///
-/// **Back-pressure is the prefetch.** An assignment never has more than `prefetch` deliveries unsettled, over all
-/// partitions. A client library that fetches more keeps it to itself. A broker that expects polling is polled by the adapter
-/// while nothing is taken.
+/// **Respect the prefetch limit.** An assignment must never have more than `prefetch` unsettled deliveries, across all
+/// partitions. If the client library fetches more, hold them back. If the broker expects regular polling, keep polling
+/// while the runtime takes no deliveries.
 ///
-/// **The adapter keeps what is in flight.** Where the broker wants heartbeats ([`lease`](Capabilities::lease)) a task of
-/// the adapter gives them, at a third of the lease or more often, while the token is unsettled and the assignment lives. They
-/// end with the assignment, so that the messages of a process that died come again.
+/// **Send heartbeats.** If the broker has a [lease](Capabilities::lease), renew it for every unsettled delivery from a
+/// background task, at least three times per lease period. Stop when the assignment ends, so that the messages of a
+/// dead process are redelivered.
 ///
-/// **Several consumers are one delivery.** The runtime runs them all and settles once when the last one is done. When one of
-/// them has parked or dead-lettered the message, the delivery is acked in the end and never nacked.
+/// **Yield each message once for all consumers.** The runtime runs every consumer and settles the delivery when the
+/// last one finishes. If any of them parked or dead-lettered the message, the delivery is eventually acked and never
+/// nacked.
 ///
-/// **Order** is that of [`Envelope::key`](crate::Envelope::key), for a source that [says so](Capabilities::orders_by_key): messages with one key
-/// run one after another within the process. It ends with a failure: a message that waits for its next attempt lets
-/// the next one of its key pass, and a nack changes the order at most brokers. The adapter orders nothing by itself.
+/// **Leave ordering to the runtime.** If the source sets [`orders_by_key`](Capabilities::orders_by_key), messages with
+/// the same [`Envelope::key`](crate::Envelope::key) run sequentially within the process. A failure breaks this order:
+/// later messages overtake one that is waiting for a retry, and most brokers reorder a nacked message.
 ///
-/// **What a server writes itself is no message.** The adapter settles markers of deletions and transactions, and delivers
-/// none of them.
+/// **Skip control records.** Settle the deletion markers and transaction markers that the server writes, and do not
+/// yield them.
 ///
-/// **Bytes stay bytes.** The payload is what the producer sent, an empty one included. An id that is missing stays missing:
-/// no delivery tag, position or broker-made id takes its place unless the user asked for it. What the client library cannot
-/// carry becomes an id that is refused, never another one.
+/// **Do not alter messages.** Pass on the payload exactly as the producer sent it, even if it is empty. If the id is
+/// missing, do not substitute a delivery tag, an offset or a broker-assigned id, unless the user opted in. If the
+/// client library cannot represent an id, yield an invalid id, never a different valid one.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a source of messages",
     label = "not a source",
-    note = "a source is made by one of `inbox_runtime::brokers`, for example `RabbitMq::new(\"amqp://localhost\").queue(\"orders\")`"
+    note = "create a source with one of the adapters in `inbox_runtime::brokers`, for example `RabbitMq::new(\"amqp://localhost\").queue(\"orders\")`"
 )]
 #[async_trait]
 pub trait Source: Send + Sync + 'static {
-    /// The messaging system, in OpenTelemetry's words (`rabbitmq`, `kafka`, ...).
+    /// Returns OpenTelemetry's name for the messaging system, such as `rabbitmq` or `kafka`.
     fn system(&self) -> &'static str;
 
-    /// What the broker behind it can do, as far as that is known without asking it.
+    /// Returns the capabilities that are known without contacting the broker.
     fn capabilities(&self) -> Capabilities;
 
-    /// Where this source looks for a message's id, in order.
+    /// Returns the places to search for a message's id, in order.
     fn id_sources(&self) -> Vec<IdSource>;
 
-    /// What is wrong with the configuration, each finding naming the value and the remedy. Connects nowhere.
+    /// Validates the configuration without connecting. Each returned problem names the value and the remedy.
     fn problems(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// What no other source of the inbox may use; nothing by default. Connects nowhere.
+    /// Returns the resources that no other source of the inbox may use, without connecting. Defaults to none.
     fn reservations(&self) -> Vec<Reservation> {
         Vec::new()
     }
 
-    /// Asks the broker what it alone knows, such as how long it keeps its messages, and changes nothing there.
+    /// Reads the broker's settings, such as its retention, without changing them.
     ///
-    /// Asked when the inbox is built, and before each [`open`](Self::open): what is wrong by then refuses the start, or
-    /// keeps the source closed until it is fixed. The default does not contact the broker. An adapter that learns nothing beyond its
-    /// [`capabilities`](Self::capabilities) leaves it as it is.
+    /// The runtime calls this when the inbox is built, where a problem fails the build. It calls it again before each
+    /// [`open`](Self::open), where a problem keeps the source closed until it is fixed. The default implementation
+    /// returns [`capabilities`](Self::capabilities) without contacting the broker.
     ///
     /// # Errors
     ///
-    /// [`SourceError`] when the broker cannot be asked: the start goes on with [`capabilities`](Self::capabilities), since
-    /// the broker may come later than its consumers do.
+    /// Returns an error if the broker is unreachable. Startup then continues with [`capabilities`](Self::capabilities),
+    /// because a broker may start later than its consumers.
     async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         Ok(BrokerInfo::new(self.capabilities()))
     }
 
     /// Connects and starts consuming, with at most `prefetch` unsettled deliveries.
     ///
-    /// May be dropped at every await point, and is called any number of times, also for several assignments that live at
-    /// the same time. Dropping both halves of an assignment ends it, without an await.
+    /// This may be called any number of times, and several assignments may be active at the same time. Dropping both
+    /// halves of an assignment must end it.
     ///
     /// # Errors
     ///
-    /// [`SourceError`]; the runtime logs it and tries again.
+    /// Returns an error if the source cannot be opened. The runtime logs it and retries.
+    ///
+    /// # Cancel safety
+    ///
+    /// Implementations must be cancel safe. The runtime may drop the future at any await point.
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError>;
 }
 
-/// An open stream of deliveries together with the one way to settle them: a channel, a set of partitions.
+/// An open stream of deliveries and the handle that settles them, such as an AMQP channel or a set of partitions.
 ///
-/// When it is gone, its tokens are revoked: they settle nothing anywhere else.
+/// When an assignment ends, its tokens are revoked. They cannot be used with another assignment.
 pub struct Assignment {
-    /// Yields the deliveries.
+    /// The stream of deliveries.
     pub deliveries: Box<dyn Deliveries>,
-    /// Settles them.
+    /// The handle that settles them.
     pub settle: Arc<dyn Settle>,
 }
 
@@ -138,26 +144,32 @@ impl fmt::Debug for Assignment {
     }
 }
 
-/// The deliveries of one assignment.
+/// The half of an [`Assignment`] that yields its deliveries.
 #[async_trait]
 pub trait Deliveries: Send {
-    /// The next delivery; `None` when the assignment ended in an orderly way. Waits while `prefetch` deliveries are
-    /// unsettled, and is asked all the same, so that a loss is noticed.
+    /// Returns the next delivery, or `None` if the assignment ended normally.
     ///
-    /// Must be safe to drop at every await point: a delivery taken from the broker must not be lost with the
-    /// future.
+    /// Waits while `prefetch` deliveries are unsettled. The runtime still calls it then, in order to notice a lost
+    /// assignment.
     ///
     /// # Errors
     ///
-    /// [`SourceError`] when the assignment is lost; nothing more comes from it.
+    /// Returns an error if the assignment is lost. It yields no deliveries after that.
+    ///
+    /// # Cancel safety
+    ///
+    /// Implementations must be cancel safe. Dropping the future must not lose a delivery that was received from the
+    /// broker.
     async fn next(&mut self) -> Result<Option<Delivery>, SourceError>;
 
-    /// Stops taking new deliveries, while the ones taken can still be settled. What nobody took goes back to the broker,
-    /// for others to have it at once. Further calls do nothing.
+    /// Stops receiving deliveries. Those already yielded can still be settled.
+    ///
+    /// Buffered messages go back to the broker, so that other consumers can receive them immediately. Calling this
+    /// again has no effect.
     async fn stop(&mut self) {}
 }
 
-/// Why a source cannot be opened, or an assignment was lost.
+/// The error returned when a source cannot be opened or an assignment is lost.
 #[derive(thiserror::Error)]
 #[error("{what}")]
 pub struct SourceError {
@@ -169,7 +181,7 @@ pub struct SourceError {
 crate::debug_in_words!(SourceError);
 
 impl SourceError {
-    /// An error that says what was tried.
+    /// Creates an error that describes the failed operation.
     pub fn new(what: impl Into<String>) -> Self {
         Self {
             what: what.into(),
@@ -177,7 +189,7 @@ impl SourceError {
         }
     }
 
-    /// An error with its cause.
+    /// Creates an error that describes the failed operation and has an underlying cause.
     pub fn with_source(what: impl Into<String>, source: impl Into<BoxError>) -> Self {
         Self {
             what: what.into(),

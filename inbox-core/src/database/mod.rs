@@ -1,4 +1,4 @@
-//! The little that a handler's transaction needs to know about each database. All other SQL is in `inbox-runtime`.
+//! The database-specific code that a handler's transaction needs. All other SQL is in `inbox-runtime`.
 
 pub mod errors;
 #[cfg(feature = "mysql")]
@@ -18,6 +18,8 @@ use crate::tables::{TableKind, Tables};
 ///
 /// Use it as a bound in code that is generic over [`Tx`](crate::Tx). The trait is sealed.
 ///
+/// # Examples
+///
 /// ```
 /// use inbox_core::{Database, Tx};
 ///
@@ -27,8 +29,8 @@ use crate::tables::{TableKind, Tables};
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot hold an inbox",
-    label = "not a database of sqlx 0.9, or its feature of this framework is off",
+    message = "`{Self}` is not a supported database",
+    label = "not an sqlx 0.9 database, or its feature is not enabled",
     note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)",
     note = "if you wrote one of these, it is from another version of sqlx: depend on `sqlx = \"0.9\"`, and see `cargo tree -d`"
 )]

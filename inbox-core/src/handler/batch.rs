@@ -11,12 +11,15 @@ use super::outcome::{CallError, DecodeError, ExtractError};
 use super::state::{Requirements, SharedState};
 use crate::message::MessageId;
 
-/// Messages that a handler processes together, in one transaction: each of them new to its consumer and decoded, in
-/// the order in which they came, and at least one.
+/// The messages that a batch handler processes in one transaction.
 ///
-/// The parameter of a handler with the option `batch(max = ..)`. What was processed before and what cannot be decoded
-/// is not in it. When the handler fails, the batch is rolled back and tried again in halves, until the message that
-/// does not work is alone.
+/// A handler with the option `batch(max = ..)` takes a `Batch` as its first parameter. It contains at least one
+/// message, in arrival order. Duplicates and messages that cannot be decoded are left out.
+///
+/// If the handler fails, the transaction is rolled back and the batch is split in half and retried, until the failing
+/// message is isolated.
+///
+/// # Examples
 ///
 /// ```
 /// use inbox_core::{Batch, MessageId};
@@ -24,14 +27,14 @@ use crate::message::MessageId;
 /// struct Payment { account: i64, cents: i64 }
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// // In a unit test; the runtime makes them otherwise.
+/// // The runtime creates batches. In a unit test, collect one from ids and messages.
 /// let payments: Batch<Payment> = [
 ///     (MessageId::new("p-1")?, Payment { account: 7, cents: 100 }),
 ///     (MessageId::new("p-2")?, Payment { account: 8, cents: 250 }),
 /// ]
 /// .into_iter()
 /// .collect();
-/// // One array for each column, for `unnest($1, $2)`.
+/// // Build one array per column, to bind to `unnest($1, $2)`.
 /// let accounts: Vec<i64> = payments.iter().map(|payment| payment.account).collect();
 /// let ids: Vec<&str> = payments.iter().map(|payment| payment.id().as_str()).collect();
 /// # assert_eq!((accounts, ids), (vec![7, 8], vec!["p-1", "p-2"]));
@@ -50,13 +53,13 @@ pub struct Batched<M> {
 }
 
 impl<M> Batched<M> {
-    /// The id under which the message is claimed.
+    /// Returns the message's id.
     #[must_use]
     pub const fn id(&self) -> &MessageId {
         &self.id
     }
 
-    /// The message alone.
+    /// Returns the message without its id.
     #[must_use]
     pub fn into_message(self) -> M {
         self.message
@@ -78,24 +81,24 @@ impl<M> DerefMut for Batched<M> {
 }
 
 impl<M> Batch<M> {
-    /// The number of messages.
+    /// Returns the number of messages.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none, which the runtime never hands to a handler.
+    /// Returns `true` if the batch has no messages. The runtime never passes an empty batch to a handler.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The messages in the order in which they came.
+    /// Returns an iterator over the messages, in arrival order.
     pub fn iter(&self) -> slice::Iter<'_, Batched<M>> {
         self.0.iter()
     }
 
-    /// The messages, changeable: to sort them, for example.
+    /// Returns the messages as a mutable slice, for example to sort them.
     #[must_use]
     pub fn as_mut_slice(&mut self) -> &mut [Batched<M>] {
         &mut self.0
@@ -127,18 +130,19 @@ impl<'a, M> IntoIterator for &'a Batch<M> {
     }
 }
 
-/// What the first parameter of a handler with the option `batch` can be: [`Batch`] of a [`Message`].
+/// The first parameter of a batch handler. Implemented for [`Batch<M>`] where `M` is a [`Message`].
 #[diagnostic::on_unimplemented(
     message = "a handler with `batch(..)` takes `Batch<M>`, found `{Self}`",
     label = "not a batch",
     note = "write `Batch<M>`, where `M` is the type of one message, or remove `batch(..)` from the attribute"
 )]
 pub trait Messages: Sized {
-    /// Decodes the messages of a call.
+    /// Decodes the messages of a batch.
     ///
     /// # Errors
     ///
-    /// [`CallError::Decode`] for a single one, [`CallError::DecodeBatch`] where they are several.
+    /// Returns [`CallError::DecodeBatch`] with the positions of the messages that cannot be decoded. If the batch has
+    /// only one message, returns [`CallError::Decode`] instead.
     fn decode_all(incoming: &[Incoming<'_>]) -> Result<Self, CallError>;
 }
 
@@ -164,9 +168,10 @@ impl<M: Message> Messages for Batch<M> {
     }
 }
 
-/// What the first parameter of a handler without the option `batch` can be: every [`Message`].
+/// The first parameter of a handler without the `batch` option. Implemented for every [`Message`].
 ///
-/// The attribute asks for it instead of [`Message`] where the parameter is spelled `Batch<..>`.
+/// The attribute uses this bound instead of [`Message`] when the parameter is written as `Batch<..>`, to give a clearer
+/// compile error.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` needs the option `batch`",
     label = "this handler takes one message",
@@ -177,7 +182,7 @@ pub trait SingleMessage: Sized {
     ///
     /// # Errors
     ///
-    /// Those of [`Message::decode`].
+    /// Returns the error of [`Message::decode`].
     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError>;
 }
 
@@ -188,24 +193,39 @@ impl<T: Message> SingleMessage for T {
     }
 }
 
-/// A type that a handler with the option `batch` can take as a parameter behind the transaction.
+/// An extractor for batch handlers: a type that they can take as a parameter after the transaction.
+///
+/// This is the batch equivalent of [`FromDelivery`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// struct TotalBytes(usize);
+///
+/// impl FromBatch for TotalBytes {
+///     fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError> {
+///         Ok(TotalBytes(incoming.iter().map(|one| one.envelope().payload.len()).sum()))
+///     }
+/// }
+/// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not available to a handler with `batch(..)`",
     label = "not for a batch",
-    note = "a batch has no id, attempt or headers of its own: each message has its id (`for order in &orders {{ order.id() }}`), and what else came with a message is decoded by its `impl Message`",
-    note = "write `State<T>` for a value that the builder is given with `.state(..)`, or implement `FromBatch`"
+    note = "a batch has no id, attempt or headers of its own: get the id from each message (`for order in &orders {{ order.id() }}`), and read other metadata in an `impl Message` for the message type",
+    note = "write `State<T>` for a value passed to the builder's `.state(..)`, or implement `FromBatch`"
 )]
 pub trait FromBatch: Sized {
-    /// Says what the builder must be able to provide; asked once, before the first message.
+    /// Declares the state that this extractor needs, so that `build()` can check for it. Called once, at startup.
     fn requirements(requirements: &mut Requirements) {
         let _ = requirements;
     }
 
-    /// Makes the value for one call.
+    /// Extracts the value for one batch.
     ///
     /// # Errors
     ///
-    /// [`ExtractError`] is a fault of the configuration: the messages are kept and tried again.
+    /// Return an error only if the configuration is wrong. The messages are retried without counting an attempt.
     fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError>;
 }
 
@@ -217,7 +237,7 @@ impl<T: SharedState> FromBatch for State<T> {
     fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError> {
         match incoming.first() {
             Some(first) => Self::from_delivery(first),
-            None => Err(ExtractError::new("a batch without a message")),
+            None => Err(ExtractError::new("the batch is empty")),
         }
     }
 }

@@ -7,21 +7,36 @@ use super::outcome::DecodeError;
 
 /// A type that a handler can take as its message, decoded from the payload.
 ///
-/// Every type that serde can deserialize without borrowing is one, decoded as JSON from the
-/// [body](Incoming::body). A byte order mark is ignored, and an empty body is `null`, so `Option<T>` takes tombstones
-/// and events without data. A type with another encoding implements this trait itself.
+/// This trait is implemented for every type that implements `serde::de::DeserializeOwned`, by decoding the
+/// [body](Incoming::body) as JSON. A byte order mark is ignored. An empty body is decoded as `null`, so use `Option<T>`
+/// to accept tombstones and events without data.
+///
+/// For another format, implement this trait on a type that does not implement `Deserialize`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// struct Text(String);
+///
+/// impl Message for Text {
+///     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError> {
+///         String::from_utf8(incoming.body()?.into_owned()).map(Text).map_err(DecodeError::new)
+///     }
+/// }
+/// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the message of an inbox handler",
     label = "not decodable",
     note = "the first parameter is decoded from the body of the message: its type needs `#[derive(serde::Deserialize)]`",
-    note = "if `{Self}` is an extractor such as `State<T>`, it belongs behind the transaction"
+    note = "if `{Self}` is an extractor such as `State<T>`, move it after the transaction"
 )]
 pub trait Message: Sized {
     /// Decodes the message.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] sends the message to the dead letters: no retry can fix its bytes.
+    /// Returns an error if the payload is invalid. The message is then dead-lettered without a retry.
     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError>;
 }
 

@@ -9,9 +9,11 @@ use super::outcome::ExtractError;
 use super::state::{Requirements, SharedState};
 use crate::message::{Envelope, Headers, MessageId, hex};
 
-/// A type that a handler can take as a parameter behind the transaction.
+/// An extractor: a type that a handler can take as a parameter after the transaction.
 ///
-/// Implement it for your own types to hand them to handlers.
+/// Implement this trait to pass your own types to handlers.
+///
+/// # Examples
 ///
 /// ```
 /// use inbox_core::{ExtractError, FromDelivery, Incoming};
@@ -28,24 +30,44 @@ use crate::message::{Envelope, Headers, MessageId, hex};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not available to inbox handlers",
     label = "not an extractor",
-    note = "write `State<{Self}>` for a value that the builder is given with `.state(..)`, or implement `FromDelivery`",
-    note = "the message is the first parameter, and there is only one"
+    note = "write `State<{Self}>` for a value passed to the builder's `.state(..)`, or implement `FromDelivery`",
+    note = "a handler takes only one message, as its first parameter"
 )]
 pub trait FromDelivery: Sized {
-    /// Says what the builder must be able to provide; asked once, before the first message.
+    /// Declares the state that this extractor needs, so that `build()` can check for it. Called once, at startup.
     fn requirements(requirements: &mut Requirements) {
         let _ = requirements;
     }
 
-    /// Makes the value for one message.
+    /// Extracts the value for one message.
     ///
     /// # Errors
     ///
-    /// [`ExtractError`] is a fault of the configuration: the message is kept and tried again.
+    /// Return an error only if the configuration is wrong. The message is retried without counting an attempt, and is
+    /// never dead-lettered for this error.
     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError>;
 }
 
-/// A value of the application, given to the builder with `.state(..)` and cloned for each message.
+/// An extractor for application state that was passed to the builder's `state` method.
+///
+/// The value is looked up by its type and cloned for each call. Wrap it in an `Arc` if cloning is expensive. `build()`
+/// fails if a handler takes state that the builder does not have.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// #[derive(Clone)]
+/// struct Rates { percent: i64 }
+///
+/// #[inbox_handler(consumer = "commission")]
+/// async fn pay(order: Order, tx: &mut Tx<Postgres>, State(rates): State<Rates>) -> Result<(), HandlerError> {
+///     println!("commission: {}", order.cents * rates.percent / 100);
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct State<T>(pub T);
 
@@ -87,7 +109,22 @@ impl FromDelivery for Envelope {
     }
 }
 
-/// The number of this attempt: 1 for the first, one more for every counted failure before.
+/// An extractor for the number of the current attempt, starting at 1.
+///
+/// Only counted failures increase it. Retries after an outage or a transaction conflict do not.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(order: Order, tx: &mut Tx<Postgres>, Attempt(attempt): Attempt) -> Result<(), HandlerError> {
+///     println!("attempt {attempt}");
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attempt(pub u32);
 
@@ -97,14 +134,28 @@ impl FromDelivery for Attempt {
     }
 }
 
-/// A key for calls to outside services that is the same for every attempt at one message by one consumer,
-/// over restarts too, and different for any other consumer or message.
+/// An extractor that derives idempotency keys for calls to external services.
 ///
-/// What a handler does outside its transaction is not rolled back with it; a service that takes an
-/// idempotency key can still do it once. With [`Steps`](crate::Steps) the answer is remembered too, and no
-/// transaction waits for the call.
+/// An external call is not rolled back with the transaction, so a retry repeats it. If the service accepts an
+/// idempotency key, it can recognize the repeat. The key depends only on the consumer, the message id and the step
+/// name, so it stays the same across attempts and restarts.
 ///
-/// A replay has the same key as the first run, so a service that still remembers it does not act again.
+/// A replay also uses the same key, so a service that still remembers the key does not act again.
+///
+/// [`Steps`](crate::Steps) also stores the result of each call, and does not hold a transaction open during it.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// # async fn charge_card(_: i64, _: String) -> Result<(), HandlerError> { Ok(()) }
+/// #[inbox_handler(consumer = "billing", own_transaction = true)]
+/// async fn bill(order: Order, tx: &mut Tx<Postgres>, key: IdempotencyKey) -> Result<(), HandlerError> {
+///     charge_card(order.cents, key.step("charge")).await
+/// }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey {
     consumer: String,
@@ -112,7 +163,7 @@ pub struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// The key of a consumer's work on a message.
+    /// Creates the key for a consumer and a message id, for example to call a handler in a unit test.
     #[must_use]
     pub fn new(consumer: &str, message_id: &str) -> Self {
         Self {
@@ -121,12 +172,23 @@ impl IdempotencyKey {
         }
     }
 
-    /// The key of one call: 64 hexadecimal digits. Give each outside call in a handler a step name of its own.
+    /// Returns the idempotency key of one call, as 64 hexadecimal digits.
+    ///
+    /// Use a different step name for each external call in a handler.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let key = IdempotencyKey::new("billing", "order-17");
+    /// assert_eq!(key.step("charge").len(), 64);
+    /// assert_ne!(key.step("charge"), key.step("refund"));
+    /// ```
     #[must_use]
     pub fn step(&self, step: &str) -> String {
         let mut hash = Sha256::new();
         for part in [&*self.consumer, &*self.message_id, step] {
-            // Lengths first, so that no two different triples feed the same bytes.
+            // The length prefix keeps different triples from producing the same bytes.
             hash.update((part.len() as u64).to_be_bytes());
             hash.update(part);
         }

@@ -1,4 +1,4 @@
-//! A handler as the runtime calls it.
+//! The trait through which the runtime calls a handler.
 
 use std::fmt;
 use std::future::Future;
@@ -13,11 +13,14 @@ use crate::database::Database;
 use crate::message::Response;
 use crate::tx::Tx;
 
-/// The future of one call of a handler, with its answer if it gives one.
+/// The future of a handler call. It resolves to the handler's response, if it returns one.
 pub type HandlerFuture<'a> =
     Pin<Box<dyn Future<Output = Result<Option<Response>, CallError>> + Send + 'a>>;
 
-/// A handler as the runtime sees it. [`HandlerFn`] is the one that [`macro@crate::inbox_handler`] makes.
+/// A message handler that the runtime can call.
+///
+/// [`macro@crate::inbox_handler`] creates a [`HandlerFn`], which implements this trait. Implement it yourself to write
+/// a handler without the attribute.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an inbox handler",
     label = "expected `name::handler()`",
@@ -27,40 +30,42 @@ pub trait Handler: Send + Sync + 'static {
     /// The database whose transaction the handler takes.
     type Db: Database;
 
-    /// Everything that the attribute said. Asked once, before the first message.
+    /// Returns the handler's options. Called once, at startup.
     fn spec(&self) -> HandlerSpec;
 
-    /// What the parameters need from the builder. Asked once, before the first message.
+    /// Declares the state that the handler needs, so that `build()` can check for it. Called once, at startup.
     fn requirements(&self, requirements: &mut Requirements);
 
-    /// Decodes, extracts and runs the handler in the open transaction.
+    /// Decodes the messages, runs the extractors and calls the handler in the open transaction.
     ///
-    /// A handler of single messages gets exactly one; the slice is there for handlers of batches.
+    /// `incoming` has exactly one element unless this is a batch handler.
     fn call<'a>(
         &'a self,
         incoming: &'a [Incoming<'_>],
         tx: &'a mut Tx<Self::Db>,
     ) -> HandlerFuture<'a>;
 
-    /// Takes the place of [`call`](Self::call) for a handler that [has steps](HandlerSpec::has_steps).
+    /// Calls a handler that [has steps](HandlerSpec::has_steps). The runtime uses this instead of [`call`](Self::call).
     fn call_with_steps(
         &self,
         incoming: &[Incoming<'_>],
         steps: Steps<Self::Db>,
     ) -> HandlerFuture<'static> {
         let _ = (incoming, steps);
-        failed_call("the handler takes no steps")
+        failed_call("the handler does not take `Steps`")
     }
 }
 
-/// The future of a call that cannot be made.
+/// Returns a future that fails with a configuration error.
 pub(super) fn failed_call(why: &'static str) -> HandlerFuture<'static> {
     Box::pin(std::future::ready(Err(ExtractError::new(why).into())))
 }
 
-/// What `name::handler()` returns: the function, and what its attribute said.
+/// A handler function and its options, as returned by `name::handler()`.
 ///
-/// Handlers on one database are of one type.
+/// All handlers for the same database have the same type, so you can put them in a collection.
+///
+/// # Examples
 ///
 /// ```
 /// # #[cfg(feature = "postgres")] {
@@ -95,10 +100,10 @@ enum Call<Db: Database> {
     WithSteps(StepsFn<Steps<Db>>),
 }
 
-/// Decodes, extracts and runs a function that takes `&mut T`.
+/// Calls a handler that takes its transaction as `&mut T`.
 type CallFn<T> = for<'a> fn(&'a [Incoming<'_>], &'a mut T) -> HandlerFuture<'a>;
 
-/// The same for one that takes `T`.
+/// Calls a handler that takes its steps as `T`.
 type StepsFn<T> = fn(&[Incoming<'_>], T) -> HandlerFuture<'static>;
 
 #[diagnostic::do_not_recommend]
@@ -119,7 +124,7 @@ impl<Db: Database> Handler for HandlerFn<Db> {
         match self.call {
             Call::InTx(call) => call(incoming, tx),
             Call::WithSteps(_) => {
-                failed_call("the handler takes steps, and was given a transaction")
+                failed_call("the handler takes `Steps`, but was given a transaction")
             }
         }
     }
@@ -131,7 +136,7 @@ impl<Db: Database> Handler for HandlerFn<Db> {
     ) -> HandlerFuture<'static> {
         match self.call {
             Call::WithSteps(call) => call(incoming, steps),
-            Call::InTx(_) => failed_call("the handler takes no steps"),
+            Call::InTx(_) => failed_call("the handler does not take `Steps`"),
         }
     }
 }
@@ -144,18 +149,18 @@ impl<Db: Database> fmt::Debug for HandlerFn<Db> {
     }
 }
 
-/// The type of a handler's second parameter, behind its `&mut`.
+/// The transaction type that a handler's second parameter borrows. Implemented only for [`Tx`].
 #[diagnostic::on_unimplemented(
     message = "the second parameter of an inbox handler must be `&mut Tx<DB>`, found `&mut {Self}`",
     label = "not an inbox transaction",
-    note = "write `&mut Tx<Postgres>`, `&mut Tx<MySql>` or `&mut Tx<Sqlite>`; it is an executor of sqlx and dereferences to the connection",
+    note = "write `&mut Tx<Postgres>`, `&mut Tx<MySql>` or `&mut Tx<Sqlite>`; it is an sqlx executor and dereferences to the connection",
     note = "statements run through anything else are not rolled back together with the claim"
 )]
 pub trait HandlerTx: Sized + Sealed {
     /// The database.
     type Db: Database;
 
-    /// The handler that takes this transaction. The generated code asks for the type by it.
+    /// Creates a handler. Generated code calls this through the parameter's type.
     #[doc(hidden)]
     fn handler(
         spec: HandlerSpec,
@@ -164,7 +169,7 @@ pub trait HandlerTx: Sized + Sealed {
     ) -> HandlerFn<Self::Db>;
 }
 
-/// Not exported, so that only [`Tx`] is a [`HandlerTx`], and only [`Steps`] a [`HandlerSteps`].
+/// Not exported, so that only [`Tx`] implements [`HandlerTx`] and only [`Steps`] implements [`HandlerSteps`].
 pub trait Sealed {}
 
 impl<Db: Database> Sealed for Tx<Db> {}
@@ -185,17 +190,17 @@ impl<Db: Database> HandlerTx for Tx<Db> {
     }
 }
 
-/// The type of a handler's second parameter, where it is passed by value.
+/// The type of a handler's second parameter if it is passed by value. Implemented only for [`Steps`].
 #[diagnostic::on_unimplemented(
     message = "the second parameter of an inbox handler must be `&mut Tx<DB>` or `Steps<DB>`, found `{Self}`",
-    label = "not the steps of the inbox",
+    label = "not the inbox's `Steps`",
     note = "write `Steps<Postgres>`, `Steps<MySql>` or `Steps<Sqlite>`, with `Steps` from this framework"
 )]
 pub trait HandlerSteps: Sized + Sealed {
     /// The database.
     type Db: Database;
 
-    /// The handler that takes these steps. The generated code asks for the type by it.
+    /// Creates a handler. Generated code calls this through the parameter's type.
     #[doc(hidden)]
     fn handler(
         spec: HandlerSpec,

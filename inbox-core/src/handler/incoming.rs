@@ -6,7 +6,9 @@ use super::outcome::DecodeError;
 use super::state::StateMap;
 use crate::message::{ConsumerName, Envelope, MessageId};
 
-/// What decoding and extractors see of the message in flight.
+/// The message being handled and its context, as passed to decoders and extractors.
+///
+/// See [`Message`](crate::Message) and [`FromDelivery`](crate::FromDelivery) for examples.
 #[derive(Debug, Clone, Copy)]
 pub struct Incoming<'a> {
     envelope: &'a Envelope,
@@ -18,7 +20,18 @@ pub struct Incoming<'a> {
 }
 
 impl<'a> Incoming<'a> {
-    /// Puts a view together; a unit test of an extractor uses it too.
+    /// Creates an `Incoming` from its parts, for example to unit test an extractor.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let (envelope, state) = (Envelope::new("{}"), StateMap::new());
+    /// let (id, consumer) = (MessageId::new("order-17")?, ConsumerName::new("billing")?);
+    /// let incoming = Incoming::new(&envelope, &id, &consumer, "orders", 1, &state);
+    /// assert_eq!(Attempt::from_delivery(&incoming)?, Attempt(1));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub const fn new(
         envelope: &'a Envelope,
@@ -38,47 +51,47 @@ impl<'a> Incoming<'a> {
         }
     }
 
-    /// The message as its producer made it.
+    /// Returns the message as its producer sent it.
     #[must_use]
     pub const fn envelope(&self) -> &'a Envelope {
         self.envelope
     }
 
-    /// The id under which the message is claimed.
+    /// Returns the id under which the message is claimed.
     #[must_use]
     pub const fn id(&self) -> &'a MessageId {
         self.id
     }
 
-    /// The consumer that handles it.
+    /// Returns the name of the consumer that is handling the message.
     #[must_use]
     pub const fn consumer(&self) -> &'a ConsumerName {
         self.consumer
     }
 
-    /// The name of the source that delivered it, as given to the builder.
+    /// Returns the name of the source that delivered the message, as passed to the builder.
     #[must_use]
     pub const fn source(&self) -> &'a str {
         self.source
     }
 
-    /// The number of this attempt: 1 for the first, one more for every counted failure before.
+    /// Returns the number of the current attempt. It starts at 1, and only counted failures increase it.
     #[must_use]
     pub const fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// What the builder was given with `.state(..)`.
+    /// Returns the values that were passed to the builder's `state` method.
     #[must_use]
     pub const fn state(&self) -> &'a StateMap {
         self.state
     }
 
-    /// The bytes to decode: see [`Envelope::body`].
+    /// Returns the bytes to decode. See [`Envelope::body`].
     ///
     /// # Errors
     ///
-    /// Those of [`Envelope::body`], ready to be returned by a decoder.
+    /// Returns the error of [`Envelope::body`], wrapped in a [`DecodeError`].
     pub fn body(&self) -> Result<Cow<'a, [u8]>, DecodeError> {
         self.envelope.body().map_err(DecodeError::new)
     }

@@ -4,21 +4,21 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Isolation {
-    /// Each statement sees what was committed before it. Two handlers that read a row and then write it can
-    /// overwrite each other's update, unless they read it `FOR UPDATE`.
+    /// Each statement sees the data that was committed before it started. Two handlers that read a row and then write
+    /// it can overwrite each other's update, unless they read it `FOR UPDATE`.
     #[default]
     ReadCommitted,
-    /// A row that was read stays as it is, and no update is lost; conflicts are retried.
+    /// Rows do not change after they were read, and no update is lost. Conflicts are retried.
     ///
-    /// On MariaDB this switches `innodb_snapshot_isolation` on. A server without that setting, as MySQL, would lose
-    /// updates at its own level of this name, and runs [`Serializable`](Self::Serializable) instead.
+    /// On MariaDB, this enables `innodb_snapshot_isolation`. Servers without that setting, such as MySQL, can lose
+    /// updates at this level, so they use [`Serializable`](Self::Serializable) instead.
     RepeatableRead,
-    /// As if one transaction ran after another; conflicts are retried.
+    /// Transactions behave as if they ran one after another. Conflicts are retried.
     Serializable,
 }
 
 impl Isolation {
-    /// The level in SQL's words.
+    /// Returns the level's name in SQL, such as `READ COMMITTED`.
     #[must_use]
     pub const fn as_sql(self) -> &'static str {
         match self {

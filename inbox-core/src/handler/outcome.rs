@@ -1,17 +1,19 @@
-//! How a call of a handler can end.
+//! The results and errors of a handler call.
 
 use super::state::Requirements;
 use crate::error::{BoxError, HandlerError};
 use crate::message::{Response, without_values};
 
-/// A payload that could not be decoded.
+/// The error returned when a payload cannot be decoded. The message is dead-lettered.
 #[derive(Debug, thiserror::Error)]
 #[error("the payload cannot be decoded: {0}")]
 pub struct DecodeError(#[source] BoxError);
 
 impl DecodeError {
-    /// Wraps the decoder's error. Its text is logged, so it should not quote the payload; from a `serde_json::Error`
-    /// the values are removed.
+    /// Wraps a decoder's error.
+    ///
+    /// The error's text is logged, so it should not quote the payload. Payload values are removed automatically from a
+    /// `serde_json::Error`.
     pub fn new(source: impl Into<BoxError>) -> Self {
         let source: BoxError = source.into();
         match source.downcast_ref() {
@@ -21,37 +23,37 @@ impl DecodeError {
     }
 }
 
-/// A handler argument that could not be provided: a fault of the configuration, never of the message.
+/// The error returned when an extractor fails. It indicates a configuration problem, not a bad message.
 #[derive(Debug, thiserror::Error)]
 #[error("a handler argument cannot be provided: {0}")]
 pub struct ExtractError(#[source] BoxError);
 
 impl ExtractError {
-    /// Wraps what went wrong.
+    /// Wraps an error or an error message.
     pub fn new(source: impl Into<BoxError>) -> Self {
         Self(source.into())
     }
 }
 
-/// Why a call of a handler did not succeed, by whose fault it is.
+/// The error returned by a handler call. The variant determines what happens to the message.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The message is at fault: it becomes a dead letter at once.
+    /// The message cannot be decoded. It is dead-lettered immediately.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// The messages at these positions of a batch cannot be decoded: the batch is tried again without them.
+    /// The messages at these positions of a batch cannot be decoded. The batch is retried without them.
     #[error("some messages of the batch cannot be decoded")]
     DecodeBatch(Vec<usize>),
-    /// The configuration is at fault: the message is kept and tried again, never dead-lettered for it.
+    /// An extractor failed because of the configuration. The message is retried, and never dead-lettered for this.
     #[error(transparent)]
     Extract(#[from] ExtractError),
-    /// The handler failed: counted, retried, and at `max_attempts` a dead letter.
+    /// The handler returned an error. The message is retried until it runs out of attempts, and then dead-lettered.
     #[error(transparent)]
     Handler(HandlerError),
 }
 
-/// What a handler may fail with: a [`HandlerError`], and everything that converts into one.
+/// An error type that a handler can return. Implemented for every type that converts into [`HandlerError`].
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a handler error",
     label = "not a handler error",
@@ -63,22 +65,22 @@ pub trait IntoHandlerError: Into<HandlerError> {}
 #[diagnostic::do_not_recommend]
 impl<E: Into<HandlerError>> IntoHandlerError for E {}
 
-/// What an inbox handler may return: `Result<(), E>` or `Result<Response, E>`, for any error that converts into [`HandlerError`].
+/// The return type of a handler: `Result<(), E>` or `Result<Response, E>`, where `E` converts into [`HandlerError`].
 #[diagnostic::on_unimplemented(
     message = "an inbox handler must return `Result<(), E>`, found `{Self}`",
     label = "not a handler result",
     note = "write `-> Result<(), HandlerError>`; `E` can be any type that implements `std::error::Error + Send + Sync + 'static`",
-    note = "store a value through `tx` and return `Ok(())`; only the handler of an API returns one, as `Result<Response, E>`"
+    note = "store a value through `tx` and return `Ok(())`; only the handler of an idempotent endpoint returns a value, as `Result<Response, E>`"
 )]
 pub trait HandlerOutcome {
-    /// Turns the returned value into the runtime's form.
+    /// Converts the handler's return value into the result that the runtime expects.
     ///
     /// # Errors
     ///
-    /// [`CallError::Handler`] for an `Err`.
+    /// Returns [`CallError::Handler`] if the handler returned an error.
     fn into_outcome(self) -> Result<Option<Response>, CallError>;
 
-    /// What a handler that returns this needs from the builder.
+    /// Declares the requirements of this return type, so that `build()` can check them.
     fn requirements(_requirements: &mut Requirements) {}
 }
 

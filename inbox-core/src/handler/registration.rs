@@ -15,16 +15,16 @@ use crate::tx::Tx;
     note = "annotate the function with `#[inbox_handler(consumer = \"...\")]` and register `name::handler()`, not the function itself"
 )]
 pub trait HandlerOn<Db: Database>: Send + Sync + 'static {
-    /// [`Handler::spec`].
+    /// Calls [`Handler::spec`].
     fn spec(&self) -> HandlerSpec;
 
-    /// [`Handler::requirements`].
+    /// Calls [`Handler::requirements`].
     fn requirements(&self, requirements: &mut Requirements);
 
-    /// [`Handler::call`], in a transaction of the inbox.
+    /// Calls [`Handler::call`] with the inbox's transaction.
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a>;
 
-    /// [`Handler::call_with_steps`], with steps of the inbox.
+    /// Calls [`Handler::call_with_steps`] with the inbox's steps.
     fn call_with_steps(
         &self,
         incoming: &[Incoming<'_>],
@@ -59,20 +59,19 @@ where
     }
 }
 
-/// Stands in for a handler whose definition was rejected with a compile error, so that its registration does
-/// not add a second one.
+/// A placeholder for a handler with a compile error, so that registering it does not cause a second error.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rejected(());
 
 impl Rejected {
-    /// The stand-in.
+    /// Creates the placeholder.
     #[must_use]
     pub const fn new() -> Self {
         Self(())
     }
 }
 
-/// The program does not compile anyway; its registration adds no second error.
+/// These methods never run, because the program does not compile.
 impl<Db: Database> HandlerOn<Db> for Rejected {
     fn spec(&self) -> HandlerSpec {
         HandlerSpec::new("rejected", "rejected")
@@ -93,17 +92,17 @@ impl<Db: Database> HandlerOn<Db> for Rejected {
     }
 }
 
-/// The database of a handler is that of its inbox: every database is the same as itself.
+/// A bound that requires a handler and its inbox to use the same database. It exists to give a clear compile error.
 #[diagnostic::on_unimplemented(
     message = "this handler works on `{Self}`, but the inbox is on `{Db}`",
     label = "its transaction is `Tx<{Self}>`",
     note = "write `tx: &mut Tx<{Db}>` in the handler, or register it with an inbox that was built from a `Pool<{Self}>`"
 )]
 pub trait SameDatabase<Db: Database>: Database {
-    /// The transaction of the inbox as the handler's.
+    /// Returns the inbox's transaction as the handler's transaction type.
     fn same(tx: &mut Tx<Db>) -> &mut Tx<Self>;
 
-    /// The steps of the inbox as the handler's.
+    /// Returns the inbox's steps as the handler's steps type.
     fn same_steps(steps: Steps<Db>) -> Steps<Self>;
 }
 

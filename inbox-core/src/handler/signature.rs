@@ -1,14 +1,14 @@
-//! What a step calls and what it answers, in words that survive a move to another module.
+//! Describes a step's function and result type. Module paths are left out, so that moving code does not change it.
 
 use std::any::type_name;
 
-/// `charge -> Receipt` for a call of an `async fn charge`; `_ -> Receipt` for a future that names no function.
+/// Returns `charge -> Receipt` for a call of `async fn charge`, or `_ -> Receipt` if the future names no function.
 pub(super) fn signature<Call, Output>() -> String {
     let function = function(type_name::<Call>());
     format!("{function} -> {}", without_paths(type_name::<Output>()))
 }
 
-/// The function whose body a future is. The compiler writes that as `path::name<Arguments>::{{closure}}`.
+/// Extracts the function's name from a future's type name, which looks like `path::name<Arguments>::{{closure}}`.
 fn function(future: &str) -> String {
     let mut depth = 0_usize;
     let outside_arguments = future

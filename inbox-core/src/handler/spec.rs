@@ -1,4 +1,4 @@
-//! The options of a handler, as its attribute states them.
+//! The options of a handler.
 
 use std::any::type_name;
 use std::panic::Location;
@@ -7,53 +7,70 @@ use std::time::Duration;
 use super::isolation::Isolation;
 use crate::message::{IdFrom, NotBefore, OrderBy};
 
-/// What the attribute said about a handler, with the defaults filled in.
+/// The options of a handler, with defaults filled in.
+///
+/// [`macro@crate::inbox_handler`] creates this from its arguments. Build one yourself only if you implement
+/// [`Handler`](crate::Handler) by hand.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use std::time::Duration;
+/// let spec = HandlerSpec::new("billing", "charge")
+///     .on(&["OrderPlaced"])
+///     .timeout(Duration::from_secs(5))
+///     .retry(RetryDelays::new().first(Duration::from_millis(200)));
+/// assert!(!spec.is_stored());
+/// ```
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct HandlerSpec {
     /// The consumer under whose name messages are claimed.
     pub consumer: &'static str,
-    /// The function's path, for messages to people.
+    /// The function's path, for logs and error messages.
     pub name: &'static str,
-    /// The file of the function.
+    /// The file in which the function is defined.
     pub file: &'static str,
-    /// The line of the function.
+    /// The line on which the function is defined.
     pub line: u32,
-    /// The message types it takes; empty: every message of its sources.
+    /// The message types that the handler accepts. If empty, it accepts every message from its sources.
     pub on: &'static [&'static str],
-    /// The sources it listens to; empty: every source.
+    /// The sources that the handler listens to. If empty, it listens to every source.
     pub from: &'static [&'static str],
     /// Where the message id comes from.
     pub id: IdFrom,
-    /// How long one call may take. Default 30 s.
+    /// How long one call may take. Defaults to 30 seconds.
     pub timeout: Duration,
-    /// How many counted failures make a dead letter. Default `None`: as many as fit into a day, or five where a repeat
-    /// cannot mend the failure.
+    /// The number of failed attempts after which a message is dead-lettered. If this is `None` (the default), a message
+    /// is retried for a day, or dead-lettered after five attempts if the failure is permanent.
     pub max_attempts: Option<u32>,
-    /// How long a message waits after a counted failure. Default: as the builder's policy says.
+    /// The delays between attempts. Defaults to the builder's retry policy.
     pub retry: RetryDelays,
-    /// The isolation level of its transaction. Default read committed.
+    /// The isolation level of the transaction. Defaults to read committed.
     pub isolation: Isolation,
-    /// Whether each message gets a transaction of its own. Default `false`: messages that wait for the handler
-    /// share one, and when that fails each is tried alone, so that what a handler does outside of its
-    /// transaction can happen once more.
+    /// Whether each message gets its own transaction. Defaults to `false`.
+    ///
+    /// By default, queued messages may share a transaction. If it fails, each message runs again separately, which
+    /// repeats any effects that the handler has outside the transaction.
     pub own_transaction: bool,
-    /// Where the ordering key comes from; `None`: the source's own key, where it has one.
+    /// Where the ordering key comes from. If this is `None`, the source's own key is used, if it has one.
     pub order_by: Option<OrderBy>,
-    /// How many messages one call takes at most; `None`: the handler takes one message.
+    /// The limits of a batch, or `None` if the handler takes one message per call.
     pub batch: Option<BatchLimits>,
-    /// Whether a message is acked after it was processed, or after it was stored. Default inline.
+    /// Whether a message is acked after it is processed or after it is stored. Defaults to [`Mode::Inline`].
     pub mode: Mode,
-    /// What a dead letter means for the stored messages with its ordering key. Default: they wait.
+    /// Whether a dead letter blocks later stored messages with the same ordering key. By default, it does.
     pub on_dead_letter: OnDeadLetter,
-    /// Where a stored message says when it is due; `None`: every message is due at once.
+    /// Where a stored message's due time comes from. If this is `None`, every message is due immediately.
     pub not_before: Option<NotBefore>,
-    /// Whether it takes [`Steps`](crate::Steps) in place of a transaction. It then gets one message at a time.
+    /// Whether the handler takes [`Steps`](crate::Steps) instead of a transaction. If so, it gets one message at a
+    /// time.
     pub has_steps: bool,
 }
 
 impl HandlerSpec {
-    /// A handler with all options at their defaults, defined where this is called.
+    /// Creates a spec with default options. The caller's location is recorded as the handler's file and line.
     #[must_use]
     #[track_caller]
     pub const fn new(consumer: &'static str, name: &'static str) -> Self {
@@ -80,7 +97,7 @@ impl HandlerSpec {
         }
     }
 
-    /// A handler named like the type `Named`.
+    /// Creates a spec that is named after the type `Named`.
     #[doc(hidden)]
     #[must_use]
     #[track_caller]
@@ -88,137 +105,144 @@ impl HandlerSpec {
         Self::new(consumer, type_name::<Named>())
     }
 
-    /// Sets the message types.
+    /// Sets the message types that the handler accepts. Defaults to all types.
     #[must_use]
     pub const fn on(mut self, types: &'static [&'static str]) -> Self {
         self.on = types;
         self
     }
 
-    /// Sets the sources.
+    /// Sets the sources that the handler listens to. Defaults to all sources.
     #[must_use]
     pub const fn from(mut self, sources: &'static [&'static str]) -> Self {
         self.from = sources;
         self
     }
 
-    /// Sets where the message id comes from.
+    /// Sets where the message id comes from. Defaults to [`IdFrom::MessageId`].
     #[must_use]
     pub const fn id(mut self, id: IdFrom) -> Self {
         self.id = id;
         self
     }
 
-    /// Sets the time limit of a call.
+    /// Sets how long one call may take. Defaults to 30 seconds.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sets the number of counted failures that make a dead letter.
+    /// Sets the number of failed attempts after which a message is dead-lettered.
+    ///
+    /// By default, a message is retried for a day, or dead-lettered after five attempts if the failure is permanent.
     #[must_use]
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
         self.max_attempts = Some(attempts);
         self
     }
 
-    /// Sets the delays after counted failures.
+    /// Sets the delays between attempts. Defaults to the builder's retry policy.
     #[must_use]
     pub const fn retry(mut self, delays: RetryDelays) -> Self {
         self.retry = delays;
         self
     }
 
-    /// Sets whether each message gets a transaction of its own.
+    /// Sets whether each message gets its own transaction. Defaults to `false`.
     #[must_use]
     pub const fn own_transaction(mut self, own: bool) -> Self {
         self.own_transaction = own;
         self
     }
 
-    /// Sets where the ordering key comes from.
+    /// Sets where the ordering key comes from. Defaults to the source's own key, if it has one.
     #[must_use]
     pub const fn order_by(mut self, by: OrderBy) -> Self {
         self.order_by = Some(by);
         self
     }
 
-    /// Sets how many messages one call takes.
+    /// Makes this a batch handler with the given limits. By default, a handler takes one message per call.
     #[must_use]
     pub const fn batch(mut self, limits: BatchLimits) -> Self {
         self.batch = Some(limits);
         self
     }
 
-    /// Sets the isolation level.
+    /// Sets the isolation level. Defaults to [`Isolation::ReadCommitted`].
     #[must_use]
     pub const fn isolation(mut self, isolation: Isolation) -> Self {
         self.isolation = isolation;
         self
     }
 
-    /// Sets the mode.
+    /// Sets when a message is acked. Defaults to [`Mode::Inline`].
     #[must_use]
     pub const fn mode(mut self, mode: Mode) -> Self {
         self.mode = mode;
         self
     }
 
-    /// Sets what a dead letter means for the messages behind it. Needs [`Mode::Stored`] and
-    /// [`order_by`](Self::order_by()).
+    /// Sets whether a dead letter blocks its ordering key. Defaults to [`OnDeadLetter::Stop`].
+    ///
+    /// Requires [`Mode::Stored`] and [`order_by`](Self::order_by()).
     #[must_use]
     pub const fn on_dead_letter(mut self, policy: OnDeadLetter) -> Self {
         self.on_dead_letter = policy;
         self
     }
 
-    /// Sets where a message says when it is due. Needs [`Mode::Stored`].
+    /// Sets where a message's due time comes from. By default, messages are due immediately.
+    ///
+    /// Requires [`Mode::Stored`].
     #[must_use]
     pub const fn not_before(mut self, from: NotBefore) -> Self {
         self.not_before = Some(from);
         self
     }
 
-    /// Whether its mode is [`Mode::Stored`].
+    /// Returns `true` if the mode is [`Mode::Stored`].
     #[must_use]
     pub const fn is_stored(&self) -> bool {
         matches!(self.mode, Mode::Stored)
     }
 }
 
-/// When a message is acked. Both modes make the same claims, so a handler can be switched from one to the other.
+/// The point at which a message is acked.
+///
+/// Both modes write the same claims, so you can switch a handler from one to the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mode {
-    /// After the handler's transaction has committed.
+    /// The message is acked after the handler's transaction commits.
     #[default]
     Inline,
-    /// After it was stored in the database, from where the handler gets it.
+    /// The message is acked once it is stored in the database. The handler processes it from there.
     Stored,
 }
 
-/// What becomes of the stored messages that wait behind one that is given up.
+/// The effect of a dead letter on later stored messages with the same ordering key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnDeadLetter {
-    /// They wait until an operator resumes or skips it. Messages with other ordering keys go on.
+    /// The ordering key is blocked until an operator resumes or skips the dead letter. Other keys are not affected.
     #[default]
     Stop,
-    /// They go on without it.
+    /// Later messages are processed without waiting for the dead letter.
     Continue,
 }
 
-/// What a handler says about the delays after its counted failures. What it does not say is the builder's.
+/// A handler's overrides for the delays between attempts. Unset values come from the builder's retry policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RetryDelays {
-    /// The delay after the first failure, from which the further ones grow.
+    /// The delay after the first failure. Later delays grow from this value.
     pub first: Option<Duration>,
     /// The maximum delay.
     pub max_delay: Option<Duration>,
 }
 
 impl RetryDelays {
-    /// All delays are the builder's.
+    /// Creates a value that overrides nothing.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -242,18 +266,27 @@ impl RetryDelays {
     }
 }
 
-/// How many messages one call of a batch handler takes.
+/// The maximum size of a batch, and how long it waits to fill up.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use std::time::Duration;
+/// let limits = BatchLimits::new(500).linger(Duration::from_millis(5));
+/// let spec = HandlerSpec::new("ledger", "post").batch(limits);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BatchLimits {
-    /// The most messages of a call.
+    /// The maximum number of messages per call.
     pub max: usize,
-    /// How long a batch that is not full waits for more messages. Default zero: it takes what waits already.
+    /// How long a partial batch waits for more messages. Defaults to zero, which takes only those already queued.
     pub linger: Duration,
 }
 
 impl BatchLimits {
-    /// At most `max` messages, without waiting for more.
+    /// Creates limits for batches of at most `max` messages that do not wait to fill up.
     #[must_use]
     pub const fn new(max: usize) -> Self {
         Self {
@@ -262,7 +295,7 @@ impl BatchLimits {
         }
     }
 
-    /// Sets how long a batch that is not full waits.
+    /// Sets how long a partial batch waits for more messages. Defaults to zero.
     #[must_use]
     pub const fn linger(mut self, linger: Duration) -> Self {
         self.linger = linger;

@@ -1,17 +1,17 @@
-//! The application's values that handlers share.
+//! Application state that handlers share.
 
 use std::any::{Any, TypeId, type_name};
 use std::collections::HashMap;
 use std::fmt;
 
-/// What a handler's parameters and its result need from the builder.
+/// The requirements that a handler's parameters and return type place on the builder. `build()` checks them.
 #[derive(Debug, Default)]
 pub struct Requirements {
     state: Vec<StateRequirement>,
     needs_client: bool,
 }
 
-/// One type of state that a handler asks for.
+/// A type of state that a handler requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateRequirement {
     id: TypeId,
@@ -19,7 +19,7 @@ pub struct StateRequirement {
 }
 
 impl StateRequirement {
-    /// The type's name.
+    /// Returns the name of the type.
     #[must_use]
     pub const fn type_name(&self) -> &'static str {
         self.name
@@ -27,7 +27,7 @@ impl StateRequirement {
 }
 
 impl Requirements {
-    /// Asks for a value of type `T` in the builder's state.
+    /// Requires the builder to have state of type `T`.
     pub fn state<T: Any>(&mut self) {
         self.state.push(StateRequirement {
             id: TypeId::of::<T>(),
@@ -35,18 +35,18 @@ impl Requirements {
         });
     }
 
-    /// Asks for sources whose peer [waits for an answer](crate::Peer::Client).
+    /// Requires the peer of the handler's sources to be a [client](crate::Peer::Client), which waits for a response.
     pub const fn client(&mut self) {
         self.needs_client = true;
     }
 
-    /// Whether [`client`](Self::client) was asked for.
+    /// Returns `true` if [`client`](Self::client) was called.
     #[must_use]
     pub const fn needs_client(&self) -> bool {
         self.needs_client
     }
 
-    /// The requirements that `state` does not meet.
+    /// Returns the required types that are missing from `state`.
     #[must_use]
     pub fn missing(&self, state: &StateMap) -> Vec<StateRequirement> {
         self.state
@@ -57,25 +57,34 @@ impl Requirements {
     }
 }
 
-/// The values given to the builder with `.state(..)`, one per type.
+/// The values passed to the builder's `state` method, one per type.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// let mut state = StateMap::new();
+/// state.insert(7_u64);
+/// assert_eq!(state.get::<u64>(), Some(&7));
+/// ```
 #[derive(Default)]
 pub struct StateMap(HashMap<TypeId, (&'static str, Box<dyn Any + Send + Sync>)>);
 
 impl StateMap {
-    /// No state.
+    /// Creates an empty map.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a value; a second one of the same type replaces the first, and `false` says that it did.
+    /// Inserts a value. Returns `false` if it replaced an earlier value of the same type.
     pub fn insert<T: SharedState>(&mut self, value: T) -> bool {
         self.0
             .insert(TypeId::of::<T>(), (type_name::<T>(), Box::new(value)))
             .is_none()
     }
 
-    /// The value of type `T`.
+    /// Returns the value of type `T`, if there is one.
     #[must_use]
     pub fn get<T: Any>(&self) -> Option<&T> {
         self.0
@@ -92,11 +101,12 @@ impl fmt::Debug for StateMap {
     }
 }
 
-/// What can be shared between handlers as [`State`](crate::State).
+/// A type that handlers can share as [`State`](crate::State). Implemented for every `Clone + Send + Sync + 'static`
+/// type.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be shared between handlers",
     label = "needs `Clone + Send + Sync + 'static`",
-    note = "each message gets a clone, on any thread: add `#[derive(Clone)]` or wrap it in `Arc<..>`, and what changes in a `Mutex`"
+    note = "each message gets a clone, on any thread: add `#[derive(Clone)]` or wrap it in `Arc<..>`, and put mutable state in a `Mutex`"
 )]
 pub trait SharedState: Clone + Send + Sync + 'static {}
 

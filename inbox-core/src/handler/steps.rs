@@ -1,6 +1,7 @@
-//! A handler that calls outside services first, and gets its transaction afterwards.
+//! Handlers that call external services before they begin their transaction.
 //!
-//! [`Steps`] only asks. The worker that runs the handler reads and writes the answers, and decides whether it goes on.
+//! [`Steps`] only sends requests. The worker that runs the handler reads and writes the results, and decides whether
+//! the handler continues.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,10 +19,18 @@ use crate::database::Database;
 use crate::message::{MessageId, without_values};
 use crate::tx::Tx;
 
-/// A signature is cut to this length so that it fits its column.
+/// A signature is truncated to this length to fit its column.
 const MAX_SIGNATURE_BYTES: usize = 4000;
 
-/// Calls to outside services whose answers are remembered. A handler takes it in place of its transaction.
+/// A handle for calling external services and storing their results. A handler takes it instead of a transaction.
+///
+/// Call [`run`](Self::run) for each external call, and then [`begin`](Self::begin) to get the transaction. No
+/// transaction is open before that.
+///
+/// Each attempt runs the handler from the start, but a step with a stored result returns that result instead of
+/// repeating the call. The handler does not run for a duplicate of a processed message.
+///
+/// # Examples
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")] mod example {
@@ -41,12 +50,9 @@ const MAX_SIGNATURE_BYTES: usize = 4000;
 /// }
 /// # }
 /// ```
-///
-/// No transaction is open before [`begin`](Self::begin). Each attempt runs the handler from its first line, and a step
-/// that has an answer returns it without calling. A duplicate of a processed message runs nothing.
 pub struct Steps<Db: Database> {
     key: IdempotencyKey,
-    /// Those that run, or have answered, in this attempt.
+    /// The steps that are running or have completed in this attempt.
     names: Mutex<BTreeSet<String>>,
     link: Link<Db>,
 }
@@ -56,51 +62,69 @@ enum Link<Db: Database> {
     Test(Arc<tokio::sync::Mutex<Tx<Db>>>),
 }
 
-/// What a step has answered.
+/// The stored result of a step.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StepResult {
-    /// What was called, and the type of its answer.
+    /// The names of the called function and its result type.
     pub signature: String,
-    /// The answer as JSON.
+    /// The result, as JSON.
     pub json: Vec<u8>,
 }
 
-/// Without the answer, which may be personal data.
+/// Omits the result, which may contain personal data.
 impl fmt::Debug for StepResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StepAnswer").field(&self.signature).finish()
+        f.debug_tuple("StepResult").field(&self.signature).finish()
     }
 }
 
-/// What [`Steps`] asks of its worker. One that drops a request drops the handler too.
+/// A request from [`Steps`] to its worker. A worker that drops a request must also drop the handler.
 #[derive(Debug)]
 pub enum StepRequest<Db: Database> {
-    /// The answer of the step with this name, or `None` for leave to call.
+    /// Asks for the stored result of the named step. A reply of `None` allows the call.
     Start(String, oneshot::Sender<Option<StepResult>>),
-    /// Stores this answer of the step, and says which one counts.
+    /// Stores the result of a step. The reply is the result that the handler must use.
     Store(String, StepResult, oneshot::Sender<StepResult>),
-    /// The handler cannot go on without guessing.
+    /// Fails the attempt with this error message.
     Fail(String),
-    /// The transaction, with the claim in it.
+    /// Asks for the transaction, which contains the claim.
     Begin(oneshot::Sender<StepsTx<Db>>),
 }
 
 impl<Db: Database> Steps<Db> {
-    /// Returns the remembered answer of this step, or else calls and remembers what that answers.
+    /// Returns the stored result of this step, or runs `call` and stores its result.
     ///
-    /// `call` gets the step's [idempotency key](IdempotencyKey::step), to be sent to the service. **A call whose answer
-    /// was not stored is repeated under the same key**: after an error, a time-out or a crash. Only the service can make
-    /// that harmless. While one copy of a message runs a step, others wait.
+    /// `call` receives the step's [idempotency key](IdempotencyKey::step), which you should send to the service. **If
+    /// the result was not stored, the next attempt repeats the call with the same key.** This happens after an error, a
+    /// timeout or a crash, and only the service can make it harmless. While one copy of a message runs a step, other
+    /// copies wait.
     ///
-    /// `name` has 1 to 255 bytes, and stands for one call of the handler for good: another name is another key. The
-    /// answer is stored as JSON for the retention, in a commit of its own. Steps may run side by side (`tokio::join!`).
+    /// `name` must have 1 to 255 bytes and be unique within the handler. Do not change it later, because that changes
+    /// the key. The result is stored as JSON in a separate transaction, and kept for the retention period. Steps can
+    /// run concurrently, for example with `tokio::join!`.
     ///
-    /// The attempt fails without returning here if the name is used twice, or if the remembered answer is that of another
-    /// function or of another type. Both are known by their names, without their modules.
+    /// The attempt fails, and this method does not return, if `name` is invalid or used twice, or if the stored result
+    /// came from a different function or has a different type. Functions and types are compared by name, ignoring their
+    /// modules.
     ///
     /// # Errors
     ///
-    /// That of `call`. It is not remembered, so the next attempt calls again.
+    /// Returns the error of `call`. Errors are not stored, so the next attempt repeats the call.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the call may have reached the service without its result being stored. Running the
+    /// step again then repeats the call with the same key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # async fn charge_card(_: String, _: i64) -> Result<String, HandlerError> { Ok(String::new()) }
+    /// # async fn example(steps: Steps<sqlx::Postgres>) -> Result<(), HandlerError> {
+    /// let receipt: String = steps.run("charge", |key| charge_card(key, 4200)).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn run<T, E, Call>(
         &self,
         name: &str,
@@ -113,13 +137,30 @@ impl<Db: Database> Steps<Db> {
         self.step(name, signature::<Call, T>(), call).await
     }
 
-    /// Like [`run`](Self::run), and an error is remembered too: the step never calls again.
+    /// Runs a step like [`run`](Self::run), but also stores an error, so that a failed call is not repeated.
     ///
-    /// For a service that may refuse for good, and may also be away, return `Ok(Err(refusal))` from [`run`](Self::run).
+    /// If the service can fail both permanently and temporarily, use [`run`](Self::run) instead. Return `Ok(Err(..))`
+    /// for a permanent failure, which is stored, and `Err(..)` for a temporary one.
     ///
     /// # Errors
     ///
-    /// That of the first call.
+    /// Returns the error of the first call, on this attempt and every later one.
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`run`](Self::run).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # async fn send_sms(_: String) -> Result<(), String> { Ok(()) }
+    /// # async fn example(steps: Steps<sqlx::Postgres>) {
+    /// if let Err(reason) = steps.run_caching_error("notify", |key| send_sms(key)).await {
+    ///     println!("continuing without a notification: {reason}");
+    /// }
+    /// # }
+    /// ```
     pub async fn run_caching_error<T, E, Call>(
         &self,
         name: &str,
@@ -135,10 +176,27 @@ impl<Db: Database> Steps<Db> {
             .await?
     }
 
-    /// Ends the steps and begins the transaction, with the claim of the message in it.
+    /// Ends the steps and begins the transaction, which contains the message's claim.
     ///
-    /// It is committed when the handler returns `Ok`. If a copy of the message was processed meanwhile, or the database
-    /// is away, the handler ends here; in the second case the next attempt finds the answers.
+    /// The runtime commits the transaction when the handler returns `Ok`.
+    ///
+    /// If a copy of the message was processed in the meantime, or the database is unavailable, this method does not
+    /// return and the handler is dropped. In the second case, the next attempt reuses the stored results.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method consumes the steps. If the future is dropped, the handler cannot get its transaction in this
+    /// attempt.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # async fn example(steps: Steps<sqlx::Postgres>) -> Result<(), HandlerError> {
+    /// let mut tx = steps.begin().await;
+    /// sqlx::query("UPDATE orders SET paid = true WHERE id = 17").execute(&mut *tx).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn begin(self) -> StepsTx<Db> {
         match self.link {
             Link::Worker(worker) => ask(&worker, StepRequest::Begin).await,
@@ -146,7 +204,11 @@ impl<Db: Database> Steps<Db> {
         }
     }
 
-    /// Steps for calling a handler in a unit test: each makes its call. The future gives `tx` back after the handler.
+    /// Creates steps for calling a handler in a unit test. Every step makes its call, and no result is stored.
+    ///
+    /// Await the returned future after the handler to get `tx` back.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # use inbox_core::{Steps, Tx};
@@ -191,12 +253,15 @@ impl<Db: Database> Steps<Db> {
             })
         };
         if MessageId::new(name).is_err() {
-            return fail("needs a name of 1 to 255 bytes, not blank and without U+0000".to_owned())
-                .await;
+            return fail(
+                "needs a name of 1 to 255 bytes that is not blank and does not contain U+0000"
+                    .to_owned(),
+            )
+            .await;
         }
         let Some(guard) = NameGuard::new(&self.names, name) else {
             return fail(
-                "is run twice; give each call a name of its own, in a loop with its item"
+                "is run twice; give each call a unique name, and in a loop include the item's id in it"
                     .to_owned(),
             )
             .await;
@@ -210,7 +275,7 @@ impl<Db: Database> Steps<Db> {
                     Ok(json) => json,
                     Err(error) => {
                         return fail(format!(
-                            "has an answer that cannot be stored as JSON: {error}"
+                            "has a result that cannot be stored as JSON: {error}"
                         ))
                         .await;
                     }
@@ -226,20 +291,20 @@ impl<Db: Database> Steps<Db> {
             }
         };
         guard.keep();
-        // The first attempt too gets what was stored, so that all attempts see the same.
+        // Even the first attempt decodes the stored result, so that all attempts see the same value.
         let problem = match serde_json::from_slice(&result.json) {
             Ok(_) if result.signature != signature => {
                 format!("was `{}`, and is now `{signature}`", result.signature)
             }
             Ok(result) => return Ok(result),
             Err(error) => format!(
-                "has an answer of `{}` that `{signature}` cannot read: {}",
+                "has a stored result from `{}` that `{signature}` cannot read: {}",
                 result.signature,
                 without_values(&error)
             ),
         };
         fail(format!(
-            "{problem}; change the program back, or delete its row in the table of steps to repeat the call under the same key"
+            "{problem}; revert the code change, or delete the step's row in the steps table to repeat the call with the same key"
         ))
         .await
     }
@@ -261,7 +326,7 @@ pub fn lend_tx<Db: Database>(
     StepsTx(Box::new(guard))
 }
 
-/// Never returns if the worker gives no reply.
+/// Never returns if the worker does not reply.
 async fn ask<Db: Database, T>(
     worker: &mpsc::UnboundedSender<StepRequest<Db>>,
     request: impl FnOnce(oneshot::Sender<T>) -> StepRequest<Db>,
@@ -274,7 +339,7 @@ async fn ask<Db: Database, T>(
     }
 }
 
-/// The name of a step that runs. It is free again if the step fails or is dropped, so that a handler may retry by itself.
+/// Reserves the name of a running step. It is released if the step fails or is dropped, so the handler can retry it.
 struct NameGuard<'s> {
     names: &'s Mutex<BTreeSet<String>>,
     name: &'s str,
@@ -310,7 +375,7 @@ impl<Db: Database> fmt::Debug for Steps<Db> {
     }
 }
 
-/// The transaction of a handler with [`Steps`]. Dereferences to [`Tx`], so `&mut *tx` is an executor.
+/// The transaction that [`Steps::begin`] returns. It dereferences to [`Tx`], so `&mut *tx` is an sqlx executor.
 pub struct StepsTx<Db: Database>(Box<dyn DerefMut<Target = Tx<Db>> + Send>);
 
 impl<Db: Database> Deref for StepsTx<Db> {

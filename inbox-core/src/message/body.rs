@@ -1,4 +1,4 @@
-//! The body of a message: its payload without what it was wrapped in for the way.
+//! The body of a message: its payload after decompression, without any CloudEvents wrapper.
 
 use std::borrow::Cow;
 
@@ -10,32 +10,44 @@ use super::pointer::{self, Found};
 use super::{encoding, json};
 
 impl Envelope {
-    /// The bytes to decode: the payload, inflated if the header `content-encoding` says `gzip` or `deflate`; of a
-    /// structured CloudEvent, the data alone, which is empty if it has none.
+    /// Returns the bytes to decode.
+    ///
+    /// The payload is decompressed if the `content-encoding` header is `gzip` or `deflate`. For a structured
+    /// CloudEvent, the body is the event's data, which is empty if there is none.
     ///
     /// # Errors
     ///
-    /// [`UnreadablePayload`] for another known compression, more than 16 MiB after inflating, a malformed event, a
-    /// batch of events, or an event format other than JSON.
+    /// Returns an error if the payload uses another known compression format or decompresses to more than 16 MiB. Also
+    /// returns an error for a malformed CloudEvent, a batch of events, or an event format other than JSON.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let event = Envelope::new(r#"{"source":"/shop","id":"1","data":{"cents":4200}}"#)
+    ///     .content_type("application/cloudevents+json");
+    /// assert_eq!(&*event.body()?, br#"{"cents":4200}"#);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn body(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
         self.unwrapped(|text| text)
     }
 
-    /// The payload without its `content-encoding`; borrowed if it has none.
+    /// Returns the payload, decompressed according to its `content-encoding`. An uncompressed payload is borrowed.
     ///
     /// # Errors
     ///
-    /// [`UnreadablePayload`] when it cannot be inflated, or [inflates to more](UnreadablePayload::is_too_large) than
-    /// `limit` bytes or 16 MiB.
+    /// Returns an error if the payload cannot be decompressed, or if the result is
+    /// [larger](UnreadablePayload::is_too_large) than `limit` bytes or 16 MiB.
     pub fn inflated(&self, limit: usize) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
         encoding::plain_within(self, limit)
     }
 
-    /// Checks a payload whose content type says JSON. Any other passes, and so does an empty one.
+    /// Checks that the payload is valid JSON, if its content type is JSON and it is not empty.
     ///
     /// # Errors
     ///
-    /// [`UnreadablePayload`] when it is malformed, or nested more than 128 deep.
+    /// Returns an error if the payload is malformed or nested more than 128 levels deep.
     pub fn check_json(&self) -> Result<(), UnreadablePayload> {
         if self.payload.is_empty()
             || !self
@@ -48,7 +60,15 @@ impl Envelope {
         json::check(&encoding::plain(self)?)
     }
 
-    /// The string or integer at a JSON pointer (RFC 6901) into the [body](Self::body), if there is exactly one.
+    /// Returns the string or integer at a JSON pointer (RFC 6901) into the [body](Self::body), if there is exactly one.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new(r#"{"order":{"id":17}}"#);
+    /// assert_eq!(envelope.text_at("/order/id").as_deref(), Some("17"));
+    /// ```
     #[must_use]
     pub fn text_at(&self, pointer: &str) -> Option<String> {
         match self.find(pointer) {
@@ -57,26 +77,26 @@ impl Envelope {
         }
     }
 
-    /// Whether the content type says that the payload is a CloudEvent in structured JSON mode
-    /// (CloudEvents 1.0.2, HTTP and AMQP bindings, "structured content mode").
+    /// Returns `true` if the content type marks the payload as a JSON CloudEvent in structured content mode
+    /// (CloudEvents 1.0.2, HTTP and AMQP bindings).
     #[must_use]
     pub fn is_structured_cloud_event(&self) -> bool {
         cloud_event::is_structured(self).unwrap_or(false)
     }
 
-    /// The body, decoded as JSON. An empty one is `null`.
+    /// Decodes the body as JSON. An empty body is treated as `null`.
     pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<T, UnreadablePayload> {
         match &*self.body_as_json()? {
             [] => json::read(b"null").map_err(|_| {
                 UnreadablePayload::new(
-                    "it is empty, or a CloudEvent without data; a handler that expects this takes an `Option`",
+                    "it is empty, or a CloudEvent without data; to accept such messages, take an `Option`",
                 )
             }),
             body => json::read(body),
         }
     }
 
-    /// The value at a JSON pointer into the body, which in a structured event is also called `/data`.
+    /// Returns the value at a JSON pointer into the body. In a structured event, the pointer may start with `/data`.
     pub(super) fn find(&self, pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
         let body = self.body_as_json()?;
         if body.is_empty() {
@@ -88,7 +108,7 @@ impl Envelope {
         }
     }
 
-    /// Whether a pointer could as well mean an attribute of the structured event.
+    /// Returns `true` if the pointer could also refer to an attribute of the structured event.
     pub(super) fn has_attribute_at(&self, pointer: &str) -> bool {
         self.is_structured_cloud_event()
             && within_data(pointer).is_none()
@@ -97,7 +117,7 @@ impl Envelope {
                 .is_ok_and(|found| found.is_some())
     }
 
-    /// The body for a reader of JSON, to which the text of an event is a string.
+    /// Returns the body, with an event's text data encoded as a JSON string.
     fn body_as_json(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
         self.unwrapped(|text| serde_json::Value::String(text).to_string())
     }

@@ -1,4 +1,4 @@
-//! The forms in which a CloudEvent travels (CloudEvents 1.0.2: the JSON format and the protocol bindings).
+//! Reads CloudEvents in structured and binary mode (CloudEvents 1.0.2: the JSON format and the protocol bindings).
 
 use std::borrow::Cow;
 
@@ -15,7 +15,7 @@ use super::json;
 /// The media type of a CloudEvent in structured JSON mode.
 pub const CLOUD_EVENTS_JSON: &str = "application/cloudevents+json";
 
-/// Whether the payload is a whole event in JSON; an error if it may be events in a form that cannot be read.
+/// Returns `true` for a structured JSON event, or an error for an unsupported or ambiguous event format.
 pub(super) fn is_structured(envelope: &Envelope) -> Result<bool, UnreadablePayload> {
     if let Some(media_type) = &envelope.content_type {
         return means_structured(media_type.as_bytes());
@@ -39,7 +39,7 @@ fn means_structured(media_type: &[u8]) -> Result<bool, UnreadablePayload> {
         Some(format) if format.is_empty() || format.eq_ignore_ascii_case(b"+json") => Ok(true),
         Some(format) => Err(UnreadablePayload::new(
             match strip_prefix(format, "-batch") {
-                Some(_) => "it is a batch of CloudEvents; send each event as a message of its own",
+                Some(_) => "it is a batch of CloudEvents; send each event as a separate message",
                 None => {
                     "it is a structured CloudEvent that is not JSON; send it as JSON or in binary mode"
                 }
@@ -48,7 +48,7 @@ fn means_structured(media_type: &[u8]) -> Result<bool, UnreadablePayload> {
     }
 }
 
-/// Binary mode: every value that the headers give an attribute.
+/// Returns every value of an attribute in binary mode, where attributes are headers.
 pub(super) fn attribute<'a>(
     headers: &'a Headers,
     name: &str,
@@ -69,7 +69,7 @@ pub(super) fn attribute<'a>(
     })
 }
 
-/// HTTP binding, section 3.1.3.2: first the quoting, then one round of percent-encoding.
+/// Removes the quoting, then one round of percent-encoding (HTTP binding, section 3.1.3.2).
 fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
     let [b'"', quoted @ .., b'"'] = value else {
         return percent_decode(value).into();
@@ -84,11 +84,11 @@ fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
     percent_decode(&unquoted).collect()
 }
 
-/// The message of a structured event (JSON format, section 3.1).
+/// The data of a structured event (JSON format, section 3.1).
 pub(super) enum Data {
     /// JSON or binary data; empty if the event has none.
     Bytes(Vec<u8>),
-    /// Text of another media type than JSON.
+    /// Text with a media type other than JSON.
     Text(String),
 }
 
@@ -101,7 +101,7 @@ impl Data {
             data: Option<&'a RawValue>,
             data_base64: Option<String>,
             datacontenttype: Option<String>,
-            /// How version 0.3 says that `data` is Base64.
+            /// In version 0.3, this marks `data` as Base64.
             datacontentencoding: Option<String>,
         }
         let event: Event<'_> = json::read(event)?;
@@ -142,13 +142,13 @@ pub(super) fn is_json(media_type: &str) -> bool {
         .is_some_and(|last| last.eq_ignore_ascii_case(b"json"))
 }
 
-/// A media type without its parameters.
+/// Returns a media type without its parameters.
 fn essence(media_type: &[u8]) -> &[u8] {
     let mut parts = media_type.split(|byte| *byte == b';');
     parts.next().unwrap_or_default().trim_ascii()
 }
 
-/// Without regard to case.
+/// Ignores ASCII case.
 fn strip_prefix<'a>(text: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
     let (start, rest) = text.split_at_checked(prefix.len())?;
     start

@@ -3,28 +3,36 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The name under which a handler's claims are stored: messages are deduplicated per consumer.
+/// The name under which a handler's claims are stored. Messages are deduplicated per consumer.
 ///
-/// 1 to [`ConsumerName::MAX_BYTES`] ASCII letters, digits, `_`, `-` or `.`. The name is persisted identity:
-/// renaming a consumer makes every message new to it.
+/// A name consists of 1 to [`ConsumerName::MAX_BYTES`] ASCII letters, digits, `_`, `-` or `.`. Renaming a consumer
+/// creates a new one, which does not recognize the messages that were processed under the old name.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// assert!(ConsumerName::new("billing-eu.v2").is_ok());
+/// assert!(ConsumerName::new("billing eu").is_err());
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConsumerName(Arc<str>);
 
 impl ConsumerName {
-    /// The longest name, in bytes.
+    /// The maximum length of a name, in bytes.
     pub const MAX_BYTES: usize = 128;
 
-    /// Checks `name` and keeps it.
+    /// Validates `name` and creates a consumer name from it.
     ///
     /// # Errors
     ///
-    /// [`InvalidConsumerName`] names the value and what is wrong with it.
+    /// Returns an error if the name is empty or too long, or contains a character that is not allowed.
     pub fn new(name: &str) -> Result<Self, InvalidConsumerName> {
         let problem = if name.is_empty() {
             Some("it is empty".to_owned())
         } else if name.len() > Self::MAX_BYTES {
             Some(format!(
-                "it has {} bytes, at most {} fit",
+                "it has {} bytes, at most {} are allowed",
                 name.len(),
                 Self::MAX_BYTES
             ))
@@ -42,7 +50,7 @@ impl ConsumerName {
         }
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -61,7 +69,7 @@ impl fmt::Display for ConsumerName {
     }
 }
 
-/// A consumer name that cannot be stored.
+/// The error returned when a consumer name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the consumer name {name:?} is not usable: {problem}")]
 pub struct InvalidConsumerName {

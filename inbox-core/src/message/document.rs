@@ -1,4 +1,4 @@
-//! Properties and headers of an envelope as one JSON document: what is stored beside a payload.
+//! Converts an envelope's properties and headers to and from the JSON document that is stored with its payload.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,8 @@ use super::headers::Headers;
 use super::json::without_values;
 
 impl Envelope {
-    /// Everything but the payload as a JSON document of ASCII text, whatever bytes the headers hold.
+    /// Serializes everything except the payload as JSON. The result is always ASCII, even if headers contain binary
+    /// data.
     #[must_use]
     pub fn to_document(&self) -> String {
         let published_at = self
@@ -30,11 +31,11 @@ impl Envelope {
         ascii(&document.to_string())
     }
 
-    /// The envelope whose document this is.
+    /// Creates an envelope from the output of [`to_document`](Self::to_document) and a payload.
     ///
     /// # Errors
     ///
-    /// [`InvalidDocument`] when it is none.
+    /// Returns an error if `document` is not in that format.
     pub fn from_document(
         document: &str,
         payload: impl Into<Bytes>,
@@ -65,9 +66,9 @@ impl Envelope {
     }
 }
 
-/// A text that is stored where the properties and headers of a message should be, and is something else.
+/// The error returned when the stored properties and headers of a message cannot be parsed.
 #[derive(Debug, thiserror::Error)]
-#[error("the stored headers are not a document of this framework")]
+#[error("the stored headers are not in the inbox's JSON format")]
 pub struct InvalidDocument(#[source] UnreadablePayload);
 
 #[derive(Deserialize)]
@@ -91,7 +92,7 @@ enum HeaderValue {
     Null,
 }
 
-/// `[[name, text], [name, {"bytes": [..]}], [name, null]]`: a list, because names repeat.
+/// Returns `[[name, text], [name, {"bytes": [..]}], [name, null]]`. It is a list because names can repeat.
 fn headers_as_json(headers: &Headers) -> serde_json::Value {
     headers
         .entries()
@@ -104,7 +105,7 @@ fn headers_as_json(headers: &Headers) -> serde_json::Value {
         .collect()
 }
 
-/// Escapes everything outside ASCII in a JSON document, so that no server encoding can refuse it.
+/// Escapes all non-ASCII characters in a JSON document, so that it is valid in every server encoding.
 fn ascii(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     let mut units = [0_u16; 2];

@@ -1,4 +1,4 @@
-//! Reads from an envelope the time at which it is due.
+//! Reads a message's due time from its envelope.
 
 use std::time::SystemTime;
 
@@ -10,10 +10,10 @@ use super::envelope::{Envelope, UnreadablePayload};
 use super::place::NotBefore;
 use super::pointer::Found;
 
-/// September 2001. A smaller number is a delay, or a date without its hyphens; taken for a time it would be due at once.
+/// September 2001. A smaller number is probably a delay or a date without hyphens, and would be due immediately.
 const MIN_SECONDS: i64 = 1_000_000_000;
 
-/// Why the time at which a message is due cannot be read. The text names the place, and quotes nothing of the message.
+/// The error returned when a message's due time is invalid. Its text names the header or pointer, but not the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{from}` {problem}; send a time like `2026-12-24T02:00:00Z`, or whole seconds since 1970")]
 pub struct InvalidTime {
@@ -40,16 +40,25 @@ enum Problem {
 }
 
 impl Envelope {
-    /// The time before which this message must not be processed; `None` if the value is absent or null.
+    /// Returns the time before which this message must not be processed, or `None` if the value is absent or null.
     ///
-    /// A time is written as in RFC 3339 (`2026-12-24T03:00:00+01:00`), or as whole seconds since 1970, which is also what
-    /// an AMQP timestamp is. The values that serializers write for "not set", `0` and `0001-01-01T00:00:00Z`, are times in
-    /// the past. No result is earlier than 1970.
+    /// The value must be an RFC 3339 time such as `2026-12-24T03:00:00+01:00`, or whole seconds since 1970, like an
+    /// AMQP timestamp. The values that serializers write for an unset time, `0` and `0001-01-01T00:00:00Z`, count as
+    /// times in the past. The result is never earlier than 1970.
     ///
     /// # Errors
     ///
-    /// [`InvalidTime`] for anything else: a time without an offset or after 30 December 9999, a number so large that it
-    /// must be milliseconds, or so small that it must be a delay.
+    /// Returns an error for any other value. This includes a time without an offset or after December 30, 9999, and a
+    /// number that is large enough to be milliseconds or small enough to be a delay.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new("{}").header("x-due", "2026-12-24T02:00:00Z");
+    /// assert!(envelope.not_before(NotBefore::Header("x-due"))?.is_some());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn not_before(&self, from: NotBefore) -> Result<Option<SystemTime>, InvalidTime> {
         match from {
             NotBefore::Header(name) => self.time_in_header(name),

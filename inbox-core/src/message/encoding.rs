@@ -1,4 +1,4 @@
-//! Undoes the content encoding of a payload.
+//! Decompresses a payload according to its content encoding.
 
 use std::borrow::Cow;
 use std::io::Read;
@@ -9,13 +9,13 @@ use serde::de::IgnoredAny;
 use super::envelope::{Envelope, UnreadablePayload};
 use super::json;
 
-/// The header that lists how a payload was compressed, in that order (RFC 9110, section 8.4).
+/// The header that lists the encodings of a payload, in the order in which they were applied (RFC 9110, section 8.4).
 pub const CONTENT_ENCODING: &str = "content-encoding";
 
-/// For all layers together. A megabyte of gzip can hold a gigabyte.
+/// The limit for all layers combined. A megabyte of gzip can expand to a gigabyte.
 const MAX_INFLATED: usize = 16 << 20;
 
-/// The payload as it was before its producer compressed it.
+/// Returns the decompressed payload.
 pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
     plain_within(envelope, MAX_INFLATED)
 }
@@ -43,7 +43,7 @@ pub(super) fn plain_within(
             | "xz" | "zip" | "zlib" | "zstd" | "aes128gcm" | "base64" | "quoted-printable" => {
                 Err("only `gzip` and `deflate` can be read".to_owned())
             }
-            // AMQP producers put all sorts of words here, mostly character sets.
+            // AMQP producers also put other values here, mostly character sets.
             _ => continue,
         };
         match inflated {
@@ -54,7 +54,7 @@ pub(super) fn plain_within(
                 room -= inflated.len();
                 bytes = Cow::Owned(inflated);
             }
-            // Bridges inflate and leave the header.
+            // Some bridges decompress the payload but keep the header.
             Err(_) if json::read::<IgnoredAny>(&bytes).is_ok() => break,
             Err(why) => {
                 let encoding = encoding.escape_debug().to_string();
@@ -67,12 +67,12 @@ pub(super) fn plain_within(
     Ok(bytes)
 }
 
-/// Stops one byte beyond `room`.
+/// Reads at most `room + 1` bytes, so that the caller can detect an overflow.
 fn inflate(decoder: impl Read, room: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     decoder
         .take(room as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| format!("it cannot be inflated ({error})"))?;
+        .map_err(|error| format!("it cannot be decompressed ({error})"))?;
     Ok(bytes)
 }

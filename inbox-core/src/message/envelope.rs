@@ -1,4 +1,4 @@
-//! A message as its producer made it.
+//! A message as its producer sent it.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -7,36 +7,55 @@ use bytes::Bytes;
 
 use super::headers::Headers;
 
-/// A message as its producer made it: identity, type, headers and the payload's own bytes.
+/// A message as its producer sent it: its id, type, headers and raw payload.
 ///
-/// An adapter fills it from what the broker delivered and changes nothing on the way; every field but the
-/// payload may be missing. As a handler parameter it gives the handler a copy (the payload is shared, not
-/// copied).
+/// An adapter copies these fields from the delivery without changing them. Every field except the payload may be
+/// missing. A handler can take an `Envelope` as an extractor. It then gets a clone, which shares the payload's memory.
 ///
-/// `Debug` leaves out the payload, the key and the values of headers, which may be personal data or credentials.
+/// The `Debug` output omits the payload, the key and header values, which may contain personal data or credentials.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// let envelope = Envelope::json(&serde_json::json!({ "cents": 4200 }))?
+///     .id("order-17")
+///     .message_type("OrderPlaced")
+///     .header("x-tenant", "acme");
+/// assert_eq!(envelope.id.as_deref(), Some("order-17"));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Envelope {
-    /// The id in the broker's own property for it (AMQP `message-id`), not validated yet.
+    /// The broker's message id property, such as AMQP's `message-id`. It has not been validated.
     pub id: Option<String>,
-    /// The type in the broker's own property for it (AMQP `type`).
+    /// The broker's message type property, such as AMQP's `type`.
     pub message_type: Option<String>,
     /// The media type of the payload.
     pub content_type: Option<String>,
-    /// What the producer wants to correlate this message with.
+    /// The correlation id that the producer set.
     pub correlation_id: Option<String>,
-    /// The broker's own key: routing key, partition key, message group.
+    /// The broker's key for the message, such as a routing key, partition key or message group.
     pub key: Option<String>,
-    /// When the producer says it was published.
+    /// The time of publication, according to the producer.
     pub published_at: Option<SystemTime>,
-    /// Headers in the order of arrival.
+    /// The headers, in their original order.
     pub headers: Headers,
     /// The payload, byte for byte.
     pub payload: Bytes,
 }
 
 impl Envelope {
-    /// An envelope with a payload and nothing else.
+    /// Creates an envelope that has only a payload.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new(r#"{"cents":4200}"#);
+    /// assert_eq!(envelope.id, None);
+    /// ```
     #[must_use]
     pub fn new(payload: impl Into<Bytes>) -> Self {
         Self {
@@ -45,23 +64,48 @@ impl Envelope {
         }
     }
 
-    /// An envelope whose payload is `message` as JSON. Give it an [`id`](Self::id) before it is published.
+    /// Creates an envelope with `message` serialized as JSON and the content type `application/json`.
+    ///
+    /// Set an [`id`](Self::id()) before you publish it.
     ///
     /// # Errors
     ///
-    /// The message cannot be JSON, like a map whose keys are no texts.
+    /// Returns an error if `message` cannot be serialized as JSON, for example a map whose keys are lists.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::json(&[1, 2, 3])?.id("batch-1");
+    /// assert_eq!(envelope.payload, "[1,2,3]");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn json(message: &(impl serde::Serialize + ?Sized)) -> serde_json::Result<Self> {
         Ok(Self::new(serde_json::to_vec(message)?).content_type("application/json"))
     }
 
-    /// Sets the id.
+    /// Sets the message id, by which consumers recognize duplicates.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new("{}").id("order-17");
+    /// ```
     #[must_use]
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
     }
 
-    /// Sets the message type.
+    /// Sets the message type, which selects handlers through their `on` option.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new("{}").message_type("OrderPlaced");
+    /// ```
     #[must_use]
     pub fn message_type(mut self, message_type: impl Into<String>) -> Self {
         self.message_type = Some(message_type.into());
@@ -69,6 +113,13 @@ impl Envelope {
     }
 
     /// Sets the media type of the payload.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new("17,4200").content_type("text/csv");
+    /// ```
     #[must_use]
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         self.content_type = Some(content_type.into());
@@ -76,20 +127,41 @@ impl Envelope {
     }
 
     /// Sets the correlation id.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new("{}").correlation_id("checkout-5");
+    /// ```
     #[must_use]
     pub fn correlation_id(mut self, correlation_id: impl Into<String>) -> Self {
         self.correlation_id = Some(correlation_id.into());
         self
     }
 
-    /// Sets the broker's key.
+    /// Sets the broker's key, such as a routing key, partition key or message group.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new("{}").key("account-7");
+    /// ```
     #[must_use]
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.key = Some(key.into());
         self
     }
 
-    /// Adds a header.
+    /// Appends a header. Existing headers with the same name are kept.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new("{}").header("x-tenant", "acme");
+    /// ```
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push(name, value);
@@ -111,7 +183,7 @@ impl fmt::Debug for Envelope {
     }
 }
 
-/// Why a payload cannot be read. The text quotes nothing of the payload.
+/// The error returned when a payload cannot be read. Its text never quotes the payload.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct UnreadablePayload {
@@ -133,12 +205,12 @@ impl UnreadablePayload {
             _ => format!("{limit} bytes"),
         };
         Self {
-            why: format!("it inflates to more than the limit of {limit}"),
+            why: format!("it decompresses to more than the limit of {limit}"),
             is_too_large: true,
         }
     }
 
-    /// Whether it inflates to more than the limit.
+    /// Returns `true` if the decompressed payload exceeds the size limit.
     #[must_use]
     pub const fn is_too_large(&self) -> bool {
         self.is_too_large

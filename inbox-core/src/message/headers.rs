@@ -4,73 +4,88 @@ use std::fmt;
 
 use bytes::Bytes;
 
-/// Header names and values, in the order of arrival; a name may occur more than once.
+/// The headers of a message, in their original order. A name can occur more than once.
 ///
-/// Values are bytes, because brokers carry bytes. As a handler parameter it gives the handler a copy.
+/// Values are bytes, because brokers do not require them to be text. Names keep their spelling, but lookups ignore
+/// ASCII case, because gateways and client libraries often change it. The `Debug` output shows only the names.
 ///
-/// Names keep their spelling and are looked up without regard to ASCII case, which gateways and client libraries
-/// change. `Debug` shows the names alone.
+/// A handler can take `Headers` as an extractor.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(order: Order, tx: &mut Tx<Postgres>, headers: Headers) -> Result<(), HandlerError> {
+///     let tenant = headers.get_str("x-tenant").ok_or_else(|| HandlerError::reject("no tenant"))?;
+///     println!("charging a customer of {tenant}");
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Headers(Vec<(String, Option<Bytes>)>);
 
 impl Headers {
-    /// No headers.
+    /// Creates an empty list of headers.
     #[must_use]
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// Adds a header behind the others.
+    /// Appends a header. Existing headers with the same name are kept.
     pub fn push(&mut self, name: impl Into<String>, value: impl Into<Bytes>) {
         self.0.push((name.into(), Some(value.into())));
     }
 
-    /// Adds a header whose value is null, as Kafka and AMQP allow. It is stored and published with the others, but
-    /// only [`entries`](Self::entries) shows it.
+    /// Appends a header with a null value, which Kafka and AMQP allow.
+    ///
+    /// It is stored and published like any other header, but only [`entries`](Self::entries) returns it.
     pub fn push_null(&mut self, name: impl Into<String>) {
         self.0.push((name.into(), None));
     }
 
-    /// The first value of `name`.
+    /// Returns the first value of `name`.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&[u8]> {
         self.get_all(name).next()
     }
 
-    /// The first value of `name` as text; `None` also when it is not UTF-8.
+    /// Returns the first value of `name` as a string, or `None` if it is missing or not valid UTF-8.
     #[must_use]
     pub fn get_str(&self, name: &str) -> Option<&str> {
         self.get(name)
             .and_then(|value| std::str::from_utf8(value).ok())
     }
 
-    /// Every value of `name`.
+    /// Returns an iterator over all values of `name`.
     pub fn get_all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a [u8]> {
         self.iter()
             .filter(move |(other, _)| other.eq_ignore_ascii_case(name))
             .map(|(_, value)| value)
     }
 
-    /// The headers that have a value.
+    /// Returns an iterator over all headers, except those with a null value.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.entries()
             .filter_map(|(name, value)| Some((name, value?)))
     }
 
-    /// All headers, with `None` for a value that is null.
+    /// Returns an iterator over all headers, with `None` for a null value.
     pub fn entries(&self) -> impl Iterator<Item = (&str, Option<&[u8]>)> {
         self.0
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_deref()))
     }
 
-    /// The number of headers that have a value.
+    /// Returns the number of headers, not counting those with a null value.
     #[must_use]
     pub fn len(&self) -> usize {
         self.iter().count()
     }
 
-    /// Whether none has a value.
+    /// Returns `true` if there are no headers, not counting those with a null value.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

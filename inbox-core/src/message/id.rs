@@ -3,22 +3,45 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The longest message id, in bytes; the same on every database.
+/// The maximum length of a message id, in bytes. It is the same on every database.
 pub const MAX_ID_BYTES: usize = 255;
 
-/// The id under which a message is claimed: what its producer called it, byte for byte.
+/// The id under which a message is claimed, and by which its duplicates are recognized.
 ///
-/// Text of 1 to [`MAX_ID_BYTES`] bytes, not blank, without U+0000 (PostgreSQL text cannot hold it). Never
-/// trimmed, never cut, compared as bytes. As a handler parameter it gives the handler a copy.
+/// An id is a string of 1 to [`MAX_ID_BYTES`] bytes. It cannot be blank or contain U+0000, which PostgreSQL cannot
+/// store in text. Ids are compared byte for byte, and are never trimmed or truncated.
+///
+/// A handler can take a `MessageId` as an extractor.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(order: Order, tx: &mut Tx<Postgres>, id: MessageId) -> Result<(), sqlx::Error> {
+///     sqlx::query("INSERT INTO charges (message_id) VALUES ($1)").bind(id.as_str()).execute(&mut *tx).await?;
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MessageId(Arc<str>);
 
 impl MessageId {
-    /// Checks an id and keeps it.
+    /// Validates `id` and creates a message id from it.
     ///
     /// # Errors
     ///
-    /// [`InvalidMessageId`] says why it cannot be used.
+    /// Returns an error if `id` is empty, blank or longer than [`MAX_ID_BYTES`], or contains U+0000.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// assert!(MessageId::new("order-17").is_ok());
+    /// assert_eq!(MessageId::new(""), Err(InvalidMessageId::Empty));
+    /// ```
     pub fn new(id: &str) -> Result<Self, InvalidMessageId> {
         if id.is_empty() {
             Err(InvalidMessageId::Empty)
@@ -33,7 +56,7 @@ impl MessageId {
         }
     }
 
-    /// The id as text.
+    /// Returns the id as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -58,23 +81,23 @@ impl AsRef<str> for MessageId {
     }
 }
 
-/// Why a text cannot be a message id.
+/// The error returned when a string is not a valid message id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidMessageId {
-    /// It has no characters.
+    /// The id is empty.
     #[error("the message id is empty")]
     Empty,
-    /// It has only white space.
+    /// The id contains only whitespace.
     #[error("the message id is blank")]
     Blank,
-    /// It does not fit; it is refused, not cut, because two ids cut alike would be one.
+    /// The id is too long. It is not truncated, because two different ids could then become equal.
     #[error("the message id has {bytes} bytes, at most {MAX_ID_BYTES} are allowed")]
     TooLong {
-        /// Its length.
+        /// The length of the id, in bytes.
         bytes: usize,
     },
-    /// It contains U+0000, which PostgreSQL cannot store in text.
+    /// The id contains U+0000, which PostgreSQL cannot store in text.
     #[error("the message id contains the character U+0000")]
     Nul,
 }

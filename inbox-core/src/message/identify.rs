@@ -12,44 +12,44 @@ use super::place::{IdFrom, IdSource, OrderBy};
 use super::pointer::{self, Found};
 use super::{cloud_event, encoding};
 
-/// Why a message has no usable identity.
+/// The error returned when a message has no usable id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdProblem {
-    /// No id was found where the consumer looks for it.
-    #[error("the message id is missing: looked at {searched}")]
+    /// No id was found in any of the places that the consumer searches.
+    #[error("the message id is missing: searched {searched}")]
     Missing {
-        /// The places.
+        /// A description of the places that were searched.
         searched: String,
     },
-    /// An id was found, and it cannot be used.
+    /// An id was found, but it is invalid.
     #[error("{problem} (from {place})")]
     Invalid {
-        /// The place.
+        /// A description of where the id was found.
         place: String,
-        /// What is wrong.
+        /// The reason why the id is invalid.
         problem: InvalidMessageId,
-        /// The text found.
+        /// The invalid id.
         found: String,
     },
-    /// One place has several values that differ.
+    /// The header or field that holds the id has several different values.
     #[error("{place} has several different values")]
     Ambiguous {
-        /// The place.
+        /// A description of the header or field.
         place: String,
     },
-    /// The id is not text, or the payload that should hold it cannot be read.
+    /// The id is not text, or the payload that should contain it cannot be read.
     #[error("the message id cannot be read from {place}: {problem}")]
     Unreadable {
-        /// The place.
+        /// A description of where the id was expected.
         place: String,
-        /// What is wrong.
+        /// The reason why the id cannot be read.
         problem: String,
     },
 }
 
 impl IdProblem {
-    /// The id as it was found, where there was one.
+    /// Returns the invalid id, if one was found.
     #[must_use]
     pub fn found(&self) -> Option<&str> {
         match self {
@@ -60,12 +60,14 @@ impl IdProblem {
 }
 
 impl Envelope {
-    /// The id under which a consumer claims this message: where `from` says, or where the source looks
-    /// (`places`, in order), put behind the source's `scope` if it has one.
+    /// Returns the id under which a consumer claims this message.
+    ///
+    /// `from` selects where to read the id. For [`IdFrom::MessageId`], the source's `places` are searched in order. If
+    /// the source has a `scope`, the result is `{scope}/{id}`.
     ///
     /// # Errors
     ///
-    /// [`IdProblem`] when there is none or it cannot be used; nothing is guessed.
+    /// Returns an error if the id is missing, invalid, ambiguous or unreadable.
     pub fn identify(
         &self,
         from: IdFrom,
@@ -82,11 +84,11 @@ impl Envelope {
                     self.header_text(name)?.ok_or_else(|| place.missing())?,
                 )
             }
-            // Taking an entity's id for its event's would merge all events about it.
+            // Mistaking an entity's id for the event's id would make all events about that entity duplicates.
             IdFrom::Payload(pointer) if self.has_attribute_at(pointer) => {
                 return Err(Place::Payload(pointer).unreadable(format_args!(
-                    "it may mean the CloudEvent's attribute or a member of its data; write `payload:/data{pointer}` \
-                     for the member, or leave `id` off for the event's own id"
+                    "it could refer to the CloudEvent's attribute or to a member of its data; write `payload:/data{pointer}` \
+                     for the member, or remove the `id` option to use the event's own id"
                 )));
             }
             IdFrom::Payload(pointer) => (Place::Payload(pointer), self.payload_text(pointer)?),
@@ -100,7 +102,7 @@ impl Envelope {
         }
     }
 
-    /// The ordering key of this message, if it has one that is text or an integer.
+    /// Returns the message's ordering key, if it has one that is a string or an integer.
     #[must_use]
     pub fn ordering_key(&self, by: OrderBy) -> Option<Cow<'_, str>> {
         match by {
@@ -110,7 +112,7 @@ impl Envelope {
         }
     }
 
-    /// The type of this message: the broker's property for it, else the CloudEvents attribute `type`.
+    /// Returns the message's type: the broker's type property if it is set, or else the CloudEvents `type` attribute.
     #[must_use]
     pub fn type_name(&self) -> Option<Cow<'_, str>> {
         match self.message_type.as_deref() {
@@ -161,7 +163,7 @@ impl Envelope {
             .ok_or_else(|| place.missing())
     }
 
-    /// `source` and `id` as one text that fits behind the scope. Claims are stored under it, so its form must not change.
+    /// Joins `source` and `id` into an id that fits after the scope. Claims store it, so its format must not change.
     fn event_id(&self, scope: Option<&str>) -> Result<Option<String>, IdProblem> {
         let Some(id) = self.attribute("/id")? else {
             return Ok(None);
@@ -174,7 +176,7 @@ impl Envelope {
                 return Err(Place::Attribute(name).unreadable("it is empty or blank"));
             }
         }
-        // The length in front keeps (`a:b`, `c`) and (`a`, `b:c`) apart.
+        // The length prefix distinguishes (`a:b`, `c`) from (`a`, `b:c`).
         let mut joined = format!("{}:{source}:{id}", source.len());
         // The standard sets no limit, and the sources of cloud services are long.
         if scope.map_or(0, |scope| scope.len() + 1) + joined.len() > MAX_ID_BYTES {
@@ -183,7 +185,7 @@ impl Envelope {
         Ok(Some(joined))
     }
 
-    /// An attribute of the CloudEvent that this message is, by its pointer. The content type alone decides the mode.
+    /// Returns a CloudEvents attribute. The content type alone selects structured or binary mode.
     fn attribute(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
         let name = pointer.strip_prefix('/').unwrap_or(pointer);
         let place = Place::Attribute(name);
@@ -195,7 +197,7 @@ impl Envelope {
     }
 }
 
-/// Where an id is looked for, in words; made into text only when something is wrong.
+/// The location of an id, for error messages. It is formatted only when there is an error.
 #[derive(Debug, Clone, Copy)]
 enum Place<'a> {
     Property,
@@ -214,7 +216,7 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// The text on which all of these values agree.
+    /// Returns the values as one string, if they are all equal.
     fn only_text<'v>(
         self,
         mut values: impl Iterator<Item = Cow<'v, [u8]>>,
@@ -246,7 +248,9 @@ impl<'a> Place<'a> {
             Some(Found::Array) => "an array",
             Some(Found::Object) => "an object",
         };
-        Err(self.unreadable(format_args!("{kind} is no id; use a string or an integer")))
+        Err(self.unreadable(format_args!(
+            "{kind} is not a valid id; use a string or an integer"
+        )))
     }
 
     fn ambiguous(self) -> IdProblem {

@@ -1,4 +1,4 @@
-//! Reads JSON, and says what is wrong with it without quoting it.
+//! Parses JSON, with error messages that do not quote the input.
 
 use std::marker::PhantomData;
 
@@ -6,10 +6,10 @@ use serde::de::{Deserialize, DeserializeSeed, IgnoredAny};
 
 use super::envelope::UnreadablePayload;
 
-/// RFC 8259, section 8.1, lets a reader ignore it, and .NET writes it.
+/// .NET writes this, and RFC 8259, section 8.1, allows a parser to ignore it.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Where serde_json stops decoding.
+/// The recursion limit of serde_json.
 const MAX_DEPTH: usize = 128;
 
 pub(super) fn read<'a, T: Deserialize<'a>>(document: &'a [u8]) -> Result<T, UnreadablePayload> {
@@ -27,8 +27,8 @@ pub(super) fn read_with<'a, Seed: DeserializeSeed<'a>>(
         .map_err(|error| explain(document, &error))
 }
 
-/// Skips the values instead of decoding them, which would refuse `1e999` or half an emoji in a member that no handler
-/// reads. Skipping knows no limit of depth, so that is counted here.
+/// Skips values instead of decoding them, because decoding would reject `1e999` or a lone surrogate in a field that no
+/// handler reads. Skipping has no depth limit, so the depth is counted here.
 pub(super) fn check(document: &[u8]) -> Result<(), UnreadablePayload> {
     read::<IgnoredAny>(document)?;
     let (mut bytes, mut depth, mut in_string) = (document.iter(), 0, false);
@@ -50,7 +50,7 @@ pub(super) fn check(document: &[u8]) -> Result<(), UnreadablePayload> {
     Ok(())
 }
 
-/// Names what was sent instead of JSON, of which the parser says only "expected value".
+/// Recognizes common formats other than JSON, for which the parser only reports "expected value".
 fn explain(document: &[u8], error: &serde_json::Error) -> UnreadablePayload {
     UnreadablePayload::new(match document {
         [0x1f, 0x8b, ..] => {
@@ -66,9 +66,9 @@ fn explain(document: &[u8], error: &serde_json::Error) -> UnreadablePayload {
     })
 }
 
-/// What was expected and where, but not what was found: the text goes to the log.
+/// Removes payload values from an error, because its text is logged. Keeps the expected type and the position.
 ///
-/// Only serde's own sentences are known to keep the two apart. The words of any other `Deserialize` are dropped.
+/// Only serde's own messages have a known format, so the text of a custom `Deserialize` error is dropped.
 pub(crate) fn without_values(error: &serde_json::Error) -> UnreadablePayload {
     const WITHOUT_A_VALUE: [&str; 3] = [
         "missing field `",
@@ -96,14 +96,15 @@ pub(crate) fn without_values(error: &serde_json::Error) -> UnreadablePayload {
     let what = BEFORE_A_VALUE
         .into_iter()
         .find(|start| text.starts_with(start));
-    // The value may hold these words too. The last ones are serde's, unless nothing at all is expected.
+    // The value may also contain ", expected ". The last occurrence is serde's, unless the type has no fields or
+    // variants.
     let expected = text
         .rsplit_once(", expected ")
         .filter(|_| !text.contains("`, there are no "));
     UnreadablePayload::new(match (what, expected) {
         (Some(what), Some((_, expected))) => format!("{what}, expected {expected}"),
         _ => {
-            let what = what.unwrap_or("a value that its type refuses");
+            let what = what.unwrap_or("a value that its type rejects");
             match error.line() {
                 0 => what.to_owned(),
                 line => format!("{what} at line {line} column {}", error.column()),

@@ -1,4 +1,4 @@
-//! What a message is and how it is identified, independent of brokers, databases and handlers.
+//! Messages and their ids, independent of brokers, databases and handlers.
 
 mod body;
 mod cloud_event;

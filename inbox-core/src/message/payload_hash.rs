@@ -1,15 +1,15 @@
-//! The hash that tells a duplicate from a different message with the same id.
+//! The hash that distinguishes a duplicate from a different message with the same id.
 
 use sha2::{Digest as _, Sha256};
 
-/// The SHA-256 of a payload behind one byte that names the algorithm, so that another one can follow.
+/// The SHA-256 hash of a payload, prefixed with a byte that identifies the algorithm so that it can be changed later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PayloadHash([u8; 33]);
 
 impl PayloadHash {
     const SHA_256: u8 = 1;
 
-    /// The hash of a payload.
+    /// Computes the hash of a payload.
     #[must_use]
     pub fn of(payload: &[u8]) -> Self {
         let mut bytes = [Self::SHA_256; 33];
@@ -18,13 +18,13 @@ impl PayloadHash {
         Self(bytes)
     }
 
-    /// Algorithm and digest, as stored.
+    /// Returns the algorithm byte and the digest, as they are stored.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Whether the stored hash is of the same algorithm and says that the payload was another one.
+    /// Returns `true` if `stored` uses the same algorithm and is the hash of a different payload.
     #[must_use]
     pub fn differs_from(&self, stored: Option<&[u8]>) -> bool {
         stored.is_some_and(|stored| stored.first() == self.0.first() && stored != self.0)

@@ -1,27 +1,28 @@
-//! The places in a message that can hold its id, its ordering key or the time at which it is due.
+//! The places in a message that can hold its id, its ordering key or its due time.
 
 use std::fmt;
 
 use super::no_identity;
 
-/// Where the id of a message comes from. It must be set by the producer and be the same each time the
-/// message is sent.
+/// The place from which a handler reads the message id.
+///
+/// The producer must set the id, and must use the same id each time it sends the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum IdFrom {
-    /// The message id as the source finds it.
+    /// The id that the source finds in its default places, such as the broker's message id property.
     #[default]
     MessageId,
     /// The value of a header.
     Header(&'static str),
     /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
     Payload(&'static str),
-    /// `source` and `id` of a CloudEvent, which are unique together (CloudEvents 1.0.2, section `id`),
-    /// and nothing else. See [`IdSource::CloudEvents`].
+    /// The `source` and `id` attributes of a CloudEvent, which are unique in combination (CloudEvents 1.0.2, section
+    /// `id`). There is no fallback for other messages. See [`IdSource::CloudEvents`].
     CloudEvents,
 }
 
-/// As the attribute writes it: `payload:/order_id`.
+/// Uses the attribute's syntax, such as `payload:/order_id`.
 impl fmt::Display for IdFrom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -33,16 +34,16 @@ impl fmt::Display for IdFrom {
     }
 }
 
-/// Where the ordering key comes from. Messages with the same ordering key go to one worker, one after another.
+/// The place from which a handler reads the ordering key. Messages with the same key run sequentially on one worker.
 ///
-/// A message without the value, or whose value is neither text nor an integer, is not ordered for an inline handler,
-/// and a dead letter for a stored one.
+/// If the key is missing, or is neither a string nor an integer, an inline handler processes the message without
+/// ordering. A stored handler dead-letters it.
 ///
-/// `Display` writes it as the attribute does: `payload:/customer`.
+/// `Display` uses the attribute's syntax, such as `payload:/customer`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderBy {
-    /// [`Envelope::key`](crate::Envelope::key): what the broker itself calls the key, the group or the routing key.
+    /// The broker's [key](crate::Envelope::key), such as a partition key, message group or routing key.
     Key,
     /// The value of a header.
     Header(&'static str),
@@ -60,9 +61,10 @@ impl fmt::Display for OrderBy {
     }
 }
 
-/// Where a message says when it is due; [`Envelope::not_before`](crate::Envelope::not_before) lists the forms of a time.
+/// The place from which a stored handler reads a message's due time.
 ///
-/// `Display` writes it as the attribute does: `header:x-not-before`.
+/// [`Envelope::not_before`](crate::Envelope::not_before) lists the accepted time formats. `Display` uses the
+/// attribute's syntax, such as `header:x-not-before`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NotBefore {
@@ -81,16 +83,16 @@ impl fmt::Display for NotBefore {
     }
 }
 
-/// Where a source looks for the id of a message, in its order.
+/// A place in which a source searches for a message's id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum IdSource {
-    /// The broker's own property for it, set by the producer (AMQP `message-id`).
+    /// The broker's message id property, which the producer sets, such as AMQP's `message-id`.
     Property,
-    /// The CloudEvents attributes `source` and `id`, in binary or structured mode; one without the other is no id.
+    /// The CloudEvents attributes `source` and `id`, in binary or structured mode. Both must be present.
     ///
-    /// They are joined as `8:/shop-eu:1`, with the bytes of `source` counted in front. Where that is too long for a
-    /// [`MessageId`](crate::MessageId), the id is `sha256:` and its hash in hexadecimal.
+    /// They are joined as `8:/shop-eu:1`, where 8 is the length of `source` in bytes. If the result is too long for a
+    /// [`MessageId`](crate::MessageId), the id is `sha256:` followed by its hash in hexadecimal.
     CloudEvents,
     /// A header set by the producer.
     Header(String),
@@ -107,8 +109,9 @@ impl fmt::Display for IdSource {
     }
 }
 
-/// Why a header or property of this name cannot identify a message, if it cannot: brokers and proxies set it
-/// anew for each delivery, attempt or copy.
+/// Returns the reason why a header or property with this name cannot identify a message, or `None` if it can.
+///
+/// Brokers and proxies set many such values again for each delivery, attempt or copy.
 #[must_use]
 pub fn broker_side_identifier(name: &str) -> Option<&'static str> {
     no_identity::why(name)

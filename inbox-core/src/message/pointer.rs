@@ -1,4 +1,4 @@
-//! One value of a JSON document, read without building the document.
+//! Reads one value from a JSON document without building the whole document in memory.
 
 use std::fmt;
 
@@ -11,22 +11,22 @@ use serde_json::value::RawValue;
 use super::envelope::UnreadablePayload;
 use super::json;
 
-/// What lies at a place of a document.
+/// The value at a JSON pointer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// A string, or an integer in its decimal digits.
+    /// A string, or the decimal digits of an integer.
     Text(String),
     Null,
     Boolean,
     Fraction,
     Array,
     Object,
-    /// Members of one name lead to different values, and readers differ in which they take (RFC 8259, section 4).
+    /// Duplicate keys have different values. Parsers disagree on which one wins (RFC 8259, section 4).
     Several,
 }
 
 impl Found {
-    /// Goes by the text, so that an integer of any length keeps its digits.
+    /// Uses the raw text, so that an integer of any length keeps its digits.
     fn of(value: &RawValue) -> Result<Self, serde_json::Error> {
         let text = value.get();
         Ok(match text.as_bytes() {
@@ -41,7 +41,7 @@ impl Found {
     }
 }
 
-/// The value at a JSON pointer (RFC 6901) into a document; `None`: there is none.
+/// Returns the value at a JSON pointer (RFC 6901), or `None` if there is none.
 pub(crate) fn find(document: &[u8], pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
     if !pointer.is_empty() && !pointer.starts_with('/') {
         return Ok(None);
@@ -49,7 +49,7 @@ pub(crate) fn find(document: &[u8], pointer: &str) -> Result<Option<Found>, Unre
     json::read_with(document, At(pointer.strip_prefix('/')))
 }
 
-/// The rest of a pointer behind its `/`, from the value that is read next on.
+/// The rest of a pointer without its leading `/`, relative to the next value to be read.
 #[derive(Clone, Copy)]
 struct At<'p>(Option<&'p str>);
 
@@ -68,7 +68,7 @@ impl<'de> DeserializeSeed<'de> for At<'_> {
     }
 }
 
-/// The token of a member or an element, and what is looked for in it.
+/// A pointer token that selects a member or element, and the rest of the pointer.
 struct Within<'p>(&'p str, At<'p>);
 
 impl<'de> Visitor<'de> for Within<'_> {
@@ -104,7 +104,7 @@ impl<'de> Visitor<'de> for Within<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Self::Value, A::Error> {
         let Self(token, rest) = self;
-        // No leading zeros and no sign: "00" and "+1" are no indices.
+        // An index has no leading zeros and no sign, so "00" and "+1" are invalid.
         let is_index = token == "0"
             || (!token.starts_with('0') && token.bytes().all(|byte| byte.is_ascii_digit()));
         let index = is_index.then(|| token.parse::<usize>().ok()).flatten();
@@ -139,7 +139,7 @@ impl<'de> Visitor<'de> for Within<'_> {
     }
 }
 
-/// Whether a member's name is the one that a token means.
+/// Compares a member's name with a pointer token.
 struct Name<'p>(&'p str);
 
 impl<'de> DeserializeSeed<'de> for Name<'_> {
@@ -171,7 +171,7 @@ impl Visitor<'_> for Name<'_> {
 mod tests {
     use super::*;
 
-    /// The same question to the whole document.
+    /// The reference implementation, which parses the whole document.
     fn by_document(document: &str, pointer: &str) -> Option<Found> {
         let document: serde_json::Value = serde_json::from_str(document).ok()?;
         Some(match document.pointer(pointer)? {

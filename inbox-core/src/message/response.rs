@@ -1,4 +1,4 @@
-//! What a handler answers to a client that waits for it.
+//! The response that a handler returns to an API client.
 
 use std::fmt;
 
@@ -8,10 +8,14 @@ use serde::Serialize;
 use super::headers::Headers;
 use crate::error::HandlerError;
 
-/// What a handler answers to the client of an API. It is remembered with the claim, and repeated to every copy of the
-/// request, byte for byte, for as long as the retention.
+/// The response that the handler of an idempotent endpoint returns to its client.
 ///
-/// A handler that returns one is committed, whatever the status says.
+/// The response is stored with the claim. Every retry of the request gets the same response, byte for byte, until the
+/// retention period ends.
+///
+/// If a handler returns `Ok(response)`, its transaction is committed, even if the status indicates an error.
+///
+/// # Examples
 ///
 /// ```
 /// # use inbox_core::{Response, HandlerError};
@@ -23,16 +27,24 @@ use crate::error::HandlerError;
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Response {
-    /// An HTTP status, from 200 to 599.
+    /// The HTTP status, from 200 to 599.
     pub status: u16,
-    /// HTTP headers, in their order.
+    /// The HTTP headers, in order.
     pub headers: Headers,
-    /// The body. `Debug` leaves it out.
+    /// The body, which the `Debug` output omits.
     pub body: Bytes,
 }
 
 impl Response {
-    /// An answer with a status and nothing else.
+    /// Creates a response with the given status, no headers and an empty body.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let response = Response::new(204);
+    /// assert!(response.body.is_empty());
+    /// ```
     #[must_use]
     pub fn new(status: u16) -> Self {
         Self {
@@ -42,11 +54,20 @@ impl Response {
         }
     }
 
-    /// An answer with `value` as `application/json`.
+    /// Creates a response with `value` serialized as JSON and the content type `application/json`.
     ///
     /// # Errors
     ///
-    /// When JSON cannot hold the value, such as a map whose keys are lists.
+    /// Returns an error if `value` cannot be serialized as JSON, for example a map whose keys are lists.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let response = Response::json(201, &serde_json::json!({ "payment": 17 }))?;
+    /// assert_eq!(response.body, r#"{"payment":17}"#);
+    /// # Ok::<(), HandlerError>(())
+    /// ```
     pub fn json(status: u16, value: &impl Serialize) -> Result<Self, HandlerError> {
         let body = serde_json::to_vec(value)?;
         Ok(Self::new(status)
@@ -54,27 +75,43 @@ impl Response {
             .body(body))
     }
 
-    /// Adds a header.
+    /// Appends a header.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let response = Response::new(201).header("location", "/payments/17");
+    /// ```
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push(name, value);
         self
     }
 
-    /// Sets the body.
+    /// Sets the body. Defaults to an empty body.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let response = Response::new(402).body("the card was declined");
+    /// ```
     #[must_use]
     pub fn body(mut self, body: impl Into<Bytes>) -> Self {
         self.body = body.into();
         self
     }
 
-    /// Why HTTP cannot carry it (RFC 9110, sections 5.1, 5.5 and 15). Such a handler has failed, and is rolled back.
+    /// Returns the reason why this is not a valid HTTP response, if there is one (RFC 9110, sections 5.1, 5.5 and 15).
+    ///
+    /// If a handler returns an invalid response, it fails and its transaction is rolled back.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         if !(200..600).contains(&self.status) {
             let status = self.status;
             return Some(format!(
-                "the answer has the status {status}; give one from 200 to 599"
+                "the response has the status {status}; use one from 200 to 599"
             ));
         }
         let fits_name =
@@ -84,7 +121,7 @@ impl Response {
             name.is_empty() || !name.bytes().all(fits_name) || !value.iter().all(fits_value)
         })?;
         Some(format!(
-            "the answer's header {name:?} is not valid in HTTP; give it a plain name, and a value without control \
+            "the response header {name:?} is not valid in HTTP; use a valid header name, and a value without control \
              characters"
         ))
     }

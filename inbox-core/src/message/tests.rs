@@ -1,4 +1,4 @@
-//! What is read from the messages that producers write: id, ordering key and body.
+//! Tests for reading the id, the ordering key and the body of a message.
 
 use std::io::Read;
 
@@ -270,7 +270,7 @@ fn what_cannot_be_read_is_called_by_its_name() {
     let typed = |media_type| with(&[("content-type", media_type)]);
     for (envelope, says) in [
         (encoded("zstd", *b"\x28\xb5\x2f\xfd"), "`zstd`"),
-        (encoded("gzip", &gzip(BODY)[..22]), "cannot be inflated"),
+        (encoded("gzip", &gzip(BODY)[..22]), "cannot be decompressed"),
         (
             encoded("gzip", gzip(vec![b' '; 1 << 16]).repeat(257)),
             "16 MiB",
@@ -331,7 +331,7 @@ fn a_decoding_error_says_what_was_expected_and_not_what_was_found() {
         (r#"{"Empty":{", expected 4111":1}}"#, "unknown field at"),
         (
             r#"{"Own":{"card":"4111, expected 4111"}}"#,
-            "its type refuses",
+            "its type rejects",
         ),
     ] {
         let problem = Envelope::new(payload)

@@ -9,7 +9,7 @@ use syn::spanned::Spanned as _;
 /// A handler that can be generated.
 pub(crate) struct Handler<'f> {
     pub(crate) function: &'f HandlerFn,
-    /// Whether the message is a batch of them.
+    /// Whether the first parameter is a batch.
     pub(crate) takes_batch: bool,
     pub(crate) parameters: Parameters<'f>,
     pub(crate) output: &'f Type,
@@ -20,12 +20,12 @@ pub(crate) struct Handler<'f> {
 pub(crate) struct Parameters<'f> {
     pub(crate) message: &'f Type,
     pub(crate) transaction: Transaction,
-    /// Whether that is `Steps<..>`, and not borrowed.
+    /// Whether the second parameter is `Steps<..>` instead of a borrowed transaction.
     pub(crate) has_steps: bool,
     pub(crate) extractors: Vec<&'f Type>,
 }
 
-/// The type that the second parameter borrows, or its steps.
+/// The type that the second parameter borrows, or the `Steps<..>` type.
 pub(crate) struct Transaction(pub(super) Vec<TokenTree>);
 
 impl ToTokens for Transaction {
@@ -36,7 +36,7 @@ impl ToTokens for Transaction {
 
 /// A type that knows where an unmet bound on it should be reported.
 pub(crate) trait Placed: ToTokens {
-    /// Where an error begins and where it ends.
+    /// Returns the first and last span of the error.
     fn ends(&self) -> (Span, Span);
 }
 

@@ -9,7 +9,7 @@ use syn::{FnArg, Pat, PatType, Signature, Type};
 /// Message, transaction and fourteen extractors.
 const MAX_PARAMETERS: usize = 16;
 
-/// The parameters in their roles, or `None` if there are too few to tell.
+/// Assigns the parameters their roles. Returns `None` if the roles cannot be determined.
 pub(crate) fn by_role<'f>(
     signature: &'f Signature,
     takes_batch: bool,
@@ -28,7 +28,7 @@ pub(crate) fn by_role<'f>(
                 variadic.dots,
                 "an inbox handler has a fixed number of parameters",
             )
-            .help("take what it needs as extractors, e.g. `State<T>`"),
+            .help("pass additional values as extractors, e.g. `State<T>`"),
         );
     }
     let parameters = types::typed(signature);
@@ -71,7 +71,7 @@ pub(crate) fn by_role<'f>(
     }
 }
 
-/// Rules that hold for a parameter in any role.
+/// Checks the rules that apply to every parameter.
 fn check_any_role(parameter: &PatType, diag: &mut Diagnostics) {
     for attr in parameter
         .attrs
@@ -138,7 +138,7 @@ fn parenthesized(signature: &Signature) -> impl ToTokens {
     group
 }
 
-/// What is wrong with a parameter for its position. The transaction is recognised by its `&mut`.
+/// Checks a parameter against its position. The transaction is recognized by its `&mut`.
 fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Option<Diagnostic> {
     let [message, transaction, further @ ..] = parameters else {
         return None;
@@ -178,7 +178,7 @@ fn misplaced(position: usize, parameters: &[&PatType], takes_batch: bool) -> Opt
     }
 }
 
-/// Steps are the second parameter, by value, of a handler of single messages that takes no transaction.
+/// `Steps` must be the second parameter, passed by value, and cannot be combined with a transaction or a batch.
 fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Diagnostic> {
     fn unborrowed(parameter: &PatType) -> &Type {
         types::reference(&parameter.ty).map_or(&parameter.ty, |reference| &reference.elem)
@@ -191,21 +191,21 @@ fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Diagnos
         .iter()
         .find(|one| types::looks_like_ours(unborrowed(one)));
     Some(if let Some(transaction) = transaction {
-        Diagnostic::new(&transaction.ty, "a handler with steps gets its transaction after them")
-            .help("remove this parameter, and write `let mut tx = steps.begin().await;` behind the last step")
+        Diagnostic::new(&transaction.ty, "a handler with `Steps` cannot also take a transaction")
+            .help("remove this parameter, and write `let mut tx = steps.begin().await;` after the last step")
     } else if position != 1 {
         Diagnostic::new(&steps.ty, "the steps must be the second parameter")
             .help("the message comes first, then the steps, then extractors")
     } else if types::reference(&steps.ty).is_some() {
         Diagnostic::new(
             &steps.ty,
-            "the steps are passed by value: `begin` ends them",
+            "the steps must be passed by value, because `begin` consumes them",
         )
         .help(format!("write `{}`", types::spelled(unborrowed(steps))))
     } else if takes_batch {
         Diagnostic::new(
             &steps.ty,
-            "a handler with `batch(..)` cannot take steps: an answer belongs to one message",
+            "a handler with `batch(..)` cannot take steps: a step's result belongs to one message",
         )
         .help("remove `batch(..)` from the attribute, and take one message")
     } else {
@@ -213,7 +213,7 @@ fn misplaced_steps(parameters: &[&PatType], takes_batch: bool) -> Option<Diagnos
     })
 }
 
-/// Many messages, but not as a handler of batches gets them.
+/// Reports a `Vec`, array or slice where a `Batch` is required.
 fn not_a_batch(messages: &PatType) -> Option<Diagnostic> {
     let message = types::listed(&messages.ty)?;
     let found = types::spelled(&messages.ty);
@@ -239,7 +239,7 @@ fn by_reference(message: &PatType, what: &str) -> Option<Diagnostic> {
     )
 }
 
-/// The second parameter is no `&mut`.
+/// Reports a second parameter that is not `&mut`.
 fn not_borrowed(second: &PatType) -> Diagnostic {
     let name = name_of(second).unwrap_or_else(|| "tx".to_owned());
     let borrowed = types::reference(&second.ty);
@@ -260,19 +260,22 @@ fn not_borrowed(second: &PatType) -> Diagnostic {
     let diagnostic = Diagnostic::new(&second.ty, "the second parameter must be the transaction");
     if types::mentions_transaction(ty) {
         return diagnostic.help(
-            "`tx: &mut Tx<Postgres>` in its place; work done outside it is not rolled back with the claim",
+            "replace it with `tx: &mut Tx<Postgres>`; work done outside it is not rolled back with the claim",
         );
     }
     diagnostic.help("add `tx: &mut Tx<Postgres>` after the message")
 }
 
-/// The transaction is borrowed, but twice or for longer than a call.
+/// Reports a transaction that is borrowed twice or for `'static`.
 fn wrongly_borrowed(transaction: &PatType) -> Option<Diagnostic> {
     let reference = types::reference(&transaction.ty)?;
     if let Some(inner) = types::reference(&reference.elem) {
         return Some(
-            Diagnostic::new(&transaction.ty, "the transaction is borrowed once")
-                .help(format!("write `&mut {}`", types::spelled(&inner.elem))),
+            Diagnostic::new(
+                &transaction.ty,
+                "the transaction must be borrowed only once",
+            )
+            .help(format!("write `&mut {}`", types::spelled(&inner.elem))),
         );
     }
     let is_static = |lifetime: &&syn::Lifetime| lifetime.ident == "static";
@@ -280,13 +283,13 @@ fn wrongly_borrowed(transaction: &PatType) -> Option<Diagnostic> {
     Some(
         Diagnostic::new(
             lifetime,
-            "the transaction is lent for one call, it cannot be borrowed for `'static`",
+            "the transaction is borrowed for one call, so it cannot be borrowed for `'static`",
         )
         .help(format!("write `&mut {}`", types::spelled(&reference.elem))),
     )
 }
 
-/// A `&mut` behind the transaction.
+/// Reports a `&mut` parameter after the transaction.
 fn surplus_reference(parameter: &PatType) -> Diagnostic {
     let borrowed = types::reference(&parameter.ty).map(|reference| &*reference.elem);
     if let Some(extractor) = borrowed.filter(|ty| types::looks_like_extractor(ty)) {
@@ -294,7 +297,7 @@ fn surplus_reference(parameter: &PatType) -> Diagnostic {
             .help(format!("write `{}`", types::spelled(extractor)));
     }
     Diagnostic::new(&parameter.ty, "a handler gets one transaction")
-        .help("remove this parameter; `tx.savepoint()` nests inside the one there is")
+        .help("remove this parameter; use `tx.savepoint()` for a nested transaction")
 }
 
 fn late_transaction(late: &PatType, second: &PatType, first: &PatType) -> Diagnostic {
@@ -304,7 +307,7 @@ fn late_transaction(late: &PatType, second: &PatType, first: &PatType) -> Diagno
     let transaction = call(late, "it");
     let remedy = if types::looks_like_extractor(&first.ty) {
         let first = call(first, "the first parameter");
-        format!("move {first} behind {transaction}; extractors come last")
+        format!("move {first} after {transaction}; extractors come last")
     } else {
         let second = call(second, "the second parameter");
         format!("move {transaction} before {second}")

@@ -12,7 +12,7 @@ const PRIMITIVES: [&str; 17] = [
     "u32", "u64", "u128", "usize",
 ];
 
-/// The mistake, if the function shows that its name means something else already. The rest of the module is not seen.
+/// Reports a name that the function itself uses for something else. The macro cannot see the rest of the module.
 pub(crate) fn shadowing(function: &HandlerFn, item: &TokenStream) -> Option<Diagnostic> {
     let name = function.name.unraw().to_string();
     let hides = |what: &str, or_else: &str| {
@@ -27,7 +27,7 @@ pub(crate) fn shadowing(function: &HandlerFn, item: &TokenStream) -> Option<Diag
     if PRIMITIVES.contains(&name.as_str()) {
         return hides("type", "");
     }
-    // Text is much cheaper than tokens, and most handlers say their name once.
+    // Searching text is much cheaper than searching tokens, and most handlers contain their name only once.
     item.to_string().matches(&name).nth(1)?;
     let in_types: Vec<_> = types::all(function.signature.as_ref()?)
         .flat_map(|ty| mentions(ty.to_token_stream(), &name))
@@ -76,7 +76,7 @@ fn mentions(tokens: TokenStream, name: &str) -> Vec<Mention> {
     (0..words.len()).filter_map(mention).collect()
 }
 
-/// The tokens as a flat list, in which `::` is one word and every bracket an empty one.
+/// Flattens the tokens into words. `::` is one word, and each bracket is an empty word.
 fn split(tokens: TokenStream, words: &mut Vec<String>) {
     let mut tokens = tokens.into_iter().peekable();
     let is_colon =

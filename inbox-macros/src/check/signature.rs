@@ -1,4 +1,4 @@
-//! The rules that a signature must keep, one small function each, and the model that comes out if it does.
+//! Checks a handler's signature, with one function per rule.
 
 use super::model::Handler;
 use super::parameters;
@@ -9,7 +9,7 @@ use proc_macro2::TokenStream;
 use quote::{ToTokens, quote};
 use syn::{GenericParam, ReturnType, Safety, Signature, Type};
 
-/// The validated definition, or `None` if anything was found.
+/// Returns the validated definition, or `None` if it has an error.
 pub(crate) fn handler<'f>(
     function: &'f HandlerFn,
     args: Args,
@@ -78,7 +78,7 @@ fn modifiers(signature: &Signature, diag: &mut Diagnostics) {
                 .help(format!("remove `{}`", abi_text(abi))),
         );
     }
-    // A `const fn` must lose its `const` first.
+    // For a `const fn`, report only the `const`.
     if signature.asyncness.is_none() && signature.constness.is_none() {
         diag.push(
             Diagnostic::new(signature.fn_token, "an inbox handler must be `async`")
@@ -154,7 +154,7 @@ fn where_clause(signature: &Signature, diag: &mut Diagnostics) {
     }
 }
 
-/// `-> Result<(), E>`, as far as it can be told without knowing types.
+/// Checks the return type, as far as syntax allows.
 fn output<'f>(signature: &'f Signature, diag: &mut Diagnostics) -> Option<&'f Type> {
     let ReturnType::Type(_, ty) = &signature.output else {
         diag.push(

@@ -1,5 +1,5 @@
-//! The type of the function's name, which carries `handler()`. It lives in the type namespace, so one `use` imports
-//! both and the function stays callable.
+//! The companion type, which has the function's name and provides `handler()`. It lives in the type namespace, so one
+//! `use` imports both and the function stays callable.
 
 use crate::parse::Root;
 use proc_macro2::{Span, TokenStream};
@@ -25,7 +25,7 @@ pub(crate) fn declare(vis: &Visibility, name: &Ident, cfgs: &[Attribute]) -> Tok
     }
 }
 
-/// Places generated code beside the function. With `crate = ..` it gets its own scope, which holds the import.
+/// Emits generated code next to the function. With `crate = ..`, it gets its own scope, which holds the import.
 pub(crate) fn beside(cfgs: &[Attribute], root: &Root, generated: &TokenStream) -> TokenStream {
     match root.import() {
         None => quote!(#(#cfgs)* #generated),
@@ -33,12 +33,12 @@ pub(crate) fn beside(cfgs: &[Attribute], root: &Root, generated: &TokenStream) -
     }
 }
 
-/// The name `handler` with the span of the function's name, so that "go to definition" leads there and nowhere else.
+/// Returns `handler` with the span of the function's name, so that "go to definition" leads only to the function.
 pub(crate) fn constructor(name: &Ident) -> Ident {
     Ident::new("handler", name.span())
 }
 
-/// The span of the name, marked as generated, so that an unused handler is reported for the function only.
+/// Returns the name's span marked as generated, so that an unused handler is reported only for the function.
 pub(crate) fn generated(name: &Ident) -> Span {
     Span::call_site().located_at(name.span())
 }

@@ -43,8 +43,8 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
         output,
         ..
     } = handler;
-    // A wrong transaction type is found in each of the places below. rustc reports it once if all of them lie where
-    // the type does, from its first token to its last: stable Rust cannot join the two spans.
+    // A wrong transaction type fails in each of the uses below. rustc reports it only once if they all start and end at
+    // the type's own first and last token. Two spans are needed, because stable Rust cannot join them.
     let transaction = &parameters.transaction;
     let (first, last) = transaction.ends();
     let at = root.at(first);
@@ -58,16 +58,15 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
     let close = punct('>', last);
     let spec = spec::of(name, args, root);
     let roles = Roles::of(handler);
-    // What `build()` must be able to provide.
     let requirements = parameters
         .extractors
         .iter()
         .map(|extractor| in_role(*extractor, roles.extractor, "requirements", root));
-    // Most handlers plainly give no answer, and need not compile the question.
+    // Most handlers return `Result<(), E>`, which has no requirements. Skipping the call saves compile time.
     let of_output = (!types::wraps_unit(output))
         .then(|| in_role(*output, "HandlerOutcome", "requirements", root));
     let requirements = requirements.chain(of_output);
-    // An identifier typed in two places is two variables in a `macro_rules!`, so each is made once.
+    // Create each identifier once. Inside a `macro_rules!`, hygiene would make two copies different variables.
     let (incoming, tx) = (
         Ident::new("__incoming", Span::mixed_site()),
         Ident::new("__tx", name.span()),
@@ -75,19 +74,19 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
     let call = call(handler, &roles, root, &incoming, &tx);
     let made = quote_spanned!(first=> #make(#spec, &[#(#requirements),*], |#incoming, #tx| #call));
     let allowed = attributes::allowed(attrs);
-    // clippy calls `handler::handler()` a constructor named like its type.
+    // clippy reports `handler::handler()` as a constructor named after its type.
     let named_alike = (*name == "handler")
         .then(|| quote_spanned!(name.span()=> #[allow(clippy::self_named_constructors)]));
-    // The wrapper mentions the function.
+    // The generated code calls the function, which may be deprecated.
     let deprecated = attrs
         .iter()
         .any(|attr| attributes::mentions(attr, "deprecated"))
         .then(|| quote_spanned!(first=> #[allow(deprecated)]));
-    // The user may have imported by itself what the generated code finds through the imported root.
-    let qualified = matches!(root, Root::SeenOptions(_))
+    // The user may also have imported an item that the generated code reaches through the imported root.
+    let qualified = matches!(root, Root::Custom(_))
         .then(|| quote_spanned!(first=> #[allow(unused_qualifications)]));
-    // A type that is not in scope is one error if the compiler's advice is the same in both places where it stands:
-    // to add a type parameter behind the name of the function, and here behind `impl`.
+    // rustc reports an unresolved type only once if its suggestion is the same for both uses. It suggests a type
+    // parameter after the function's name and after `impl`, so both need the same span.
     let keyword = quote_spanned!(name.span()=> impl);
     let constructor = companion::constructor(name);
     quote_spanned! {companion::generated(name)=>
@@ -96,7 +95,7 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
         #deprecated
         #qualified
         #keyword #name {
-            /// The handler, to be registered with the builder of the inbox.
+            /// Returns the handler, to pass to the builder's `register` method.
             pub fn #constructor() -> #at::__private::HandlerFn<#database #close {
                 #made
             }
@@ -104,7 +103,7 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
     }
 }
 
-/// The traits by which the parameters are made, and their functions.
+/// The names of the traits and methods that create the parameters.
 struct Roles {
     message: &'static str,
     decode: &'static str,
@@ -138,7 +137,7 @@ impl Roles {
     }
 }
 
-/// Output: `<OrderPlaced as Message>::decode`, all of it where the type stands. So a wrong type is one error, under the
+/// Generates `<OrderPlaced as Message>::decode` with the type's span, so that a wrong type causes one error, at the
 /// user's own tokens.
 fn in_role<'a, T: Placed>(
     ty: &'a T,
@@ -154,7 +153,7 @@ fn in_role<'a, T: Placed>(
     }
 }
 
-/// Written token by token into what is around it: a stream of its own is several calls into the compiler.
+/// Appends its tokens directly, because building a separate stream costs several calls into the compiler.
 struct InRole<'a, T> {
     ty: &'a T,
     role: &'static str,
@@ -189,7 +188,7 @@ fn separator(place: Span, tokens: &mut TokenStream) {
     Token![::](place).to_tokens(tokens);
 }
 
-/// Input: as of [`handler`]
+/// Input: see [`handler`]
 ///
 /// Output:
 ///
@@ -197,8 +196,7 @@ fn separator(place: Span, tokens: &mut TokenStream) {
 /// run(begin_1(__incoming, __tx, OrderPlaced::decode, State::from_delivery, charge), Result::into_outcome)
 /// ```
 ///
-/// Decode, extract, call the function: one expression, because it is compiled once per handler. Claim and
-/// commit are the runtime's.
+/// This is a single expression because it is compiled for every handler. The runtime does the claim and the commit.
 fn call(
     handler: &Handler<'_>,
     roles: &Roles,
@@ -223,14 +221,14 @@ fn call(
         .map(|extractor| in_role(*extractor, roles.extractor, roles.extract, root));
     let outcome = in_role(*output, "HandlerOutcome", "into_outcome", root);
 
-    // A future that is not `Send` is reported at this call, and so under the name of the function.
+    // A future that is not `Send` is reported at this call, so give it the span of the function's name.
     let place = name.span();
     let at = root.at(place);
     let begin = format_ident!("{}_{}", roles.begin, extractors.len(), span = place);
     let begun = quote_spanned! {place=>
         #at::__private::#begin(#incoming, #tx, #decode, #(#extracts,)* #name)
     };
-    // A message that borrows from the payload is reported at this one.
+    // A message that borrows from the payload is reported at this call.
     let (place, _) = message.ends();
     let at = root.at(place);
     quote_spanned!(place=> #at::__private::run(#begun, #outcome))

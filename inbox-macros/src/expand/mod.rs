@@ -1,4 +1,4 @@
-//! Third stage: generates the code beside the function. Nothing can fail here.
+//! Third stage: generates the code that accompanies the function. Nothing can fail here.
 
 mod companion;
 mod handler;

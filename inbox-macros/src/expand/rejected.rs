@@ -1,4 +1,4 @@
-//! What a definition with a mistake in its signature expands to: enough that its registration adds no second error.
+//! The expansion of an invalid handler: just enough code that registering it does not cause a second error.
 
 use super::companion;
 use crate::parse::{HandlerFn, Root};

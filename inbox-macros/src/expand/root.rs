@@ -1,4 +1,4 @@
-//! How generated code names the framework.
+//! The path through which generated code refers to the framework.
 
 use crate::parse::Root;
 use proc_macro2::{Ident, Span, TokenStream};
@@ -7,29 +7,28 @@ use syn::Token;
 use syn::spanned::Spanned;
 
 impl Root {
-    /// Gives what the user wrote one name in the generated code: a path that leads nowhere, or to another crate, is
-    /// one error, under the user's tokens.
+    /// Imports the user's path once, so that a wrong path causes one error, at the user's tokens.
     pub(crate) fn import(&self) -> Option<TokenStream> {
         match self {
             Self::Crate(_) => None,
-            Self::SeenOptions(path) => {
+            Self::Custom(path) => {
                 let place = path.span();
                 let name = Ident::new(IMPORTED, place);
-                // Marked as generated, because clippy has an opinion on visibilities.
+                // Marked as generated, so that clippy's visibility lints do not apply.
                 let import = quote_spanned!(Span::call_site().located_at(place)=> pub(super) use);
                 Some(quote_spanned!(place=> mod #name { #import #path::__private; }))
             }
         }
     }
 
-    /// The path, located at `span`, so that an error in generated code appears there.
+    /// Returns the path with the given span, so that an error in generated code appears there.
     pub(crate) fn at(&self, span: Span) -> At {
         match self {
             Self::Crate(name) => At {
                 colons: Some(Token![::](span)),
                 name: Ident::new(name, span),
             },
-            Self::SeenOptions(_) => At {
+            Self::Custom(_) => At {
                 colons: None,
                 name: Ident::new(IMPORTED, span),
             },
@@ -37,7 +36,7 @@ impl Root {
     }
 }
 
-/// The path in one place.
+/// The path with a particular span.
 pub(crate) struct At {
     colons: Option<Token![::]>,
     name: Ident,

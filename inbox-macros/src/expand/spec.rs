@@ -1,4 +1,4 @@
-//! What the attribute said, as a value of the handler.
+//! Generates the `HandlerSpec` from the attribute's options.
 
 use crate::parse::{Args, IdFrom, Isolation, Mode, OnDeadLetter, OrderBy, Place, Root};
 use proc_macro2::{Ident, Span, TokenStream};
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 /// Output: `HandlerSpec::of::<Self>("billing").on(&["OrderPlaced"])`
 pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
-    // The line of the handler is the one where this is called: that of the function.
+    // The spec records its caller's line, which must be the function's.
     let place = name.span();
     let root = root.at(place);
-    // Only a rejected attribute has no consumer. The placeholder lets errors in the types show as well.
+    // Only an invalid attribute has no consumer. The placeholder lets the compiler report type errors as well.
     let consumer = args
         .consumer
         .as_ref()
@@ -59,7 +59,7 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         .own_transaction
         .map(|own| quote_spanned!(place=> .own_transaction(#own)));
     let batch = args.batch.as_ref().map(|batch| {
-        // Only a rejected attribute has no number.
+        // Only an invalid attribute has no `max`.
         let max = batch
             .max
             .and_then(|max| usize::try_from(max).ok())
@@ -97,7 +97,7 @@ fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
     quote!(#mode #on_dead_letter #not_before)
 }
 
-/// The variant of `IdFrom`, `OrderBy` or `NotBefore` that names a place in the message.
+/// Generates the variant of `IdFrom`, `OrderBy` or `NotBefore` for a place in the message.
 fn variant(place: &Place, span: Span) -> TokenStream {
     match place {
         Place::Header(name) => quote_spanned!(span=> Header(#name)),

@@ -22,7 +22,7 @@ use syn::ext::IdentExt;
 use syn::parse::ParseStream;
 use syn::{Expr, LitStr};
 
-/// What was given and can be used.
+/// The options that were given with valid values.
 #[derive(Default)]
 pub(crate) struct Args {
     pub(crate) consumer: Option<LitStr>,
@@ -36,19 +36,19 @@ pub(crate) struct Args {
     pub(crate) order_by: Option<OrderBy>,
     /// Present even if its limits are wrong, because it decides the type of the first parameter.
     pub(crate) batch: Option<Batch>,
-    /// Something was given that is probably meant to be `batch`.
+    /// Whether an unknown option is probably a misspelling of `batch`.
     pub(crate) batch_is_meant: bool,
     pub(crate) own_transaction: Option<bool>,
     pub(crate) mode: Option<Mode>,
     pub(crate) on_dead_letter: Option<OnDeadLetter>,
     pub(crate) not_before: Option<Place>,
     pub(crate) root: Option<Root>,
-    /// The names of the options with a usable value: where to report that one does not go with the others.
+    /// The names of the valid options, whose spans are used to report conflicts between them.
     keys: Vec<Ident>,
 }
 
 impl Args {
-    /// Always something usable; the mistakes are in `diag`.
+    /// Parses as much as possible, and adds any errors to `diag`.
     pub(crate) fn parse(tokens: TokenStream, diag: &mut Diagnostics) -> Self {
         let mut args = Self::default();
         let read = reader::read(None, tokens, &mut args, diag);
@@ -78,7 +78,7 @@ impl Args {
         self.keys.iter().find(|key| key.unraw() == name)
     }
 
-    /// One finding, however many options need the mode; none if the mode itself has a mistake.
+    /// Reports one error even if several options need stored mode, and none if `mode` itself is invalid.
     fn without_stored_mode(&self, read: &SeenOptions) -> Option<Diagnostic> {
         let key = self.key("on_dead_letter").or(self.key("not_before"))?;
         let verb = match self.mode {

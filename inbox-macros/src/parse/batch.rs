@@ -28,7 +28,7 @@ impl Target for Batch {
 }
 
 impl Batch {
-    /// Reads the parentheses behind `batch`.
+    /// Reads the parentheses after `batch`.
     pub(crate) fn read(
         &mut self,
         whole: &'static AttrOption,
@@ -47,7 +47,7 @@ impl Batch {
             diag.push(
                 Diagnostic::new(
                     quote!(#key #parts),
-                    "`batch` needs `max`, the most messages of one call",
+                    "`batch` needs `max`, the maximum number of messages per call",
                 )
                 .help(remedy),
             );
@@ -56,7 +56,7 @@ impl Batch {
     }
 }
 
-/// `batch(max = 5)` of `5`, `"max = 5"` and `{ max = 5 }`.
+/// Suggests `batch(max = 5)` for `5`, `"max = 5"` and `{ max = 5 }`.
 fn meant(given: TokenTree) -> Option<String> {
     Some(format!("`batch({})`", limits(given)?))
 }

@@ -1,4 +1,4 @@
-//! The annotated item, read leniently: the body stays tokens, because the compiler reports what is wrong in it.
+//! Parses the annotated item leniently. The body is not parsed, because the compiler reports its errors.
 
 use crate::diag::{Diagnostic, Diagnostics};
 use crate::syntax::types;
@@ -13,7 +13,7 @@ pub(crate) struct HandlerFn {
     pub(crate) attrs: Vec<Attribute>,
     pub(crate) vis: Visibility,
     pub(crate) name: Ident,
-    /// `None`: it is half-typed or invalid, which the compiler reports.
+    /// `None` if the signature is incomplete or invalid, which the compiler reports.
     pub(crate) signature: Option<Signature>,
     /// The `;` of a function without a body.
     pub(crate) semicolon: Option<Token![;]>,
@@ -24,7 +24,7 @@ impl HandlerFn {
     pub(crate) fn parse(item: TokenStream, diag: &mut Diagnostics) -> Option<Self> {
         let parser = |input: ParseStream<'_>| {
             let parsed = read(input);
-            // What follows the signature is not looked at.
+            // Ignore everything after the signature.
             input.parse::<TokenStream>()?;
             Ok(parsed)
         };
@@ -41,7 +41,7 @@ impl HandlerFn {
         }
     }
 
-    /// The further `#[inbox_handler]`s.
+    /// Returns any additional `#[inbox_handler]` attributes.
     pub(crate) fn repeated(&self) -> impl Iterator<Item = &Attribute> {
         let is_handler = |path: &Path| {
             path.segments
@@ -53,8 +53,8 @@ impl HandlerFn {
             .filter(move |attr| is_handler(attr.path()))
     }
 
-    /// Whether nothing may be declared beside it: it can only be in an `impl` or a `trait`, or a further
-    /// `#[inbox_handler]` declares the same.
+    /// Returns `true` if no companion may be declared, because the function must be in an `impl` or a `trait`, or
+    /// another `#[inbox_handler]` declares the companion.
     pub(crate) fn stands_alone(&self) -> bool {
         self.repeated().next().is_some()
             || self.semicolon.is_some()
@@ -64,8 +64,8 @@ impl HandlerFn {
     }
 }
 
-/// The item without the invisible group that a `$item:item` of a `macro_rules!` has around it, and with an empty block
-/// for its body, which syn would copy token by token although nobody looks at it.
+/// Removes the invisible group around a `$item:item` from a `macro_rules!`, and empties the body, which syn would
+/// otherwise copy token by token.
 fn without_body(item: TokenStream) -> TokenStream {
     let mut tokens: Vec<TokenTree> = item.into_iter().collect();
     if let [TokenTree::Group(group)] = tokens.as_slice()
@@ -83,7 +83,7 @@ fn without_body(item: TokenStream) -> TokenStream {
     tokens.into_iter().collect()
 }
 
-/// A function, or what else it is, or nothing if the compiler reports it anyway.
+/// Reads a function. The error is `None` if the compiler reports the problem anyway.
 fn read(input: ParseStream<'_>) -> Result<HandlerFn, Option<Diagnostic>> {
     let attrs = input.call(Attribute::parse_outer).map_err(|_| None)?;
     let vis: Visibility = input.parse().map_err(|_| None)?;
@@ -108,7 +108,7 @@ fn read(input: ParseStream<'_>) -> Result<HandlerFn, Option<Diagnostic>> {
     })
 }
 
-/// The name after `const async unsafe extern "C" fn`.
+/// Returns the name after `const async unsafe extern "C" fn`.
 fn function_name(input: ParseStream<'_>) -> Option<Ident> {
     while input.peek(Token![const]) || input.peek(Token![async]) || input.peek(Token![unsafe]) {
         input.call(Ident::parse_any).ok()?;
@@ -119,7 +119,7 @@ fn function_name(input: ParseStream<'_>) -> Option<Ident> {
 }
 
 fn not_a_function(input: ParseStream<'_>) -> Option<Diagnostic> {
-    // `unsafe impl`, `unsafe trait` and `auto trait` are recognised by the second word.
+    // `unsafe impl`, `unsafe trait` and `auto trait` are recognized by the second word.
     let ahead = input.fork();
     let _ = ahead.parse::<Option<Token![unsafe]>>();
     let _ = ahead.parse::<Option<Token![auto]>>();
@@ -139,7 +139,7 @@ fn not_a_function(input: ParseStream<'_>) -> Option<Diagnostic> {
         "extern" => "an `extern` block",
         "let" => "a `let` statement",
         _ if ahead.peek(Token![!]) => "a macro call",
-        // Half a function: `async charge(..)`, `fn move(..)`.
+        // An incomplete function, such as `async charge(..)` or `fn move(..)`.
         _ => return None,
     };
     let remedy = match keyword.to_string().as_str() {

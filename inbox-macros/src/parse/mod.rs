@@ -1,4 +1,4 @@
-//! First stage: reads the function and the attribute's options, and carries on after a mistake.
+//! First stage: parses the function and the attribute's options, and continues after an error.
 
 mod args;
 mod batch;

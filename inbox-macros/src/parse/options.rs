@@ -1,15 +1,14 @@
 //! The table of options, shared by the parser, the suggestions and the test of the documentation.
 
-/// One option.
 pub(crate) struct AttrOption {
     pub(crate) name: &'static str,
-    /// A use of it that can be pasted.
+    /// A valid use, for suggestions.
     pub(crate) example: &'static str,
-    /// What an absent option means.
+    /// The default, as the documentation describes it.
     pub(crate) default: &'static str,
-    /// Words that people write instead.
+    /// Other names that users may try for this option.
     pub(super) words: &'static [&'static str],
-    /// The options in its parentheses, if it has any instead of a value.
+    /// The nested options, if it takes parentheses instead of a value.
     pub(crate) parts: &'static [Self],
 }
 
@@ -20,7 +19,7 @@ impl AttrOption {
         self.default == REQUIRED
     }
 
-    /// Whether its value is a string.
+    /// Returns `true` if the value is a string.
     pub(crate) fn takes_text(&self) -> bool {
         self.example.ends_with('"')
     }
@@ -46,7 +45,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     AttrOption {
         name: "on",
         example: r#"on = "OrderPlaced""#,
-        default: "every message of its sources",
+        default: "every message from its sources",
         words: &[
             "event",
             "events",
@@ -91,14 +90,14 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     AttrOption {
         name: "max_attempts",
         example: "max_attempts = 5",
-        default: "as many as fit into a day",
+        default: "retry for a day",
         words: &["retries", "max_retries", "attempts", "tries", "max_tries"],
         parts: &[],
     },
     AttrOption {
         name: "retry",
         example: r#"retry(first = "200ms", max_delay = "5m")"#,
-        default: "as the builder's policy says",
+        default: "the builder's retry policy",
         words: &[
             "backoff",
             "retry_policy",
@@ -127,7 +126,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     AttrOption {
         name: "order_by",
         example: r#"order_by = "payload:/account""#,
-        default: "the source's own key, where it has one",
+        default: "the source's own key, if it has one",
         words: &[
             "ordered_by",
             "order",
@@ -147,7 +146,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     AttrOption {
         name: "batch",
         example: "batch(max = 100)",
-        default: "one message for each call",
+        default: "one message per call",
         words: &[
             "batch_size",
             "batch_max",
@@ -200,7 +199,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     AttrOption {
         name: "not_before",
         example: r#"not_before = "header:x-not-before""#,
-        default: "due at once",
+        default: "due immediately",
         words: &[
             "due",
             "due_at",
@@ -246,7 +245,7 @@ const BATCH: &[AttrOption] = &[
     AttrOption {
         name: "linger",
         example: r#"linger = "5ms""#,
-        default: "no wait: the messages that are there already",
+        default: "no wait",
         words: &[
             "wait",
             "max_wait",
@@ -270,7 +269,7 @@ const RETRY: &[AttrOption] = &[
     AttrOption {
         name: "first",
         example: r#"first = "200ms""#,
-        default: "as the builder's policy says",
+        default: "the builder's retry policy",
         words: &[
             "initial",
             "initial_delay",
@@ -293,7 +292,7 @@ const RETRY: &[AttrOption] = &[
     AttrOption {
         name: "max_delay",
         example: r#"max_delay = "5m""#,
-        default: "as the builder's policy says",
+        default: "the builder's retry policy",
         words: &[
             "longest",
             "longest_delay",
@@ -311,13 +310,12 @@ const RETRY: &[AttrOption] = &[
     },
 ];
 
-/// The option that is meant by a value alone.
+/// Returns the option that a value without a name most likely belongs to.
 pub(crate) fn main(options: &'static [AttrOption]) -> Option<&'static AttrOption> {
     let required = options.iter().find(|option| option.is_required());
     required.or(options.first())
 }
 
-/// The option of that name.
 pub(crate) fn named(options: &'static [AttrOption], name: &str) -> Option<&'static AttrOption> {
     options.iter().find(|option| option.name == name)
 }

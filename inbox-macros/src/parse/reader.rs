@@ -1,4 +1,4 @@
-//! Reads options one at a time. After a mistake reading goes on behind the next comma.
+//! Reads options one at a time. After an error, reading resumes at the next comma.
 
 use super::options::{self, AttrOption, OPTIONS};
 use super::unknown;
@@ -11,12 +11,12 @@ use syn::parse::discouraged::Speculative;
 use syn::parse::{ParseStream, Parser};
 use syn::{Expr, ExprLit, Lit, LitStr, Token, token};
 
-/// What options are read into: the attribute's arguments, or the parentheses of one option.
+/// The destination of parsed options: the attribute's arguments, or the nested options of one option.
 pub(crate) trait Target {
     /// Checks and stores the value of `option = value`.
     fn set(&mut self, option: &AttrOption, key: &Ident, value: &Expr) -> Result<(), Diagnostic>;
 
-    /// Reads `option(..)`, from behind its name. Only the attribute itself has such options.
+    /// Reads `option(..)`, starting after its name. Only the attribute itself has such options.
     fn nested(
         &mut self,
         _option: &'static AttrOption,
@@ -28,7 +28,7 @@ pub(crate) trait Target {
     }
 }
 
-/// The names that were given in one list of options, right or wrong.
+/// The names that appeared in one list of options, whether valid or not.
 #[derive(Default)]
 pub(crate) struct SeenOptions {
     /// The option whose parentheses hold the list.
@@ -65,7 +65,7 @@ pub(crate) fn read(
 }
 
 impl SeenOptions {
-    /// Whether the option is missing, and no unknown word could be a misspelling of it.
+    /// Returns `true` if the option is missing, and no unknown name could be a misspelling of it.
     pub(crate) fn lacks(&self, name: &str) -> bool {
         self.unknown.is_empty() && !self.seen.contains(&name)
     }
@@ -116,12 +116,12 @@ impl SeenOptions {
             return target.nested(option, &key, input, diag);
         }
         let value = value(option, &key, input)?;
-        // Not returned: what follows a wrong value is still checked.
+        // Record the error instead of returning it, so that the tokens after a wrong value are still checked.
         diag.extend(target.set(option, &key, &value).err());
         Ok(())
     }
 
-    /// Something that is no option, where one should begin.
+    /// Reports a value where an option's name was expected.
     fn bare_value(&self, input: ParseStream<'_>) -> Diagnostic {
         if input.peek(Token![,]) {
             return Diagnostic::at(input.span(), "expected an option before `,`")
@@ -141,7 +141,7 @@ impl SeenOptions {
                 "remove it, or say which option it is".to_owned()
             }
             (Some(Lit::Int(runs)), Some(main)) if self.is_in("retry") => format!(
-                "write `max_attempts = {}` behind the parentheses, and `{}` in them",
+                "write `max_attempts = {}` after the parentheses, and `{}` in them",
                 runs.base10_digits(),
                 main.example
             ),
@@ -157,7 +157,7 @@ impl SeenOptions {
     }
 }
 
-/// The rest of `max-attempts`, which Rust reads as a difference.
+/// Reads the rest of a name like `max-attempts`, which Rust tokenizes as a subtraction.
 fn hyphenated(key: Ident, mut name: String, input: ParseStream<'_>) -> (TokenStream, String) {
     let mut written = key.into_token_stream();
     while input.peek(Token![-]) && input.peek2(syn::Ident::peek_any) {
@@ -171,7 +171,7 @@ fn hyphenated(key: Ident, mut name: String, input: ParseStream<'_>) -> (TokenStr
     (written, name)
 }
 
-/// The value behind `=`.
+/// Reads the value after `=`.
 fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Expr, Diagnostic> {
     let name = option.name;
     let ends = |input: ParseStream<'_>| input.is_empty() || input.peek(Token![,]);
@@ -221,7 +221,7 @@ fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Exp
     }
 }
 
-/// `consumer("billing")`, `consumer: "billing"` or `consumer "billing"`.
+/// Reports `consumer("billing")`, `consumer: "billing"` or `consumer "billing"`.
 fn not_assigned(option: &AttrOption, input: ParseStream<'_>) -> Diagnostic {
     let headline = format!("`{}` is written with `=`", option.name);
     let is_list = input.peek(token::Paren);
@@ -240,7 +240,7 @@ fn not_assigned(option: &AttrOption, input: ParseStream<'_>) -> Diagnostic {
     Diagnostic::new(found, headline).help(remedy)
 }
 
-/// What stands where something else should, and the value in it or behind it.
+/// Returns the unexpected tokens, and the value inside or after them.
 ///
 /// Input: `: "billing"`, `=> "billing"`, `("billing")` or `"billing"`.
 fn signs(found: TokenTree, input: ParseStream<'_>) -> (TokenStream, Option<TokenTree>) {
@@ -258,7 +258,7 @@ fn signs(found: TokenTree, input: ParseStream<'_>) -> (TokenStream, Option<Token
     }
 }
 
-/// The parentheses behind an option that has options of its own. `meant` is what to write for a value in another form.
+/// Reads the parentheses of an option with nested options. `meant` suggests a fix for a value in another form.
 pub(crate) fn parentheses(
     option: &AttrOption,
     key: &Ident,
@@ -281,7 +281,6 @@ pub(crate) fn parentheses(
     Err(Diagnostic::new(found, headline).help(remedy))
 }
 
-/// The comma between two options.
 fn comma(input: ParseStream<'_>) -> Result<(), Diagnostic> {
     if input.is_empty() || input.parse::<Token![,]>().is_ok() {
         return Ok(());
@@ -289,7 +288,7 @@ fn comma(input: ParseStream<'_>) -> Result<(), Diagnostic> {
     let next = input.fork().parse::<TokenTree>();
     let Ok(next) = next else { return Ok(()) };
     if let TokenTree::Ident(option) = &next {
-        // Reading goes on with this option.
+        // Reading resumes at this option.
         return Err(
             Diagnostic::new(option, format!("expected `,` before `{option}`"))
                 .help(format!("write `, {option}`")),
@@ -305,7 +304,7 @@ fn comma(input: ParseStream<'_>) -> Result<(), Diagnostic> {
     Err(Diagnostic::new(next, format!("expected `,`, found `{found}`")).help(remedy))
 }
 
-/// Takes the tokens before the next comma.
+/// Consumes the tokens before the next comma.
 fn rest_of_option(input: ParseStream<'_>) -> TokenStream {
     let mut rest = TokenStream::new();
     while !input.is_empty() && !input.peek(Token![,]) {
@@ -317,7 +316,7 @@ fn rest_of_option(input: ParseStream<'_>) -> TokenStream {
     rest
 }
 
-/// The whole number behind `=`, if that is what follows.
+/// Peeks at the integer after `=`, if there is one.
 fn count(input: ParseStream<'_>) -> Option<u32> {
     let ahead = input.fork();
     ahead.parse::<Token![=]>().ok()?;

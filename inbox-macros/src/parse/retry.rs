@@ -46,7 +46,7 @@ impl Retry {
         self.max_delay.as_ref().map(|delay| delay.duration)
     }
 
-    /// Reads the parentheses behind `retry`.
+    /// Reads the parentheses after `retry`.
     pub(crate) fn read(
         &mut self,
         whole: &'static AttrOption,
@@ -60,7 +60,7 @@ impl Retry {
             diag.push(
                 Diagnostic::new(
                     quote!(#key #parts),
-                    "`retry` needs `first` or `max_delay`, the delays between the runs",
+                    "`retry` needs `first` or `max_delay`, the delays between attempts",
                 )
                 .help(format!("`{}`", whole.example)),
             );
@@ -98,8 +98,8 @@ impl Delay {
     }
 }
 
-/// `retry(first = "2s")` of `"2s"` and `2`, and its options from other brackets. A whole number alone is most likely
-/// meant to be that of the runs.
+/// Suggests `retry(first = "2s")` for `"2s"`, and parentheses for options in other brackets. A plain integer most
+/// likely means `max_attempts`.
 fn meant(given: TokenTree) -> Option<String> {
     let text = match given {
         TokenTree::Literal(number) if number.to_string().parse::<u32>().is_ok() => {

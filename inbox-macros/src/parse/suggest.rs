@@ -1,6 +1,6 @@
-//! "Did you mean": the nearest of the words that are allowed.
+//! Finds the closest allowed word, for "did you mean" suggestions.
 
-/// The candidate that `word` is most likely a misspelling of.
+/// Returns the candidate that `word` is most likely a misspelling of.
 pub(crate) fn nearest<'c>(
     word: &str,
     candidates: impl IntoIterator<Item = &'c str>,
@@ -9,13 +9,13 @@ pub(crate) fn nearest<'c>(
     candidates
         .into_iter()
         .map(|candidate| (distance(word, candidate), candidate))
-        // A word that shares no letter with a short candidate is within any fixed limit of it.
+        // Otherwise a short candidate would match a word that shares no letter with it.
         .filter(|(distance, candidate)| *distance <= limit && *distance < candidate.chars().count())
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
 }
 
-/// How many letters must be changed, added, removed or swapped with their neighbour to turn `from` into `to`.
+/// Returns the edit distance, counting substitutions, insertions, deletions and swaps of adjacent letters.
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut before_last: Vec<usize> = Vec::new();
@@ -44,7 +44,7 @@ fn distance(from: &str, to: &str) -> usize {
     last.last().copied().unwrap_or_default()
 }
 
-/// `maxAttempts`, `MaxAttempts` and `max-attempts` as `max_attempts`.
+/// Converts `maxAttempts`, `MaxAttempts` and `max-attempts` to `max_attempts`.
 pub(crate) fn snake_case(word: &str) -> String {
     let mut snake = String::with_capacity(word.len());
     for letter in word.chars() {
@@ -59,7 +59,7 @@ pub(crate) fn snake_case(word: &str) -> String {
     snake
 }
 
-/// The word without case and separators.
+/// Returns the word in lowercase, without separators.
 pub(crate) fn bare(word: &str) -> String {
     word.to_lowercase()
         .chars()

@@ -1,9 +1,9 @@
-//! What to suggest for an option that does not exist.
+//! Suggestions for unknown options.
 
 use super::options::{AttrOption, OPTIONS, named};
 use super::suggest::{self, snake_case};
 
-/// Words that name a subscription, which the builder's sources have.
+/// Words that name a subscription, which is configured on the builder's sources.
 const SUBSCRIPTION: &[&str] = &[
     "queue",
     "queues",
@@ -16,7 +16,7 @@ const SUBSCRIPTION: &[&str] = &[
     "channel",
 ];
 
-/// Words for what a handler does unless it has an `own_transaction`.
+/// Words for the opposite of `own_transaction`.
 const SHARING: &[&str] = &[
     "share",
     "shared",
@@ -27,7 +27,7 @@ const SHARING: &[&str] = &[
     "share_transactions",
 ];
 
-/// Words in `retry(..)` that, with a number, mean how often and not how long.
+/// Words in `retry(..)` that, with an integer value, mean the number of attempts.
 const ATTEMPTS: &[&str] = &["max", "maximum", "limit", "up_to", "times", "count"];
 
 const CRON: &str = r#"source("nightly", Cron::new("settle", "0 2 * * *"))"#;
@@ -46,7 +46,7 @@ const BUILDER_SETTINGS: [(&str, &str); 10] = [
     ("schedule", CRON),
 ];
 
-/// The option that an unknown word most likely stands for.
+/// Returns the option that an unknown word most likely means.
 pub(crate) fn meant(options: &'static [AttrOption], word: &str) -> Option<&'static AttrOption> {
     let word = snake_case(word);
     options
@@ -58,15 +58,15 @@ pub(crate) fn meant(options: &'static [AttrOption], word: &str) -> Option<&'stat
         })
 }
 
-/// What to write instead of an option of the attribute that does not exist.
+/// Returns the suggestion for an unknown option of the attribute.
 pub(crate) fn remedy(unknown: &str) -> String {
     let word = snake_case(unknown);
     let word = word.as_str();
     if word == "key" {
-        return r#"write `id = ".."` for what identifies a message, or `order_by = ".."` for what orders messages"#.to_owned();
+        return r#"write `id = ".."` for the message id, or `order_by = ".."` for the ordering key"#.to_owned();
     }
     if SUBSCRIPTION.contains(&word) {
-        return r#"the subscription belongs to the runtime builder; here use `consumer = "..."`, and `from = "..."` to name one of several sources"#
+        return r#"the subscription belongs to the runtime builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#
             .to_owned();
     }
     if let Some((_, method)) = BUILDER_SETTINGS.iter().find(|(name, _)| *name == word) {
@@ -89,8 +89,7 @@ pub(crate) fn remedy(unknown: &str) -> String {
     instead(OPTIONS, word)
 }
 
-/// What to write instead of an option in the parentheses of `whole` that does not exist. `count` is its value, if that
-/// is a whole number.
+/// Returns the suggestion for an unknown option nested in `whole`. `count` is its value, if that is an integer.
 pub(crate) fn remedy_within(whole: &AttrOption, unknown: &str, count: Option<u32>) -> String {
     let word = snake_case(unknown);
     if let Some(count) = count.filter(|_| whole.name == "retry" && ATTEMPTS.contains(&&*word)) {
@@ -105,14 +104,14 @@ pub(crate) fn remedy_within(whole: &AttrOption, unknown: &str, count: Option<u32
     if !whole.parts.iter().any(has_word)
         && let Some(outer) = OPTIONS.iter().find(is_outer)
     {
-        return format!("write it behind the parentheses: `, {}`", outer.example);
+        return format!("write it after the parentheses: `, {}`", outer.example);
     }
     instead(whole.parts, &word)
 }
 
 fn instead(options: &'static [AttrOption], word: &str) -> String {
     match meant(options, word) {
-        Some(meant) if meant.words.contains(&word) => format!("here use `{}`", meant.example),
+        Some(meant) if meant.words.contains(&word) => format!("use `{}`", meant.example),
         Some(near) => format!("did you mean `{}`?", near.name),
         None => {
             let names: Vec<String> = options

@@ -4,7 +4,7 @@ use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
 use syn::{Attribute, Ident, Meta};
 
-/// The `cfg`s, for items that exist only if the function does.
+/// Returns the function's `cfg` attributes, for items that must exist only if the function does.
 pub(crate) fn cfgs(attrs: &[Attribute]) -> Vec<Attribute> {
     let keep = |meta: TokenStream| starts_with(&meta, "cfg").then_some(meta);
     attrs
@@ -13,7 +13,7 @@ pub(crate) fn cfgs(attrs: &[Attribute]) -> Vec<Attribute> {
         .collect()
 }
 
-/// An `allow` for each lint that the function allows or expects, for code that repeats its types.
+/// Returns an `allow` for each lint that the function allows or expects, for generated code that repeats its types.
 pub(crate) fn allowed(attrs: &[Attribute]) -> Vec<Attribute> {
     let allowance = |attr: &Attribute| {
         // Marked as generated, because some lints are about `allow` itself.
@@ -30,7 +30,7 @@ pub(crate) fn allowed(attrs: &[Attribute]) -> Vec<Attribute> {
     attrs.iter().filter_map(allowance).collect()
 }
 
-/// Applies `keep` to the `a(..)` of `#[a(..)]`, or to each attribute of a `cfg_attr`. `None` if nothing is left.
+/// Applies `keep` to the `a(..)` of `#[a(..)]`, or to each attribute of a `cfg_attr`. Returns `None` if none is kept.
 fn rewrite(
     attr: &Attribute,
     keep: impl Fn(TokenStream) -> Option<TokenStream>,
@@ -52,7 +52,7 @@ fn rewrite(
     Some(attr)
 }
 
-/// Whether the attribute is `#[word]`, perhaps under a `cfg_attr`.
+/// Returns `true` if the attribute is `#[word]`, possibly inside a `cfg_attr`.
 pub(crate) fn mentions(attr: &Attribute, word: &str) -> bool {
     attr.path().is_ident(word)
         || conditional(attr).is_some_and(|(_, attached)| {
@@ -60,7 +60,7 @@ pub(crate) fn mentions(attr: &Attribute, word: &str) -> bool {
         })
 }
 
-/// The predicate of a `cfg_attr` and the attributes that it attaches.
+/// Returns the predicate of a `cfg_attr` and the attributes that it attaches.
 fn conditional(attr: &Attribute) -> Option<(TokenStream, Vec<TokenStream>)> {
     let Meta::List(list) = &attr.meta else {
         return None;

@@ -1,4 +1,4 @@
-//! Questions about Rust syntax that several stages ask.
+//! Syntax helpers that several stages use.
 
 pub(crate) mod attributes;
 pub(crate) mod types;

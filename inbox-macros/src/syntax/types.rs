@@ -1,7 +1,7 @@
-//! What syntax can tell about a type.
+//! Syntactic checks on types.
 //!
 //! Aliases defeat the `looks_like_*` functions, so they only choose the wording of an error and never cause one. Only
-//! `Steps<..>` is known by its name.
+//! `Steps<..>` is recognized by its name.
 
 use proc_macro2::{Ident, Spacing, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -10,7 +10,7 @@ use syn::{
     TypeReference,
 };
 
-/// The type without parentheses and without the invisible groups that a `$t:ty` of a `macro_rules!` has around it.
+/// Removes parentheses, and the invisible groups around a `$t:ty` from a `macro_rules!`.
 pub(crate) fn peel(ty: &Type) -> &Type {
     match ty {
         Type::Group(group) => peel(&group.elem),
@@ -30,17 +30,15 @@ pub(crate) fn is_mut_reference(ty: &Type) -> bool {
     reference(ty).is_some_and(|reference| reference.mutability.is_some())
 }
 
-/// Whether the type is spelled like a transaction.
 pub(crate) fn looks_like_transaction(ty: &Type) -> bool {
     looks_like_ours(ty) || last_name(ty).is_some_and(|name| name.ends_with("Transaction"))
 }
 
-/// Whether it is spelled like this framework's.
+/// Returns `true` if the type is named like our `Tx`.
 pub(crate) fn looks_like_ours(ty: &Type) -> bool {
     last_name(ty).is_some_and(|name| name.ends_with("Tx"))
 }
 
-/// Whether the type is spelled like one of the extractors of this framework.
 pub(crate) fn looks_like_extractor(ty: &Type) -> bool {
     let extractors = [
         "State",
@@ -53,22 +51,20 @@ pub(crate) fn looks_like_extractor(ty: &Type) -> bool {
     last_name(ty).is_some_and(|name| extractors.contains(&name.as_str()))
 }
 
-/// Whether the type is spelled `Batch<..>`.
 pub(crate) fn looks_like_batch(ty: &Type) -> bool {
     generic(ty).is_some_and(|(name, _)| name == "Batch")
 }
 
-/// Whether the type is spelled `Steps<..>`.
 pub(crate) fn is_steps(ty: &Type) -> bool {
     generic(ty).is_some_and(|(name, _)| name == "Steps")
 }
 
-/// Whether its first argument is `()`, as in `Result<(), E>`.
+/// Returns `true` if the first type argument is `()`, as in `Result<(), E>`.
 pub(crate) fn wraps_unit(ty: &Type) -> bool {
     matches!(generic(ty), Some((_, GenericArgument::Type(Type::Tuple(tuple)))) if tuple.elems.is_empty())
 }
 
-/// The type of which there are many in `Vec<M>`, `[M; 8]`, and `&[M]`.
+/// Returns the element type of `Vec<M>`, `[M; 8]` or `&[M]`.
 pub(crate) fn listed(ty: &Type) -> Option<&Type> {
     match peel(ty) {
         Type::Reference(reference) => listed(&reference.elem),
@@ -81,7 +77,7 @@ pub(crate) fn listed(ty: &Type) -> Option<&Type> {
     }
 }
 
-/// The name of a generic type and its first argument.
+/// Returns the name of a generic type and its first argument.
 fn generic(ty: &Type) -> Option<(&Ident, &GenericArgument)> {
     let Type::Path(path) = peel(ty) else {
         return None;
@@ -100,7 +96,7 @@ fn last_name(ty: &Type) -> Option<String> {
     }
 }
 
-/// The type as people write it.
+/// Formats the type with conventional spacing.
 pub(crate) fn spelled(ty: &Type) -> String {
     let spaced = ty.to_token_stream().to_string();
     let mut spelled = String::with_capacity(spaced.len());
@@ -115,7 +111,7 @@ pub(crate) fn spelled(ty: &Type) -> String {
     spelled
 }
 
-/// The parameters other than `self`.
+/// Returns the parameters other than `self`.
 pub(crate) fn typed(signature: &Signature) -> Vec<&PatType> {
     let inputs = signature.inputs.iter();
     inputs
@@ -126,8 +122,7 @@ pub(crate) fn typed(signature: &Signature) -> Vec<&PatType> {
         .collect()
 }
 
-/// Whether the type is made of paths, references and tuples alone, which most are: neither `_` nor `impl Trait` nor
-/// `Self` is in it.
+/// Returns `true` if the type has only paths, references and tuples, and so contains no `_`, `impl Trait` or `Self`.
 fn is_plain(ty: &Type) -> bool {
     match ty {
         Type::Path(TypePath {
@@ -157,7 +152,7 @@ fn is_plain(ty: &Type) -> bool {
     }
 }
 
-/// [`find`] in a type. Plain types are skipped, because turning a type into tokens is slow.
+/// Runs [`find`] on a type. Plain types are skipped, because turning a type into tokens is slow.
 fn search(ty: &Type, word: &str) -> Option<TokenStream> {
     if is_plain(ty) {
         return None;
@@ -165,17 +160,17 @@ fn search(ty: &Type, word: &str) -> Option<TokenStream> {
     find(ty.to_token_stream(), word)
 }
 
-/// The first `Self` in a type.
+/// Returns the first `Self` in a type.
 pub(crate) fn self_in(ty: &Type) -> Option<TokenTree> {
     search(ty, "Self")?.into_iter().next()
 }
 
-/// Whether `word` (`Self` or `_`) occurs in the type of a parameter or in the return type.
+/// Returns `true` if `word` (`Self` or `_`) occurs in a parameter's type or in the return type.
 pub(crate) fn mentions(signature: &Signature, word: &str) -> bool {
     all(signature).any(|ty| search(ty, word).is_some())
 }
 
-/// The types of the parameters and the return type.
+/// Returns the types of the parameters and the return type.
 pub(crate) fn all(signature: &Signature) -> impl Iterator<Item = &Type> {
     let output = match &signature.output {
         ReturnType::Type(_, ty) => Some(ty),
@@ -188,7 +183,7 @@ pub(crate) fn all(signature: &Signature) -> impl Iterator<Item = &Type> {
         .map(|ty| &**ty)
 }
 
-/// Whether a transaction, or what one is taken from, is named anywhere in the type.
+/// Returns `true` if the type mentions a transaction, a pool or a connection.
 pub(crate) fn mentions_transaction(ty: &Type) -> bool {
     fn within(tokens: TokenStream) -> bool {
         tokens.into_iter().any(|token| match token {
@@ -206,7 +201,7 @@ fn is_transaction(name: &str) -> bool {
         .any(|end| name.ends_with(end))
 }
 
-/// The first `impl Trait` in a type, with its bounds.
+/// Returns the first `impl Trait` in a type, with its bounds.
 pub(crate) fn impl_trait(ty: &Type) -> Option<TokenStream> {
     let mut open = 0_usize;
     let mut after_dash = false;
@@ -235,7 +230,7 @@ pub(crate) fn impl_trait(ty: &Type) -> Option<TokenStream> {
     Some(bounds.collect())
 }
 
-/// The tokens from the first `word` on that is no lifetime, to the end of the group that it stands in.
+/// Returns the tokens from the first `word` that is not a lifetime to the end of its group.
 fn find(tokens: TokenStream, word: &str) -> Option<TokenStream> {
     let mut tokens = tokens.into_iter();
     let mut in_lifetime = false;
@@ -259,8 +254,8 @@ fn find(tokens: TokenStream, word: &str) -> Option<TokenStream> {
     None
 }
 
-/// The type with each `'_` written as `'static`, for places that have no lifetime to infer. Whether the type fits is
-/// decided by its other uses.
+/// Replaces each `'_` with `'static`, for positions where no lifetime can be inferred. The type's other uses still
+/// check it.
 pub(crate) fn without_elided(tokens: TokenStream) -> Vec<TokenTree> {
     let mut in_lifetime = false;
     let rewrite = |token: TokenTree| match token {

@@ -1,4 +1,4 @@
-//! The documentation's table of options is the parser's.
+//! Checks that the attribute's documentation matches the parser.
 
 use super::support::diagnostics;
 use crate::parse::options::OPTIONS;

@@ -1,4 +1,4 @@
-//! The generated code, pretty-printed. `INBOX_BLESS=1` writes the snapshots anew.
+//! The generated code, pretty-printed. `INBOX_BLESS=1` regenerates the snapshots.
 
 use super::support::split;
 use crate::parse::Root;
@@ -6,7 +6,7 @@ use crate::stages;
 use proc_macro2::{Group, TokenStream, TokenTree};
 use std::path::Path;
 
-/// What is generated behind the user's item, which must come first and untouched.
+/// Returns the code generated after the user's item, which must come first and be unchanged.
 fn generated(source: &str) -> String {
     let (args, item) = split(source);
     let expansion = stages::expand(args, item.clone(), Root::Crate("inbox_core"));
@@ -88,7 +88,7 @@ async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>, State(rates): S
     );
 }
 
-/// What is asked of the types is the same as with the option as it should be.
+/// The types get the same bounds as they would with a valid option.
 #[test]
 fn a_wrong_batch_option_keeps_the_types_checked() {
     let of_types = |attribute: &str| {
@@ -246,7 +246,7 @@ fn a_wrong_option_changes_only_itself() {
     assert!(generated(wrong).ends_with(&generated(right)));
 }
 
-/// Every token of a rich definition left out, doubled, and made the last: the macro always answers, with the item
+/// Removes, doubles and truncates at every token of a complex definition. The macro must always return, with the item
 /// first.
 #[test]
 fn no_damage_makes_it_panic() {

@@ -1,4 +1,4 @@
-//! Tests of the macro on tokens, which no compiler version changes.
+//! Tests of the macro on token streams, which do not depend on the compiler version.
 #![allow(clippy::indexing_slicing)]
 
 mod diagnostics;

@@ -1,4 +1,4 @@
-//! Runs the macro on source text and compares its findings.
+//! Runs the macro on source text and checks its errors.
 
 use crate::diag::Diagnostics;
 use crate::parse::Root;
@@ -83,7 +83,7 @@ pub(super) fn assert_findings(source: &str, expected: &[Expected<'_>]) {
     }
 }
 
-/// Cases of options in front of a correct function.
+/// Checks options on a valid function.
 pub(super) fn assert_options(cases: &[(&str, &[Expected<'_>])]) {
     for (options, expected) in cases {
         let item = "async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), E> { Ok(()) }";
@@ -91,7 +91,7 @@ pub(super) fn assert_options(cases: &[(&str, &[Expected<'_>])]) {
     }
 }
 
-/// Cases of options besides the consumer in front of a correct function that takes a batch.
+/// Checks options other than the consumer on a valid batch handler.
 pub(super) fn assert_batch_options(cases: &[(&str, &[Expected<'_>])]) {
     for (options, expected) in cases {
         let item = "async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), E> { Ok(()) }";
@@ -102,14 +102,14 @@ pub(super) fn assert_batch_options(cases: &[(&str, &[Expected<'_>])]) {
     }
 }
 
-/// Cases of options besides the consumer in front of a correct function.
+/// Checks options other than the consumer on a valid function.
 pub(super) fn assert_further_options(cases: &[(&str, &[Expected<'_>])]) {
     for (options, expected) in cases {
         assert_options(&[(&format!("consumer = \"x\", {options}"), expected)]);
     }
 }
 
-/// Cases of items under a correct attribute.
+/// Checks items under a valid attribute.
 pub(super) fn assert_items(cases: &[(&str, &[Expected<'_>])]) {
     for (item, expected) in cases {
         assert_findings(
@@ -119,7 +119,7 @@ pub(super) fn assert_items(cases: &[(&str, &[Expected<'_>])]) {
     }
 }
 
-/// How every text of this crate reads: the form is checked wherever the tables name one.
+/// Checks the style rules that every error message must follow.
 fn assert_form(headline: &str, help: &str) {
     let begins_low = !headline.starts_with(char::is_uppercase);
     assert!(

@@ -1,4 +1,4 @@
-//! The crates that are measured, in a workspace of their own.
+//! Generates the crates to measure, in a separate workspace.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::Result;
 
-/// Source and expansion of the handler, as the macro's tests keep them.
+/// The source and expansion of the handler, from the macro's snapshot tests.
 const SNAPSHOT: &str = include_str!("../../../inbox-macros/src/tests/snapshots/measured.rs");
 
 const TYPES: &str = "\
@@ -25,14 +25,14 @@ pub struct Rates {
 }
 ";
 
-/// What a function is in a crate.
+/// Whether a crate's functions have the attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Variant {
     Plain,
     Handlers,
 }
 
-/// A crate with so many functions of a kind.
+/// A crate with `size` functions of one variant.
 pub(crate) struct Crate {
     variant: Variant,
     size: usize,
@@ -123,21 +123,21 @@ fn handler() -> Result<Handler> {
     })
 }
 
-/// The lines that the attribute adds to one function.
+/// Returns the number of lines that the attribute adds to one function.
 pub(crate) fn expanded_lines() -> usize {
     SNAPSHOT
         .split_once(" */\n\n")
         .map_or(0, |(_, generated)| generated.lines().count())
 }
 
-/// The crates, by size and in each size the plain one first.
+/// The crates, ordered by size. For each size, the plain crate comes first.
 pub(crate) struct Workspace {
     folder: PathBuf,
     crates: Vec<Crate>,
 }
 
 impl Workspace {
-    /// In the target folder of the project, so that the next run finds its dependencies built.
+    /// Writes the workspace into the project's target directory, so that the next run reuses the built dependencies.
     pub(crate) fn write(sizes: &[usize]) -> Result<Self> {
         let target = std::env::var_os("CARGO_TARGET_DIR")
             .map_or_else(|| crate::root().join("target"), PathBuf::from);
@@ -160,7 +160,7 @@ impl Workspace {
                 fs::canonicalize(crate::root().join("inbox-core"))?
             ),
         )?;
-        // The versions that everything else is tested with.
+        // Use the same dependency versions as the other tests.
         fs::copy(crate::root().join("Cargo.lock"), folder.join("Cargo.lock"))?;
         for member in &crates {
             member.write()?;

@@ -1,16 +1,16 @@
-//! How long `cargo check` takes for a crate of handlers, beside a crate of the same functions without the attribute.
+//! Measures `cargo check` on a crate of handlers, compared with the same functions without the attribute.
 //!
 //! ```text
 //! cargo run -p inbox-expansion [-- --rounds 7 --sizes 1,50,500]
 //! ```
 //!
-//! A plain function comes with a second one that calls it and returns the boxed future: what a dispatcher written by
-//! hand needs too. The handler is the one of the macro's snapshot `measured`, so its expanded lines are known.
+//! Each plain function has a wrapper that returns its boxed future, as a handwritten dispatcher would need. The handler
+//! comes from the macro's `measured` snapshot, so the size of its expansion is known.
 //!
-//! Each crate is checked once per round, one after the other, beginning with another one each round; a difference is
-//! taken inside its round. "After a change" is what a person waits for while working: the file was touched, and the
-//! compiler has its incremental data. "From nothing" is the crate without such data, its dependencies being built.
-//! Processor time is that of cargo, the compiler and the macro together; it suffers less from a busy machine.
+//! Each round checks every crate once, starting with a different crate each time. Differences are computed within a
+//! round. "Incremental" is a check after the file was touched, as during development. "Clean" is a check without
+//! incremental data, but with the dependencies already built. Processor time includes cargo, the compiler and the
+//! macro, and is less affected by other load on the machine.
 
 mod crates;
 mod stopwatch;
@@ -24,7 +24,7 @@ use stopwatch::Taken;
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// What the compiler can start from.
+/// Whether the compiler has incremental data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Start {
     Change,
@@ -36,8 +36,8 @@ impl Start {
 
     const fn name(self) -> &'static str {
         match self {
-            Self::Change => "After a change",
-            Self::Nothing => "From nothing",
+            Self::Change => "Incremental",
+            Self::Nothing => "Clean",
         }
     }
 }
@@ -113,7 +113,7 @@ fn measure(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// One `cargo check` of a crate whose file is newer than its last check.
+/// Touches a crate's source file and times one `cargo check`.
 fn check(workspace: &Workspace, member: &Crate, start: Start) -> Result<Taken> {
     member.touch()?;
     let mut cargo = Command::new(env!("CARGO"));
@@ -133,7 +133,6 @@ fn check(workspace: &Workspace, member: &Crate, start: Start) -> Result<Taken> {
     Ok(taken)
 }
 
-/// The folder of the project.
 fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }

@@ -1,11 +1,11 @@
-//! Time, and processor time of the processes that were started and have ended.
+//! Measures the wall-clock time and processor time of child processes.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::Result;
 
-/// The tick of the times in `/proc`, the same on every architecture that matters.
+/// The unit of the times in `/proc`, which is the same on all common architectures.
 const TICK: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +24,8 @@ pub(crate) fn time<T>(work: impl FnOnce() -> T) -> Result<(T, Taken)> {
     Ok((done, Taken { wall, processor }))
 }
 
-/// In user mode. `cutime` is field 16 in proc(5); the fields are counted from 3 behind the name, which may hold spaces.
+/// Returns the user time of all finished children: `cutime`, field 16 in proc(5). The process name may contain spaces,
+/// so fields are counted from the one after it, which is field 3.
 fn time_of_children() -> Result<Duration> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let ticks = stat

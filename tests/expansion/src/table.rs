@@ -1,11 +1,11 @@
-//! The smallest and the median of what was measured.
+//! Formats the minimum and median of the measurements.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::stopwatch::Taken;
 
-/// `taken` by crate, two for each size (the plain one first), then by round.
+/// `taken` is indexed by crate (two per size, the plain one first), then by round.
 pub(crate) fn of(sizes: &[usize], taken: &[Vec<Taken>]) -> String {
     let mut table = "| functions | | plain | handlers | difference | per handler |\n|---|---|---|---|---|---|\n".to_owned();
     for (size, pair) in sizes.iter().zip(taken.chunks_exact(2)) {
@@ -14,7 +14,7 @@ pub(crate) fn of(sizes: &[usize], taken: &[Vec<Taken>]) -> String {
             taken.processor
         });
     }
-    table.push_str("\nSeconds, smallest / median; the last column is milliseconds, median.\n");
+    table.push_str("\nTimes are minimum / median, in seconds. The last column is the median, in milliseconds.\n");
     table
 }
 

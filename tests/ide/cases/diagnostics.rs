@@ -47,8 +47,8 @@ pub async fn run(pool: sqlx::PgPool) {
 "#,
     },
     Diagnostic {
-        // That a syntax error is also one of the expansion is said for every attribute, and only among the experimental
-        // diagnostics.
+        // rust-analyzer repeats a syntax error for the expansion of any attribute, but only as an experimental
+        // diagnostic.
         name: "only its syntax error in a half-typed body",
         text: r#"
 #[inbox_handler(consumer = "billing")]
@@ -140,7 +140,7 @@ async fn charge(order: OrderPlaced) -> Result<(), HandlerError> {
 "#,
     },
     Diagnostic {
-        // rust-analyzer shows one token of an expansion: the first of several.
+        // rust-analyzer underlines only the first token of an error from an expansion.
         name: "a transaction by value",
         text: r#"
 #[inbox_handler(consumer = "billing")]

@@ -1,4 +1,4 @@
-//! The cases. Each text stands below the imports and types in `shop.rs`.
+//! The test cases. Each text is appended to the imports and types in `shop.rs`.
 
 mod completion;
 mod diagnostics;
@@ -8,29 +8,29 @@ pub(crate) use completion::COMPLETIONS;
 pub(crate) use diagnostics::DIAGNOSTICS;
 pub(crate) use navigation::{DEFINITIONS, HOVERS};
 
-/// What is offered at `$0`.
+/// A test of the completions at `$0`.
 pub(crate) struct Completion {
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,
-    /// These names among others.
+    /// Names that must be among the completions.
     pub(crate) offered: &'static [&'static str],
 }
 
-/// What is shown for the name at `$0`.
+/// A test of the hover text at `$0`.
 pub(crate) struct Hover {
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,
-    /// These words among others.
+    /// Fragments that the hover text must contain.
     pub(crate) shown: &'static [&'static str],
 }
 
-/// Where one gets from `$0`: to what is marked, and nowhere else.
+/// A test that "go to definition" from `$0` leads exactly to the marked ranges.
 pub(crate) struct Definition {
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,
 }
 
-/// What is reported: what is marked, and nothing else.
+/// A test that exactly the marked diagnostics are reported.
 pub(crate) struct Diagnostic {
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,

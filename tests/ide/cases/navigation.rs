@@ -61,7 +61,7 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
     Ok(())
 }
 "#,
-        shown: &["Makes an inbox handler of an `async fn`"],
+        shown: &["Turns an `async fn` into an inbox handler"],
     },
 ];
 

@@ -1,5 +1,4 @@
-//! Handlers whose bodies say nothing about the attribute. The test `lints` compares what is found in this file with
-//! what is found without the attribute.
+//! Handlers for the `lints` test, which compares clippy's output for this file with and without the attribute.
 #![warn(
     future_incompatible,
     keyword_idents,
@@ -39,7 +38,7 @@ use sqlx::Postgres;
 /// A message.
 #[derive(Debug, Clone, serde::Deserialize)]
 pub struct Order {
-    /// How much.
+    /// The amount, in cents.
     pub cents: i64,
 }
 
@@ -66,7 +65,7 @@ pub async fn question_mark(order: Order, tx: &mut Tx<Postgres>, State(rate): Sta
     Ok(())
 }
 
-/// A batch, with an extractor and the options that speak of order and transactions.
+/// A batch, with an extractor and the options for ordering and transactions.
 #[inbox_handler(consumer = "batch", order_by = "payload:/account", batch(max = 500, linger = "5ms"), own_transaction = false)]
 pub async fn batch(orders: Batch<Order>, tx: &mut Tx<Postgres>, State(rate): State<i64>) -> Result<(), sqlx::Error> {
     for order in &orders {
@@ -110,18 +109,18 @@ pub async fn deprecated(_order: Order, _tx: &mut Tx<Postgres>) -> Result<(), Han
     Ok(())
 }
 
-/// A message of the past.
+/// A deprecated message.
 #[deprecated]
 pub type Old = Order;
 
-/// What is expected in the function is expected for its types.
+/// A lint expected on the function also applies to its types.
 #[inbox_handler(consumer = "expected")]
 #[expect(deprecated, unused_parens, reason = "the message is old")]
 pub async fn expected(_order: (Old), _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
     Ok(())
 }
 
-/// What is allowed under a condition as well.
+/// A conditional `allow` also applies.
 #[inbox_handler(consumer = "allowed")]
 #[cfg_attr(all(), inline, allow(deprecated, clippy::allow_attributes, clippy::allow_attributes_without_reason))]
 pub async fn allowed(_order: Old, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
@@ -165,7 +164,7 @@ batch_handler!(declared_batch: Batch<Order>, 5);
 pub mod inbox {
     use super::{HandlerError, Order, Postgres, Tx, inbox_handler};
 
-    /// Private, and used by nobody.
+    /// Private and unused.
     #[inbox_handler(consumer = "private")]
     async fn unused(_order: Order, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
         Ok(())
@@ -181,7 +180,7 @@ pub mod inbox {
     }
 }
 
-/// The bodies are looked at as ever.
+/// Lints still apply to the body.
 #[inbox_handler(consumer = "careless")]
 pub async fn careless(order: Order, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
     let unused = order.clone();

@@ -53,7 +53,7 @@ async fn aliased(
     Ok(())
 }
 
-/// Something of the whole batch.
+/// An extractor for the whole batch.
 struct Count(usize);
 
 impl FromBatch for Count {
@@ -90,7 +90,7 @@ macro_rules! poster {
 
 poster!(declared, Batch<OrderPlaced>, Tx<Sqlite>, 8, "5ms");
 
-/// A message that is called like it, and is one.
+/// A message type that happens to be named `Batch`.
 mod mine {
     use super::{Outcome, Sqlite, Tx, inbox_handler};
 

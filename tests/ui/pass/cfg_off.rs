@@ -26,7 +26,7 @@ async fn below_and_on(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Outcome {
     Ok(())
 }
 
-// The names are free.
+// The disabled handlers do not occupy their names.
 struct Above;
 struct Below;
 use Above as above;

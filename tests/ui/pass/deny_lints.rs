@@ -1,4 +1,4 @@
-//! No lint fires in what the attribute adds, whatever the crate denies.
+//! The generated code triggers no lint, even if the crate denies them all.
 #![deny(
     warnings,
     keyword_idents,

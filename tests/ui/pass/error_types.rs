@@ -12,7 +12,7 @@ enum BillingError {
     Database(#[from] sqlx::Error),
 }
 
-/// Like the report types of popular error crates: made from any error, and no error itself.
+/// Like the report types of popular error crates, this converts from any error but does not implement `Error`.
 struct Report(BoxError);
 
 impl<E: Error + Send + Sync + 'static> From<E> for Report {

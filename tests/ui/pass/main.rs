@@ -1,6 +1,6 @@
-//! Correct uses of the attribute, one module each, compiled and, where it says more, run.
+//! Valid uses of the attribute, one per module. All are compiled, and some are also run.
 
-// clippy sees no test in a helper of tests.
+// clippy does not recognize helpers as test code.
 #![allow(clippy::expect_used)]
 
 mod aliased_types;
@@ -43,7 +43,7 @@ async fn deliver<H: Handler<Db = Sqlite>>(
     deliver_all(handler, &[payload], state).await
 }
 
-/// The same with messages `m-1`, `m-2` and so on in one call.
+/// Delivers the messages `m-1`, `m-2` and so on in one call.
 async fn deliver_all<H: Handler<Db = Sqlite>>(
     handler: H,
     payloads: &[&'static str],

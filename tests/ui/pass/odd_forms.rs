@@ -1,4 +1,4 @@
-//! Forms that nobody has to write, and that are right all the same.
+//! Unusual but valid ways to write a handler.
 
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome, Rates};

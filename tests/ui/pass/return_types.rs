@@ -1,4 +1,4 @@
-//! However the return type is written, a failure is the handler's.
+//! An `Err` is a handler error, however the return type is written.
 
 use super::{ORDER, deliver};
 use fixtures::OrderPlaced;

@@ -15,7 +15,7 @@ mod handlers {
     trait Send {}
     trait From {}
 
-    // The handler's own names of what the expansion means otherwise.
+    // Local items that shadow names used by the expansion.
     type String = ::fixtures::OrderPlaced;
     type Result = ::fixtures::Outcome;
     type Tx = ::inbox_core::Tx<::sqlx::Sqlite>;

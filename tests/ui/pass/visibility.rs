@@ -24,7 +24,7 @@ mod handlers {
     }
 }
 
-// One import brings the function and what is registered.
+// One import brings in both the function and its `handler()`.
 use handlers::charge;
 use handlers::inner::refund;
 

@@ -12,32 +12,33 @@ pub mod postgres;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 
-/// Whose fault an error of a database or its driver is.
+/// The cause of an error from a database or its driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorClass {
-    /// Nobody's: a conflict with another transaction. The same work can succeed in a new one.
+    /// A conflict with another transaction. The same work can succeed in a new transaction.
     Transient,
-    /// The server's: it is not available, or has run out of something.
+    /// The server is unavailable, or has run out of a resource.
     Outage,
-    /// The connection's: it broke, or may remember what is no longer true. Rarely, the message causes that.
+    /// The connection broke or has stale cached state. In rare cases, the message causes this.
     Connection,
-    /// The schema's: tables, types or privileges are not what the statement expects.
+    /// The tables, types or privileges do not match the statement.
     Schema,
-    /// The message's, and a repeat cannot mend it: a violated constraint, a value that does not fit.
+    /// A permanent error caused by the message, such as a constraint violation or an out-of-range value.
     Statement,
-    /// The message's or its handler's, and it may pass: a row that is not there yet, an error that a trigger raises.
+    /// An error of the message or handler that may be temporary, such as a missing row or an error from a trigger.
     Other,
 }
 
 impl ErrorClass {
-    /// Whether the connection must be closed. It may remember an old schema, or lead to a server that was replaced.
+    /// Returns `true` if the connection must be closed, because it may have cached an old schema or lead to a server
+    /// that was replaced.
     #[must_use]
     pub const fn spoils_connection(self) -> bool {
         matches!(self, Self::Outage | Self::Connection | Self::Schema)
     }
 }
 
-/// The class of an error that has no code from the database.
+/// Classifies an error that has no code from the database.
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
 fn classify_driver_error(error: &sqlx::Error) -> ErrorClass {
     use sqlx::Error as E;
@@ -51,7 +52,7 @@ fn classify_driver_error(error: &sqlx::Error) -> ErrorClass {
         E::ColumnDecode { source, .. } if source.to_string().starts_with("mismatched types") => {
             ErrorClass::Schema
         }
-        // A bad value, or a good one of another column: the driver remembers their positions.
+        // Either a bad value, or a value from the wrong column, because the driver caches column positions.
         E::ColumnDecode { .. } => ErrorClass::Connection,
         E::Encode(_) => ErrorClass::Statement,
         _ => ErrorClass::Other,

@@ -1,4 +1,4 @@
-//! What the error numbers of MariaDB and MySQL mean.
+//! Classifies the error numbers of MariaDB and MySQL.
 
 use sqlx::mysql::MySqlDatabaseError;
 
@@ -14,8 +14,8 @@ const ER_XA_RBROLLBACK: u16 = 1402;
 const ER_XA_RBTIMEOUT: u16 = 1613;
 const ER_XA_RBDEADLOCK: u16 = 1614;
 
-/// By the error references of both servers. From 1900 on their numbers differ; those here mean nothing on the other
-/// server that a handler's statement meets.
+/// Follows the error references of both servers. Their numbers diverge from 1900 on, but a handler's statement cannot
+/// cause the ones listed here with a different meaning on the other server.
 pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
     use ErrorClass::{Connection, Other, Outage, Schema, Statement, Transient};
     let Some(number) = number(error) else {
@@ -26,9 +26,9 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
         ER_XA_RBROLLBACK | ER_XA_RBTIMEOUT | ER_XA_RBDEADLOCK => Transient,
         // A row changed since it was read; NOWAIT; a conflict within a replication group.
         1020 | 3572 | 3101 => Transient,
-        // Out of connections or of an account's quota, of memory, threads, locks, prepared statements, transactions.
+        // Out of connections, account quota, memory, threads, locks, prepared statements or transactions.
         1040 | 1203 | 1226 | 5 | 1037 | 1041 | 1135 | 1206 | 1461 | 1637 => Outage,
-        // Out of disk, files or auto-increment values; a file that cannot be made, read or written.
+        // Out of disk, files or auto-increment values; a file that cannot be created, read or written.
         1021 | 1114 | 23 | 167 | 1467 | 1..=4 | 1004 | 1016 | 1024 | 1026 | 1030 | 1598 => Outage,
         // A corrupt table or index.
         1034 | 1194 | 1195 | 1712 | 1877 => Outage,
@@ -38,19 +38,19 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
         1152 | 1154..=1161 | 1184 | 1927 | 3169 | 4031 | 1243 => Connection,
         // A table changed under the transaction or under a prepared statement.
         1412 | 1615 => Schema,
-        // A database, table, column, index, routine or definer is missing, also behind a view.
+        // A database, table, column, index, routine or definer is missing, possibly in a view.
         1049 | 1146 | 1932 | 1054 | 1176 | 1305 | 1449 | 1356 => Schema,
-        // There are other columns or arguments than the statement expects.
+        // The columns or arguments do not match the statement.
         1052 | 1136 | 1222 | 1318 | 1364 => Schema,
         // A privilege is missing.
         1044 | 1142 | 1143 | 1227 | 1370 => Schema,
-        // This statement exceeds sort_buffer_size, max_allowed_packet or the row size each time.
+        // The statement will always exceed sort_buffer_size, max_allowed_packet or the row size.
         1038 | 1153 | 1301 | 1118 => Statement,
-        // A value that does not fit, a CHECK on MySQL; what XA refuses, such as a COMMIT.
+        // A value that does not fit; a CHECK on MySQL; a statement that XA forbids, such as COMMIT.
         1265 | 1366 | 3819 | ER_XAER_RMFAIL => Statement,
         // Too many rows, a bad value, a constraint.
         _ if matches!(sqlstate_class(error), Some("21" | "22" | "23")) => Statement,
-        // SIGNAL, syntax, a statement's time limit, no partition for this row.
+        // SIGNAL, a syntax error, a statement timeout, no partition for this row.
         _ => Other,
     }
 }
@@ -60,7 +60,7 @@ pub fn is_known_rollback(error: &sqlx::Error) -> bool {
     is_aborted(error) || matches!(number(error), Some(ER_LOCK_DEADLOCK | ER_XAER_NOTA))
 }
 
-/// Whether the XA transaction can only be rolled back.
+/// Returns `true` if the XA transaction can only be rolled back.
 #[must_use]
 pub fn is_aborted(error: &sqlx::Error) -> bool {
     matches!(

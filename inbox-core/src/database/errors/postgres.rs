@@ -1,4 +1,4 @@
-//! What PostgreSQL's error codes mean.
+//! Classifies PostgreSQL's error codes.
 
 use sqlx::postgres::{PgDatabaseError, PgSeverity};
 
@@ -11,7 +11,7 @@ pub const UNKNOWN_STATEMENT: &str = "26000";
 pub const SERIALIZATION_FAILURE: &str = "40001";
 pub const QUERY_CANCELED: &str = "57014";
 
-/// By appendix A of PostgreSQL's manual. Where one code has two meanings, the server's routine tells them apart.
+/// Follows appendix A of PostgreSQL's manual. If a code has two meanings, the routine that raised it decides.
 pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
     use ErrorClass::{Connection, Other, Outage, Schema, Statement, Transient};
     let Some(error) = from_server(error) else {
@@ -19,27 +19,28 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
     };
     let raised_in = |routine| error.routine() == Some(routine);
     match error.code() {
-        // Also a deadlock, a lock that was not to be had, a snapshot that is too old.
+        // Also a deadlock, an unavailable lock, a snapshot that is too old.
         SERIALIZATION_FAILURE | "40P01" | "55P03" | "72000" => Transient,
         // "cached plan must not change result type"
         "0A000" if raised_in("RevalidateCachedQuery") => Schema,
-        // A policy refuses this row. That is a constraint, not a missing grant.
+        // A row-level security policy rejects this row. That is a constraint, not a missing grant.
         "42501" if raised_in("ExecWithCheckOptions") => Statement,
-        // No partition for this row: it may be made tomorrow.
+        // No partition for this row. It may be created later.
         "23514" if raised_in("ExecFindPartition") => Other,
         // A table, column, function, type, unique index or privilege is missing.
         "42P01" | "42703" | "42883" | "42704" | "42P10" | "42501" => Schema,
-        // A column has another type or is generated, a name is ambiguous or of another kind of thing.
+        // A column has a different type or is generated; a name is ambiguous or refers to the wrong kind of object.
         "42804" | "42846" | "42P08" | "428C9" | "42702" | "42725" | "42809" => Schema,
-        // What the connection remembers: prepared statements, the types of their parameters, the numbers of types.
+        // Stale state cached by the connection: prepared statements, parameter types, type OIDs.
         UNKNOWN_STATEMENT | "42P05" | "22P03" | "XX000" => Connection,
-        // The time limits of transactions and idle sessions, which a slow handler can reach.
+        // Transaction and idle-session timeouts, which a slow handler can reach.
         "25P03" | "25P04" | "57P05" => Connection,
-        // temp_file_limit: this message asks for too much.
+        // This message exceeds temp_file_limit.
         "53400" => Statement,
         // A sequence has run out of numbers.
         "2200H" => Outage,
-        // An administrator's cancel, known by its English text alone. Else statement_timeout, like the handler's own.
+        // Only the English text distinguishes an administrator's cancel from statement_timeout, which is treated like
+        // the handler's own timeout.
         QUERY_CANCELED if error.message().ends_with("user request") => Outage,
         QUERY_CANCELED => Other,
         code => match code.get(..2).unwrap_or_default() {
@@ -51,13 +52,13 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
             // Not supported; too many rows; a bad value; a constraint; a transaction that the handler ended or
             // aborted; a view's check option; a fixed limit.
             "0A" | "21" | "22" | "23" | "25" | "2D" | "44" | "54" => Statement,
-            // RAISE and other errors of routines, syntax (of a value too), an object that is not ready.
+            // RAISE and other errors in routines, syntax errors (also in values), an object that is not ready.
             _ => Other,
         },
     }
 }
 
-/// FATAL and PANIC can come after the commit was written.
+/// Returns `true` if the error proves a rollback. FATAL and PANIC do not, because they can follow a written commit.
 #[must_use]
 pub fn is_known_rollback(error: &sqlx::Error) -> bool {
     from_server(error).is_some_and(|error| error.severity() == PgSeverity::Error)

@@ -1,4 +1,4 @@
-//! What SQLite's result codes mean.
+//! Classifies SQLite's result codes.
 
 use super::{ErrorClass, classify_driver_error};
 
@@ -21,7 +21,7 @@ const NOLFS: i32 = 22;
 const NOTADB: i32 = 26;
 const CONSTRAINT_COMMITHOOK: i32 = 531;
 
-/// SQLite has one code for all that it cannot compile. These words, which it never translates, blame the schema.
+/// SQLite has one code for all compile errors. These phrases, which it never translates, indicate a schema error.
 const OF_THE_SCHEMA: [&str; 7] = [
     "no such table",
     "no such column",
@@ -32,7 +32,7 @@ const OF_THE_SCHEMA: [&str; 7] = [
     "ON CONFLICT clause does not match",
 ];
 
-/// By SQLite's list of result codes.
+/// Follows SQLite's list of result codes.
 pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
     use ErrorClass::{Other, Outage, Schema, Statement, Transient};
     let says = |words| error.to_string().contains(words);
@@ -43,20 +43,21 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
         Some(NOMEM | FULL | NOLFS | IOERR | CANTOPEN | PERM | CORRUPT | NOTADB) => Outage,
         Some(SCHEMA) => Schema,
         Some(ERROR) if OF_THE_SCHEMA.into_iter().any(says) => Schema,
-        // A read-only file fails at the claim, so READONLY is a handler's own doing.
+        // A read-only file would fail at the claim, so READONLY was caused by the handler.
         Some(CONSTRAINT | TOOBIG | MISMATCH | READONLY) => Statement,
         Some(_) => Other,
         None => match error {
-            // There is no wire that could break: the driver objects to a statement.
+            // There is no network connection to break, so the driver rejected the statement.
             sqlx::Error::Protocol(_) => Statement,
-            // A type belongs to the value here, not to the column, so a wrong one proves nothing about the schema.
+            // SQLite types values, not columns, so a type mismatch does not indicate a schema change.
             sqlx::Error::ColumnDecode { .. } => ErrorClass::Connection,
             _ => classify_driver_error(error),
         },
     }
 }
 
-/// These roll back, or leave the transaction open for our rollback. An I/O error proves nothing.
+/// Returns `true` if the error rolled back, or left the transaction open for our rollback. After an I/O error, the
+/// outcome is unknown.
 #[must_use]
 pub fn is_known_rollback(error: &sqlx::Error) -> bool {
     matches!(result_code(error), Some(BUSY | LOCKED | FULL | CONSTRAINT))
@@ -67,7 +68,7 @@ pub fn is_from_commit_hook(error: &sqlx::Error) -> bool {
     extended_code(error) == Some(CONSTRAINT_COMMITHOOK)
 }
 
-/// The primary result code.
+/// Returns the primary result code.
 #[must_use]
 pub fn result_code(error: &sqlx::Error) -> Option<i32> {
     Some(extended_code(error)? & 0xff)

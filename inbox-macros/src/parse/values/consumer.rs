@@ -13,7 +13,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnost
         .filter(|name| !name.contains(char::is_uppercase))
         .unwrap_or_else(|| "billing".to_owned());
     let instead = format!(
-        "write `consumer = \"{unquoted}\"`: the name is persisted, so it is spelled out where the handler is defined",
+        "write `consumer = \"{unquoted}\"`: the name is stored in the database, so it must be a literal",
     );
     let text = literal::text(option, value, &instead)?;
     let name = text.value();
@@ -39,9 +39,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnost
         let length = name.len();
         Diagnostic::new(
             &text,
-            format!(
-                "the consumer name has {length} characters, at most {MAX_CHARS} fit the inbox table"
-            ),
+            format!("the consumer name has {length} characters, at most {MAX_CHARS} are allowed"),
         )
         .help("shorten it")
     } else {
@@ -54,7 +52,7 @@ const fn is_allowed(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-' | '.')
 }
 
-/// The name with each run of other letters written as one `-`.
+/// Replaces each run of invalid characters with one `-`.
 fn allowed(name: &str) -> String {
     let parts: Vec<&str> = name
         .split(|letter| !is_allowed(letter))

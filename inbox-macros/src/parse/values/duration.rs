@@ -7,58 +7,54 @@ use std::borrow::Cow;
 use std::time::Duration;
 use syn::{Expr, Lit};
 
-/// Which durations there are, and what is said about the others.
+/// The valid range of a duration option, and the texts of its errors.
 pub(crate) struct Limits {
     max: Duration,
-    /// What would take longer than it may.
+    /// The error for a duration above `max`.
     longer: &'static str,
-    /// The unit that is meant where none is written.
+    /// The unit to suggest if none was written.
     unit: &'static str,
-    /// What people write for one.
+    /// A typical value.
     example: &'static str,
-    /// What zero is, behind the duration.
+    /// Formats the error for a zero duration.
     zero: fn(&str) -> String,
-    /// What to write instead of zero.
+    /// The suggestion for a zero duration.
     instead_of_zero: &'static str,
 }
 
-/// How long one run may take.
 pub(crate) const TIMEOUT: Limits = Limits {
     max: Duration::from_secs(12 * 60 * 60),
     longer: "is longer than a handler may run: at most `12h`",
     unit: "s",
     example: "30s",
-    zero: |given| format!("a timeout of `{given}` would end every run at once"),
+    zero: |given| format!("a timeout of `{given}` would cancel every attempt immediately"),
     instead_of_zero: r#"`timeout = "30s"`"#,
 };
 
-/// How long a batch that is not full may wait.
 pub(crate) const LINGER: Limits = Limits {
     max: Duration::from_secs(10),
     longer: "is longer than a batch may wait: at most `10s`",
     unit: "ms",
     example: "5ms",
-    zero: |given| format!("a linger of `{given}` waits for nothing"),
+    zero: |given| format!("a linger of `{given}` has no effect"),
     instead_of_zero: "remove `linger`",
 };
 
-/// How long a message waits after its first failure.
 pub(crate) const FIRST_DELAY: Limits = Limits {
     max: DELAY_LIMIT,
     longer: "is longer than a message may wait: at most `24h`",
     unit: "ms",
     example: "200ms",
-    zero: |given| format!("a first delay of `{given}` is none, and none grows from it"),
+    zero: |given| format!("a first delay of `{given}` would make every retry delay zero"),
     instead_of_zero: r#"`first = "200ms"`"#,
 };
 
-/// How long a message waits at most after a failure.
 pub(crate) const MAX_DELAY: Limits = Limits {
     max: DELAY_LIMIT,
     longer: "is longer than a message may wait: at most `24h`",
     unit: "s",
     example: "5m",
-    zero: |given| format!("a maximum delay of `{given}` leaves no delay at all"),
+    zero: |given| format!("a maximum delay of `{given}` would make every retry delay zero"),
     instead_of_zero: r#"`max_delay = "5m"`"#,
 };
 
@@ -66,7 +62,7 @@ const DELAY_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
 
 const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
 
-/// The milliseconds of a unit as people spell it, including units that the attribute does not take.
+/// Returns the milliseconds of a unit in any common spelling, including units that the attribute does not accept.
 fn spelled_unit(unit: &str) -> Option<u64> {
     Some(match unit {
         "ms" | "msec" | "msecs" | "milli" | "millis" | "millisecond" | "milliseconds" => 1,
@@ -175,7 +171,7 @@ fn duration(given: &str, limits: &Limits) -> Result<Duration, String> {
     }
 }
 
-/// The duration in the form that is taken, if it can be guessed and is possible.
+/// Suggests a valid duration for an invalid one, if the intent can be guessed.
 pub(crate) fn meant(given: &str, limits: &Limits) -> Option<String> {
     let digits = given.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let is_huge = digits.len() > 15 && digits.bytes().all(|digit| digit.is_ascii_digit());
@@ -210,7 +206,7 @@ fn in_millis(given: &str) -> Option<u64> {
     Some(sum)
 }
 
-/// `1.5` times a unit.
+/// Multiplies a decimal number such as `1.5` by a unit.
 fn product(number: &str, unit: u64) -> Option<u64> {
     let number = number.replace('_', "");
     let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((&number, "0"));

@@ -1,4 +1,4 @@
-//! What identifies a message.
+//! The `id` option.
 
 use super::place::{self, Examples, Place};
 use super::{literal, no_identity};
@@ -73,7 +73,7 @@ fn nearest(word: &str) -> Option<&'static str> {
     suggest::nearest(word, ["message_id", "cloudevents"])
 }
 
-/// Refuses what the broker or the transport attaches.
+/// Rejects values that the broker or the transport attaches.
 fn identifies(text: &LitStr, name: &str) -> Result<(), Diagnostic> {
     match no_identity::why(name) {
         None => Ok(()),

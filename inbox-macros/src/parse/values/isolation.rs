@@ -51,14 +51,14 @@ impl Isolation {
 
 fn nearest(given: &str) -> Option<&'static str> {
     let given = plain(given);
-    // Weaker than anything that keeps the promise, and one word away from a level that does.
+    // Do not treat this as a misspelling of "read committed". It is a real level, and too weak for the guarantee.
     if given == "read uncommitted" {
         return None;
     }
     suggest::nearest(&given, Isolation::NAMED.into_iter().map(|(name, _)| name))
 }
 
-/// `READ_COMMITTED`, `read-committed` and ` Read Committed ` as `read committed`.
+/// Converts `READ_COMMITTED`, `read-committed` and ` Read Committed ` to `read committed`.
 fn plain(given: &str) -> String {
     given
         .to_ascii_lowercase()

@@ -1,4 +1,4 @@
-//! Literals, and what stands in their place.
+//! Reads literals, and reports other values where a literal is required.
 
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
@@ -8,7 +8,7 @@ use syn::parse::Parser;
 use syn::punctuated::Punctuated;
 use syn::{Expr, ExprLit, Lit, LitStr, Token};
 
-/// The value without the invisible groups that a `$value:expr` of a `macro_rules!` has around it.
+/// Removes the invisible groups around a `$value:expr` from a `macro_rules!`.
 pub(crate) fn peel(value: &Expr) -> &Expr {
     match value {
         Expr::Group(group) => peel(&group.expr),
@@ -16,7 +16,6 @@ pub(crate) fn peel(value: &Expr) -> &Expr {
     }
 }
 
-/// The literal, if the value is one.
 pub(crate) fn literal(value: &Expr) -> Option<&Lit> {
     match peel(value) {
         Expr::Lit(ExprLit { lit, attrs }) if attrs.is_empty() => Some(lit),
@@ -24,7 +23,7 @@ pub(crate) fn literal(value: &Expr) -> Option<&Lit> {
     }
 }
 
-/// One literal as it is written, or several in brackets.
+/// Formats one literal as written, or several as a list in brackets.
 pub(crate) fn list(tokens: TokenStream) -> Option<String> {
     let literals = Punctuated::<Lit, Token![,]>::parse_terminated
         .parse2(tokens)
@@ -40,7 +39,7 @@ pub(crate) fn list(tokens: TokenStream) -> Option<String> {
     }
 }
 
-/// A list of strings without the commas between them, as it should be.
+/// Adds the missing commas to a list of strings.
 pub(crate) fn unseparated(value: &TokenStream) -> Option<String> {
     let mut tokens = value.clone().into_iter();
     let (Some(TokenTree::Group(list)), None) = (tokens.next(), tokens.next()) else {
@@ -58,7 +57,7 @@ pub(crate) fn unseparated(value: &TokenStream) -> Option<String> {
         .then(|| format!("[{}]", names.join(", ")))
 }
 
-/// The last name of a path: `OrderPlaced` of `events::OrderPlaced`.
+/// Returns the last segment of a path, such as `OrderPlaced` for `events::OrderPlaced`.
 pub(crate) fn last_name(value: &Expr) -> Option<String> {
     match peel(value) {
         Expr::Path(path) => path.path.segments.last().map(|last| last.ident.to_string()),
@@ -66,7 +65,7 @@ pub(crate) fn last_name(value: &Expr) -> Option<String> {
     }
 }
 
-/// Reads a string that is any text. `instead` is the remedy for an expression.
+/// Reads a free-form string. `instead` is the suggestion if the value is an expression.
 pub(crate) fn text(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Diagnostic> {
     string(option, value, instead).map_err(|diagnostic| match literal(value) {
         Some(Lit::Char(letter)) => wrong_kind(option, value, &letter.value().to_string()),
@@ -83,7 +82,7 @@ fn wrong_kind(option: &AttrOption, value: &Expr, text: &str) -> Diagnostic {
         .help(format!("write `{name} = \"{}\"`", text.escape_default()))
 }
 
-/// Reads a string that has one of a few forms. `instead` is the remedy for anything else.
+/// Reads a string that has a fixed format. `instead` is the suggestion if the value is not a string.
 pub(crate) fn string(
     option: &AttrOption,
     value: &Expr,
@@ -112,7 +111,7 @@ pub(crate) fn string(
     }
 }
 
-/// A literal with its article, as found where something else was expected.
+/// Describes the kind of a literal, for "found ..." in an error.
 pub(crate) fn article(literal: &Lit) -> &'static str {
     match literal {
         Lit::Str(_) => "a string",
@@ -121,7 +120,7 @@ pub(crate) fn article(literal: &Lit) -> &'static str {
         Lit::Byte(_) => "a byte",
         Lit::Char(_) => "a character",
         Lit::Int(_) | Lit::Float(_) => "a number",
-        Lit::Bool(_) => "a truth value",
+        Lit::Bool(_) => "a boolean",
         _ => "a literal",
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Dia
     };
     if list.elems.is_empty() {
         return Err(
-            Diagnostic::new(list, format!("`{}` lists nothing", option.name)).help(format!(
+            Diagnostic::new(list, format!("`{}` is an empty list", option.name)).help(format!(
                 "write `{}`, or remove it for {}",
                 option.example, option.default
             )),
@@ -51,7 +51,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Dia
     Ok(names)
 }
 
-/// A list of paths and strings as strings, if there is a path among them.
+/// Formats a list of paths and strings with every name quoted, if it contains a path.
 fn quoted(list: &ExprArray) -> Option<String> {
     let mut has_path = false;
     let mut names = Vec::new();

@@ -3,8 +3,8 @@
 //! The attribute and `build()` must agree, and the macros cannot import the core, so both crates have this file.
 //! A test in the macros compares the two. It is not a symbolic link, because Git on Windows does not check those out.
 
-/// Why a value that brokers or transports attach does not identify a message, and the names it goes by, without case
-/// and separators.
+/// Names of values that brokers and transports attach, grouped by the reason why they cannot identify a message. The
+/// names are lowercase, without separators.
 const NO_IDENTITY: [(&str, &[&str]); 6] = [
     (
         "the broker assigns a new one on every delivery, so no duplicate would be found",
@@ -19,7 +19,7 @@ const NO_IDENTITY: [(&str, &[&str]); 6] = [
         ],
     ),
     (
-        "it is made anew for each request or attempt",
+        "it is generated for each request or attempt",
         &[
             "requestid",
             "xrequestid",
@@ -57,7 +57,7 @@ const NO_IDENTITY: [(&str, &[&str]); 6] = [
         ],
     ),
     (
-        "it names a place in a log, and the same message published again gets another one",
+        "it is a position in a log, which changes if the same message is published again",
         &[
             "offset",
             "xstreamoffset",
@@ -102,7 +102,7 @@ const NO_IDENTITY: [(&str, &[&str]); 6] = [
     ),
 ];
 
-/// Why a header or property of this name cannot identify a message, if it cannot.
+/// Returns the reason why a header or property with this name cannot identify a message, if there is one.
 pub(super) fn why(name: &str) -> Option<&'static str> {
     let plain = name
         .to_lowercase()

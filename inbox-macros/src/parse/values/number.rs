@@ -1,24 +1,22 @@
-//! Whole numbers from one up.
+//! Positive integers.
 
 use super::literal;
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use syn::{Expr, Lit};
 
-/// Which numbers there are, and what is said about the others.
+/// The valid range of an integer option, and the text of its error.
 pub(crate) struct Limits {
     max: u32,
-    /// What one is for.
+    /// Explains the value 1, which is suggested instead of 0.
     one: &'static str,
 }
 
-/// How many runs may fail.
 pub(crate) const ATTEMPTS: Limits = Limits {
     max: 1000,
-    one: "to give up after the first failure",
+    one: "to dead-letter a message after its first failure",
 };
 
-/// How many messages one call takes.
 pub(crate) const MESSAGES: Limits = Limits {
     max: 10_000,
     one: "for one message at a time",

@@ -1,4 +1,4 @@
-//! What orders messages among each other.
+//! The `order_by` option.
 
 use super::literal;
 use super::place::{self, Examples, Place};
@@ -14,7 +14,7 @@ pub(crate) enum OrderBy {
 
 const FORMS: &str = r#"the ordering keys are `"key"`, `"header:NAME"`, `"payload:/json/pointer"`"#;
 
-/// What brokers call the key that their messages are ordered by, without case and separators.
+/// Brokers' names for their ordering key, in lowercase without separators.
 const KEYS: [&str; 15] = [
     "key",
     "messagekey",
@@ -33,7 +33,7 @@ const KEYS: [&str; 15] = [
     "sessionid",
 ];
 
-/// What differs from message to message: the identities of `id = ".."`, and what people call them.
+/// Names of values that are unique to each message, and therefore useless for ordering.
 const UNIQUE: [&str; 5] = ["messageid", "cloudevents", "id", "eventid", "uuid"];
 
 impl OrderBy {
@@ -67,10 +67,10 @@ fn plain(option: &AttrOption, text: &LitStr, given: &str) -> Result<OrderBy, Dia
     if UNIQUE.contains(&&*bare(given)) {
         return Err(Diagnostic::new(
             text,
-            format!("`{shown}` orders nothing: every message has one of its own"),
+            format!("`{shown}` cannot be an ordering key: it is different for every message"),
         )
         .help(format!(
-            "name what messages of one order have in common, e.g. `{}`",
+            "use a value that related messages have in common, e.g. `{}`",
             option.example
         )));
     }
@@ -81,7 +81,7 @@ fn plain(option: &AttrOption, text: &LitStr, given: &str) -> Result<OrderBy, Dia
     Err(Diagnostic::new(text, format!("unknown ordering key `{shown}`")).help(remedy))
 }
 
-/// What is meant by a word that is no ordering key.
+/// Suggests an ordering key for an unknown word.
 fn meant(given: &str) -> Option<String> {
     let given = given.trim();
     if KEYS.contains(&&*bare(given)) {

@@ -1,4 +1,4 @@
-//! Places in a message at which a value can stand: a header, or a JSON pointer into the payload.
+//! The location of a value in a message: a header, or a JSON pointer into the payload.
 
 use super::literal;
 use crate::diag::Diagnostic;
@@ -14,9 +14,9 @@ pub(crate) enum Place {
 /// The examples that an option's errors show.
 pub(crate) struct Examples<'o> {
     pub(crate) option: &'o AttrOption,
-    /// A header that it could take.
+    /// An example header name.
     pub(crate) header: &'static str,
-    /// A pointer that it could take.
+    /// An example pointer.
     pub(crate) pointer: &'static str,
 }
 
@@ -25,7 +25,7 @@ impl Examples<'_> {
         format!("`{} = \"{}\"`", self.option.name, place.escape_debug())
     }
 
-    /// Reads `header:NAME` or `payload:/json/pointer`; `None`: it is neither.
+    /// Reads `header:NAME` or `payload:/json/pointer`. Returns `None` if the text is neither.
     pub(crate) fn place(&self, text: &LitStr) -> Option<Result<Place, Diagnostic>> {
         let given = text.value();
         match given.split_once(':').unwrap_or((&given, "")) {
@@ -50,7 +50,7 @@ impl Examples<'_> {
         Ok(Place::Header(LitStr::new(name, text.span())))
     }
 
-    /// A JSON pointer as in RFC 6901. The empty pointer, the whole document, is refused: it is no single value.
+    /// Reads a JSON pointer (RFC 6901). The empty pointer is rejected, because it selects the whole document.
     fn payload(&self, text: &LitStr, pointer: &str) -> Result<Place, Diagnostic> {
         let write = |pointer: &str| self.write(&format!("payload:{pointer}"));
         if pointer.trim().is_empty() {
@@ -75,7 +75,7 @@ impl Examples<'_> {
             };
             return Err(Diagnostic::new(
                 text,
-                "a JSON pointer that ends with `/` names a property without a name",
+                "a JSON pointer that ends with `/` refers to a property with an empty name",
             )
             .help(write(instead)));
         }
@@ -90,8 +90,7 @@ impl Examples<'_> {
     }
 }
 
-/// The place that is meant by text in another form: `/order/id`, `$.order.id`, `payload.order.id`, `Header = x-id`,
-/// `x-id`.
+/// Suggests a place for text like `/order/id`, `$.order.id`, `payload.order.id`, `Header = x-id` or `x-id`.
 pub(crate) fn meant(given: &str) -> Option<String> {
     if given.starts_with('/') {
         return Some(format!("payload:{given}"));
@@ -112,7 +111,7 @@ pub(crate) fn meant(given: &str) -> Option<String> {
     (lower.starts_with("x-") || lower.starts_with("ce-")).then(|| format!("header:{given}"))
 }
 
-/// What `header("x-event-id")` or `IdFrom::Payload("/id")` is meant to be.
+/// Suggests a place for a call like `header("x-event-id")` or `IdFrom::Payload("/id")`.
 pub(crate) fn called(value: &Expr) -> Option<String> {
     let Expr::Call(call) = literal::peel(value) else {
         return None;
@@ -128,7 +127,7 @@ pub(crate) fn called(value: &Expr) -> Option<String> {
     }
 }
 
-/// `$.order.id`, `#/order/id` and `order.id` as a pointer.
+/// Converts `$.order.id`, `#/order/id` and `order.id` to a pointer.
 pub(crate) fn slashed(pointer: &str) -> String {
     let dotted = pointer
         .trim_start_matches(['$', '#', '.', ' '])
@@ -136,7 +135,7 @@ pub(crate) fn slashed(pointer: &str) -> String {
     format!("/{}", dotted.trim_start_matches('/'))
 }
 
-/// The pointer with each `~` that does not begin `~0` or `~1` written as `~0`.
+/// Escapes each `~` that does not begin `~0` or `~1`.
 fn escaped(pointer: &str) -> String {
     let mut escaped = String::with_capacity(pointer.len());
     let mut letters = pointer.chars().peekable();

@@ -10,8 +10,8 @@ use syn::{Expr, Path};
 pub(crate) enum Root {
     /// A crate in the extern prelude.
     Crate(&'static str),
-    /// What the user wrote.
-    SeenOptions(Path),
+    /// The path given with `crate = ..`.
+    Custom(Path),
 }
 
 impl Root {
@@ -31,7 +31,7 @@ impl Root {
             }
         };
         if is_absolute(&path) {
-            return Ok(Self::SeenOptions(path));
+            return Ok(Self::Custom(path));
         }
         let remedy = match path.segments.first() {
             Some(first) if first.ident != "self" && first.ident != "super" => {

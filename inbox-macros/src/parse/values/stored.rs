@@ -19,7 +19,7 @@ pub(crate) enum OnDeadLetter {
     Continue,
 }
 
-/// A value, its name, and the words that people write instead, without case and separators.
+/// A value, its name, and synonyms that users may try (in lowercase without separators).
 type Choice<T> = (T, &'static str, &'static [&'static str]);
 
 impl Mode {
@@ -52,7 +52,7 @@ fn either<T: Copy>(
     choices: [Choice<T>; 2],
 ) -> Result<T, Diagnostic> {
     let names @ [one, other] = choices.map(|(_, name, _)| name);
-    // Meaning goes before spelling: `skip` is two letters away from its opposite.
+    // Check synonyms before spelling, because `skip` is two edits away from its opposite, `stop`.
     let meant = |given: &str| {
         let given = bare(given);
         let by_meaning = choices.iter().find(|(.., words)| words.contains(&&*given));
@@ -74,7 +74,7 @@ fn either<T: Copy>(
     Err(Diagnostic::new(text, format!("`{}` cannot be `{given:?}`", option.name)).help(remedy))
 }
 
-/// Reads where a message says when it is due.
+/// Reads the location of a message's due time.
 pub(crate) fn not_before(option: &AttrOption, value: &Expr) -> Result<Place, Diagnostic> {
     let instead = match place::called(value) {
         Some(meant) => format!("write `{} = {meant:?}`", option.name),
@@ -90,8 +90,8 @@ pub(crate) fn not_before(option: &AttrOption, value: &Expr) -> Result<Place, Dia
         let given = text.value();
         let remedy = match place::meant(given.trim()) {
             Some(meant) => format!("did you mean `{meant:?}`?"),
-            None => r#"say where each message has its time: `"header:NAME"` or `"payload:/json/pointer"`"#.to_owned(),
+            None => r#"specify where to read the due time: `"header:NAME"` or `"payload:/json/pointer"`"#.to_owned(),
         };
-        Err(Diagnostic::new(&text, format!("`{given:?}` names no place in a message")).help(remedy))
+        Err(Diagnostic::new(&text, format!("`{given:?}` is not a header or a JSON pointer")).help(remedy))
     })
 }

@@ -7,7 +7,7 @@ use crate::tests::support::{
 #[test]
 fn a_batch_has_its_limits_in_parentheses() {
     let written = "`batch` is written with parentheses";
-    let needs = "`batch` needs `max`, the most messages of one call";
+    let needs = "`batch` needs `max`, the maximum number of messages per call";
     let example = "`batch(max = 100)`";
     assert_batch_options(&[
         ("batch", &[(written, example, "batch")]),
@@ -48,7 +48,7 @@ fn a_batch_has_its_limits_in_parentheses() {
 
 #[test]
 fn the_options_of_a_batch_are_checked_like_the_others() {
-    let max = "here use `max = 100`";
+    let max = "use `max = 100`";
     let unknown = |name: &str| format!("unknown option `{name}` of `batch`");
     assert_batch_options(&[
         (
@@ -102,21 +102,17 @@ fn the_options_of_a_batch_are_checked_like_the_others() {
         ),
         (
             "batch(max = 5, wait = \"5ms\")",
-            &[(&unknown("wait"), "here use `linger = \"5ms\"`", "wait")],
+            &[(&unknown("wait"), "use `linger = \"5ms\"`", "wait")],
         ),
         (
             "batch(max = 5, timeout = \"5ms\")",
-            &[(
-                &unknown("timeout"),
-                "here use `linger = \"5ms\"`",
-                "timeout",
-            )],
+            &[(&unknown("timeout"), "use `linger = \"5ms\"`", "timeout")],
         ),
         (
             "batch(max = 5, order_by = \"key\")",
             &[(
                 &unknown("order_by"),
-                "write it behind the parentheses: `, order_by = \"payload:/account\"`",
+                "write it after the parentheses: `, order_by = \"payload:/account\"`",
                 "order_by",
             )],
         ),
@@ -153,7 +149,7 @@ fn the_options_of_a_batch_are_checked_like_the_others() {
                     "0",
                 ),
                 (
-                    "a linger of `0s` waits for nothing",
+                    "a linger of `0s` has no effect",
                     "remove `linger`",
                     "\"0s\"",
                 ),
@@ -225,10 +221,10 @@ fn the_size_and_the_linger_of_a_batch_are_bounded() {
             "`1 minute` is longer than a batch may wait: at most `10s`",
             "`linger = \"10s\"`",
         ),
-        ("0", "a linger of `0` waits for nothing", "remove `linger`"),
+        ("0", "a linger of `0` has no effect", "remove `linger`"),
         (
             "\"0ms\"",
-            "a linger of `0ms` waits for nothing",
+            "a linger of `0ms` has no effect",
             "remove `linger`",
         ),
         (

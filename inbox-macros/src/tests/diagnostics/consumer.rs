@@ -2,7 +2,8 @@
 
 use crate::tests::support::{ATTRIBUTE, PICK, PRODUCER_ID, assert_findings, assert_options};
 
-const PERSISTED: &str = "write `consumer = \"billing\"`: the name is persisted, so it is spelled out where the handler is defined";
+const PERSISTED: &str =
+    "write `consumer = \"billing\"`: the name is stored in the database, so it must be a literal";
 
 const NEEDS_CONSUMER: &str = "`#[inbox_handler]` needs a consumer name";
 
@@ -25,8 +26,8 @@ fn the_consumer_is_required() {
             r#"id = "offset""#,
             &[
                 (
-                    "`offset` cannot identify a message: it names a place in a log, and the same message published again \
-                     gets another one",
+                    "`offset` cannot identify a message: it is a position in a log, which changes if the same message is \
+                     published again",
                     PRODUCER_ID,
                     r#""offset""#,
                 ),
@@ -75,7 +76,7 @@ fn consumer_names_are_checked() {
         (
             &format!("consumer = {long}"),
             &[(
-                "the consumer name has 300 characters, at most 128 fit the inbox table",
+                "the consumer name has 300 characters, at most 128 are allowed",
                 "shorten it",
                 &long,
             )],

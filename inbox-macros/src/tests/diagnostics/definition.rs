@@ -48,7 +48,7 @@ fn a_correct_definition_has_no_findings() {
             r#"consumer = "billing", order_by = "header:x-account""#,
             &[],
         ),
-        // What is no identity can be an order.
+        // A value that cannot be an id can still be an ordering key.
         (
             r#"consumer = "billing", order_by = "header:partition""#,
             &[],
@@ -73,7 +73,7 @@ fn a_correct_definition_has_no_findings() {
     )]);
 }
 
-/// The wrong uses that a first attempt is made of.
+/// The mistakes that new users are most likely to make.
 #[test]
 fn wrong_use_is_one_error_at_its_token() {
     let item = "async fn charge(order: O, tx: &mut Tx<Postgres>) -> Result<(), E> { Ok(()) }";

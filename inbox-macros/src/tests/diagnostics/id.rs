@@ -22,9 +22,9 @@ fn broker_side_values_are_no_id() {
     let refused = |name: &str, why: &str| format!("`{name}` cannot identify a message: {why}");
     let per_delivery =
         "the broker assigns a new one on every delivery, so no duplicate would be found";
-    let per_attempt = "it is made anew for each request or attempt";
+    let per_attempt = "it is generated for each request or attempt";
     let counter = "it counts deliveries, so it differs between two copies of a message";
-    let place = "it names a place in a log, and the same message published again gets another one";
+    let place = "it is a position in a log, which changes if the same message is published again";
     for (id, name, why) in [
         ("delivery_tag", "delivery_tag", per_delivery),
         ("receipt_handle", "receipt_handle", per_delivery),
@@ -157,12 +157,12 @@ fn an_id_has_one_of_four_forms() {
         ),
         (
             "payload:/",
-            "a JSON pointer that ends with `/` names a property without a name",
+            "a JSON pointer that ends with `/` refers to a property with an empty name",
             r#"`id = "payload:/order/id"`"#,
         ),
         (
             "payload:/order/",
-            "a JSON pointer that ends with `/` names a property without a name",
+            "a JSON pointer that ends with `/` refers to a property with an empty name",
             r#"`id = "payload:/order"`"#,
         ),
         (

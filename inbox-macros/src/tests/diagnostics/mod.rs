@@ -1,4 +1,4 @@
-//! What is said about a mistake, and which part of the source is underlined.
+//! Tests of the text of each error, and of the tokens that it underlines.
 
 mod batch;
 mod consumer;

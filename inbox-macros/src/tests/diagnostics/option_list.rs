@@ -130,8 +130,8 @@ fn options_are_written_with_an_equals_sign() {
 
 #[test]
 fn unknown_options_are_explained() {
-    let of_builder = r#"the subscription belongs to the runtime builder; here use `consumer = "..."`, and `from = "..."` to name one of several sources"#;
-    let consumer = r#"here use `consumer = "billing"`"#;
+    let of_builder = r#"the subscription belongs to the runtime builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#;
+    let consumer = r#"use `consumer = "billing"`"#;
     assert_options(&[
         (
             r#"consumr = "x""#,
@@ -171,12 +171,12 @@ fn unknown_options_are_explained() {
                 ("unknown option `idd`", "did you mean `id`?", "idd"),
                 (
                     "unknown option `retries`",
-                    "here use `max_attempts = 5`",
+                    "use `max_attempts = 5`",
                     "retries",
                 ),
                 (
                     "unknown option `type`",
-                    r#"here use `on = "OrderPlaced"`"#,
+                    r#"use `on = "OrderPlaced"`"#,
                     "type",
                 ),
             ],
@@ -214,7 +214,7 @@ fn unknown_options_are_explained() {
             &[
                 (
                     "unknown option `dedup-key`",
-                    r#"here use `id = "message_id"`"#,
+                    r#"use `id = "message_id"`"#,
                     "dedup-key",
                 ),
                 (
@@ -258,7 +258,7 @@ fn an_option_is_given_once_and_separated_by_a_comma() {
             &[
                 (
                     "`on` has an empty name",
-                    r#"write `on = "OrderPlaced"`, or remove the option for every message of its sources"#,
+                    r#"write `on = "OrderPlaced"`, or remove the option for every message from its sources"#,
                     r#""""#,
                 ),
                 ("`on` is given twice", "keep one", "on"),
@@ -272,15 +272,15 @@ fn words_for_the_order_the_batch_and_the_own_transaction() {
     for (words, help) in [
         (
             "ordered_by order partition_by partition_key group_by ordering_key affinity shard_by orderBy",
-            r#"here use `order_by = "payload:/account"`"#,
+            r#"use `order_by = "payload:/account"`"#,
         ),
         (
             "batch_size max_batch bulk chunk max_batch_size maxBatchSize",
-            "here use `batch(max = 100)`",
+            "use `batch(max = 100)`",
         ),
         (
             "isolated single exclusive separate_transaction no_batch",
-            "here use `own_transaction = true`",
+            "use `own_transaction = true`",
         ),
         (
             "shared_transaction shared_transactions shareTransaction",
@@ -311,7 +311,7 @@ fn words_for_the_order_the_batch_and_the_own_transaction() {
             r#"consumer = "x", routing_key = "a""#,
             &[(
                 "unknown option `routing_key`",
-                r#"the subscription belongs to the runtime builder; here use `consumer = "..."`, and `from = "..."` to name one of several sources"#,
+                r#"the subscription belongs to the runtime builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#,
                 "routing_key",
             )],
         ),
@@ -319,7 +319,7 @@ fn words_for_the_order_the_batch_and_the_own_transaction() {
             r#"consumer = "x", idempotency_key = "a""#,
             &[(
                 "unknown option `idempotency_key`",
-                r#"here use `id = "message_id"`"#,
+                r#"use `id = "message_id"`"#,
                 "idempotency_key",
             )],
         ),
@@ -331,11 +331,11 @@ fn words_for_the_retries() {
     for (words, help) in [
         (
             "retries max_retries maxRetries tries",
-            "here use `max_attempts = 5`",
+            "use `max_attempts = 5`",
         ),
         (
             "backoff retry_policy retryDelay delay longest",
-            "here use `retry(first = \"200ms\", max_delay = \"5m\")`",
+            "use `retry(first = \"200ms\", max_delay = \"5m\")`",
         ),
         ("first", "write it as `retry(first = \"200ms\")`"),
         ("max_delay", "write it as `retry(max_delay = \"5m\")`"),

@@ -6,7 +6,7 @@ use crate::tests::support::assert_options;
 fn an_ordering_key_has_one_of_three_forms() {
     let forms = r#"the ordering keys are `"key"`, `"header:NAME"`, `"payload:/json/pointer"`"#;
     let common =
-        r#"name what messages of one order have in common, e.g. `order_by = "payload:/account"`"#;
+        r#"use a value that related messages have in common, e.g. `order_by = "payload:/account"`"#;
     let key = r#"did you mean `"key"`?"#;
     let account = r#"did you mean `"payload:/account"`?"#;
     for (order, headline, help) in [
@@ -71,17 +71,17 @@ fn an_ordering_key_has_one_of_three_forms() {
         ),
         (
             "message_id",
-            "`message_id` orders nothing: every message has one of its own",
+            "`message_id` cannot be an ordering key: it is different for every message",
             common,
         ),
         (
             "cloudevents",
-            "`cloudevents` orders nothing: every message has one of its own",
+            "`cloudevents` cannot be an ordering key: it is different for every message",
             common,
         ),
         (
             "id",
-            "`id` orders nothing: every message has one of its own",
+            "`id` cannot be an ordering key: it is different for every message",
             common,
         ),
         (
@@ -111,7 +111,7 @@ fn an_ordering_key_has_one_of_three_forms() {
         ),
         (
             "payload:/account/",
-            "a JSON pointer that ends with `/` names a property without a name",
+            "a JSON pointer that ends with `/` refers to a property with an empty name",
             r#"`order_by = "payload:/account"`"#,
         ),
         (

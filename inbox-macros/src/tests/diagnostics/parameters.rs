@@ -85,7 +85,7 @@ fn parameters_have_roles_by_position() {
             "async fn f(m: M, pool: &PgPool) -> R {}",
             &[(
                 "the second parameter must be the transaction",
-                "`tx: &mut Tx<Postgres>` in its place; work done outside it is not rolled back with the claim",
+                "replace it with `tx: &mut Tx<Postgres>`; work done outside it is not rolled back with the claim",
                 "&PgPool",
             )],
         ),
@@ -93,7 +93,7 @@ fn parameters_have_roles_by_position() {
             "async fn f(m: M, conn: sqlx::PgConnection) -> R {}",
             &[(
                 "the second parameter must be the transaction",
-                "`tx: &mut Tx<Postgres>` in its place; work done outside it is not rolled back with the claim",
+                "replace it with `tx: &mut Tx<Postgres>`; work done outside it is not rolled back with the claim",
                 "sqlx::PgConnection",
             )],
         ),
@@ -149,14 +149,14 @@ fn parameters_have_roles_by_position() {
             "async fn f(m: M, tx: Option<&mut Tx<Postgres>>) -> R {}",
             &[(
                 "the second parameter must be the transaction",
-                "`tx: &mut Tx<Postgres>` in its place; work done outside it is not rolled back with the claim",
+                "replace it with `tx: &mut Tx<Postgres>`; work done outside it is not rolled back with the claim",
                 "Option<&mut Tx<Postgres>>",
             )],
         ),
         (
             "async fn f(m: M, tx: &'static mut Tx<Postgres>) -> R {}",
             &[(
-                "the transaction is lent for one call, it cannot be borrowed for `'static`",
+                "the transaction is borrowed for one call, so it cannot be borrowed for `'static`",
                 "write `&mut Tx<Postgres>`",
                 "'static",
             )],
@@ -164,7 +164,7 @@ fn parameters_have_roles_by_position() {
         (
             "async fn f(m: M, tx: &mut &mut Tx<Postgres>) -> R {}",
             &[(
-                "the transaction is borrowed once",
+                "the transaction must be borrowed only once",
                 "write `&mut Tx<Postgres>`",
                 "&mut &mut Tx<Postgres>",
             )],
@@ -194,7 +194,7 @@ fn parameters_have_roles_by_position() {
             "async fn f(m: M, tx: &mut Tx<A>, other: &mut Tx<B>) -> R {}",
             &[(
                 "a handler gets one transaction",
-                "remove this parameter; `tx.savepoint()` nests inside the one there is",
+                "remove this parameter; use `tx.savepoint()` for a nested transaction",
                 "&mut Tx<B>",
             )],
         ),
@@ -218,7 +218,7 @@ fn parameters_have_roles_by_position() {
             "async fn f(m: M, tx: &mut Tx<P>, ...) -> R {}",
             &[(
                 "an inbox handler has a fixed number of parameters",
-                "take what it needs as extractors, e.g. `State<T>`",
+                "pass additional values as extractors, e.g. `State<T>`",
                 "...",
             )],
         ),

@@ -5,7 +5,7 @@ use crate::tests::support::{assert_further_options, assert_options};
 #[test]
 fn a_retry_has_its_delays_in_parentheses() {
     let written = "`retry` is written with parentheses";
-    let needs = "`retry` needs `first` or `max_delay`, the delays between the runs";
+    let needs = "`retry` needs `first` or `max_delay`, the delays between attempts";
     let example = "`retry(first = \"200ms\", max_delay = \"5m\")`";
     let attempts =
         "`max_attempts = 3`; the delays are `retry(first = \"200ms\", max_delay = \"5m\")`";
@@ -43,10 +43,7 @@ fn a_retry_has_its_delays_in_parentheses() {
 #[test]
 fn the_delays_of_a_retry_are_checked_like_the_other_options() {
     let unknown = |name: &str| format!("unknown option `{name}` of `retry`");
-    let (first, max_delay) = (
-        "here use `first = \"200ms\"`",
-        "here use `max_delay = \"5m\"`",
-    );
+    let (first, max_delay) = ("use `first = \"200ms\"`", "use `max_delay = \"5m\"`");
     assert_further_options(&[
         (
             "retry(\"1s\")",
@@ -60,7 +57,7 @@ fn the_delays_of_a_retry_are_checked_like_the_other_options() {
             "retry(3)",
             &[(
                 "expected `option = value`, found a number",
-                "write `max_attempts = 3` behind the parentheses, and `first = \"200ms\"` in them",
+                "write `max_attempts = 3` after the parentheses, and `first = \"200ms\"` in them",
                 "3",
             )],
         ),
@@ -113,7 +110,7 @@ fn the_delays_of_a_retry_are_checked_like_the_other_options() {
             "retry(first = \"1s\", attempts = 5)",
             &[(
                 &unknown("attempts"),
-                "write it behind the parentheses: `, max_attempts = 5`",
+                "write it after the parentheses: `, max_attempts = 5`",
                 "attempts",
             )],
         ),
@@ -121,7 +118,7 @@ fn the_delays_of_a_retry_are_checked_like_the_other_options() {
             "retry(first = \"1s\", timeout = \"5s\")",
             &[(
                 &unknown("timeout"),
-                "write it behind the parentheses: `, timeout = \"30s\"`",
+                "write it after the parentheses: `, timeout = \"30s\"`",
                 "timeout",
             )],
         ),
@@ -166,13 +163,13 @@ fn the_delays_of_a_retry_are_bounded() {
         (
             "first",
             "\"0s\"",
-            "a first delay of `0s` is none, and none grows from it",
+            "a first delay of `0s` would make every retry delay zero",
             "`first = \"200ms\"`",
         ),
         (
             "max_delay",
             "0",
-            "a maximum delay of `0` leaves no delay at all",
+            "a maximum delay of `0` would make every retry delay zero",
             "`max_delay = \"5m\"`",
         ),
         (
@@ -223,11 +220,11 @@ fn the_delays_of_a_retry_are_bounded() {
                 ),
             ],
         ),
-        // A delay that is wrong by itself is compared with none.
+        // An invalid delay is not compared with the other one.
         (
             "retry(first = \"10m\", max_delay = \"0s\")",
             &[(
-                "a maximum delay of `0s` leaves no delay at all",
+                "a maximum delay of `0s` would make every retry delay zero",
                 "`max_delay = \"5m\"`",
                 "\"0s\"",
             )],
@@ -241,7 +238,7 @@ fn the_number_of_attempts_is_checked() {
         (
             "0",
             "`max_attempts = 0` would never run the handler",
-            "write `max_attempts = 1` to give up after the first failure",
+            "write `max_attempts = 1` to dead-letter a message after its first failure",
         ),
         (
             "1001",

@@ -5,7 +5,7 @@ use crate::tests::support::assert_further_options;
 #[test]
 fn a_wrong_value_comes_with_the_one_that_was_meant() {
     let places =
-        r#"say where each message has its time: `"header:NAME"` or `"payload:/json/pointer"`"#;
+        r#"specify where to read the due time: `"header:NAME"` or `"payload:/json/pointer"`"#;
     for (option, headline, help) in [
         (
             r#"mode = "Store""#,
@@ -34,12 +34,12 @@ fn a_wrong_value_comes_with_the_one_that_was_meant() {
         ),
         (
             r#"not_before = "5m""#,
-            r#"`"5m"` names no place in a message"#,
+            r#"`"5m"` is not a header or a JSON pointer"#,
             places,
         ),
         (
             r#"not_before = "x-due""#,
-            r#"`"x-due"` names no place in a message"#,
+            r#"`"x-due"` is not a header or a JSON pointer"#,
             r#"did you mean `"header:x-due"`?"#,
         ),
         (
@@ -86,12 +86,12 @@ fn an_option_without_effect_is_one_error() {
                 "on_dead_letter",
             )],
         ),
-        // What is misspelt is not reported as missing too.
+        // A misspelled option is not also reported as missing.
         (
             r#"stored, not_before = "header:due""#,
             &[(
                 "unknown option `stored`",
-                r#"here use `mode = "stored"`"#,
+                r#"use `mode = "stored"`"#,
                 "stored",
             )],
         ),

@@ -4,13 +4,13 @@ use crate::tests::support::assert_options;
 
 #[test]
 fn names_of_types_and_sources_are_checked() {
-    let on = r#"write `on = "OrderPlaced"`, or remove it for every message of its sources"#;
+    let on = r#"write `on = "OrderPlaced"`, or remove it for every message from its sources"#;
     let from = r#"write `from = "orders"`, or remove the option for every source"#;
     let list = r#"write `on = "OrderPlaced"`, or a list of names in `[]`"#;
     assert_options(&[
         (
             r#"consumer = "x", on = []"#,
-            &[("`on` lists nothing", on, "[]")],
+            &[("`on` is an empty list", on, "[]")],
         ),
         (
             r#"consumer = "x", from = """#,
@@ -88,7 +88,7 @@ fn names_of_types_and_sources_are_checked() {
             r#"consumer = "x", on = "*""#,
             &[(
                 "`on` takes whole names, found the pattern `*`",
-                "remove the option for every message of its sources",
+                "remove the option for every message from its sources",
                 r#""*""#,
             )],
         ),
@@ -211,12 +211,12 @@ fn a_timeout_is_a_number_and_a_unit() {
         ),
         (
             "0",
-            "a timeout of `0` would end every run at once",
+            "a timeout of `0` would cancel every attempt immediately",
             "`timeout = \"30s\"`",
         ),
         (
             "\"0s\"",
-            "a timeout of `0s` would end every run at once",
+            "a timeout of `0s` would cancel every attempt immediately",
             "`timeout = \"30s\"`",
         ),
         (

@@ -6,7 +6,7 @@ async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>, State(rates): S
 #[non_exhaustive]
 struct post {}
 impl post {
-    /// The handler, to be registered with the builder of the inbox.
+    /// Returns the handler, to pass to the builder's `register` method.
     pub fn handler() -> ::inbox_core::__private::HandlerFn<
         <Tx<Postgres> as ::inbox_core::__private::HandlerTx>::Db,
     > {

@@ -30,7 +30,7 @@ const _: () = {
     #[allow(deprecated)]
     #[allow(unused_qualifications)]
     impl r#move {
-        /// The handler, to be registered with the builder of the inbox.
+        /// Returns the handler, to pass to the builder's `register` method.
         pub fn handler() -> __inbox::__private::HandlerFn<
             <Tx<Postgres> as __inbox::__private::HandlerTx>::Db,
         > {

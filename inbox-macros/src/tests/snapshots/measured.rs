@@ -18,7 +18,7 @@ pub async fn charge(
 #[non_exhaustive]
 pub struct charge {}
 impl charge {
-    /// The handler, to be registered with the builder of the inbox.
+    /// Returns the handler, to pass to the builder's `register` method.
     pub fn handler() -> ::inbox_core::__private::HandlerFn<
         <Tx<Postgres> as ::inbox_core::__private::HandlerTx>::Db,
     > {

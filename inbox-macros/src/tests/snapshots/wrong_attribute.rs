@@ -9,7 +9,7 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Billing
 #[non_exhaustive]
 struct charge {}
 impl charge {
-    /// The handler, to be registered with the builder of the inbox.
+    /// Returns the handler, to pass to the builder's `register` method.
     pub fn handler() -> ::inbox_core::__private::HandlerFn<
         <Tx<Postgres> as ::inbox_core::__private::HandlerTx>::Db,
     > {

@@ -228,7 +228,7 @@ on_each_database! {
             "is blank (from the message id property)",
             "is empty (from the header `order-id`)",
             "is empty (from the message id property)",
-            "is missing: looked at the message id property, the header `order-id`",
+            "is missing: searched the message id property, the header `order-id`",
         ]) {
             assert!(text.contains(expected), "{texts:?}");
         }

@@ -1,8 +1,8 @@
-//! A platform crate through which applications see the framework.
+//! A facade crate that re-exports the framework to applications.
 
 pub use inbox_core as inbox;
 
-/// Declares a handler that does nothing, from wherever it is called.
+/// Declares a handler that does nothing, in the calling crate.
 #[macro_export]
 macro_rules! ignore_messages {
     ($name:ident, $message:ty, $database:ty, $consumer:literal) => {

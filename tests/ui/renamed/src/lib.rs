@@ -1,4 +1,4 @@
-//! Handlers of a library that denies every lint, and that sees the framework under other names only.
+//! Handlers in a library that denies every lint and uses the framework only under other names.
 #![deny(
     warnings,
     future_incompatible,
@@ -36,7 +36,7 @@ use sqlx::Sqlite;
 ///
 /// # Errors
 ///
-/// The database's.
+/// Returns the database's error.
 #[mailbox::inbox_handler(consumer = "renamed", crate = "::mailbox")]
 pub async fn renamed(order: String, tx: &mut mailbox::Tx<Sqlite>) -> Result<(), sqlx::Error> {
     let _done = sqlx::query("SELECT ?")
@@ -50,7 +50,7 @@ pub async fn renamed(order: String, tx: &mut mailbox::Tx<Sqlite>) -> Result<(), 
 ///
 /// # Errors
 ///
-/// The database's.
+/// Returns the database's error.
 #[facade::inbox::inbox_handler(consumer = "facade", crate = ::facade::inbox)]
 pub async fn through_facade(
     order: String,
@@ -83,7 +83,7 @@ pub async fn through_own(_order: String, _tx: &mut mailbox::Tx<Sqlite>) -> Resul
 ///
 /// # Errors
 ///
-/// The database's.
+/// Returns the database's error.
 #[mailbox::inbox_handler(
     consumer = "batch",
     order_by = "key",
@@ -108,7 +108,7 @@ pub async fn renamed_batch(
 
 facade::ignore_messages!(ignored, String, Sqlite, "ignored");
 
-/// The name of the consumer of the handler that a macro of the facade declared.
+/// Returns the consumer name of the handler that the facade's macro declared.
 #[must_use]
 pub fn ignored_consumer() -> &'static str {
     facade::inbox::Handler::spec(&ignored::handler()).consumer
