@@ -19,7 +19,10 @@ use syn::Token;
 ///         Tx::handler(
 ///             HandlerSpec::of::<Self>("billing"),
 ///             &[State::requirements],
-///             |__incoming, __tx| run(begin_1(__incoming, __tx, OrderPlaced::decode, State::from_delivery, charge), Result::into_outcome),
+///             |__incoming, __tx| run(
+///                 begin_1(__incoming, __tx, OrderPlaced::decode, State::from_delivery, charge),
+///                 Result::into_outcome,
+///             ),
 ///         )
 ///     }
 /// }

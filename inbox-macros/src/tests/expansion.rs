@@ -38,7 +38,7 @@ fn assert_snapshot(name: &str, source: &str) {
     assert_eq!(
         actual,
         expected,
-        "{} differs; INBOX_BLESS=1 writes it anew",
+        "{} differs; INBOX_BLESS=1 regenerates it",
         path.display()
     );
 }

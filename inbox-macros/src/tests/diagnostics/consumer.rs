@@ -26,8 +26,8 @@ fn the_consumer_is_required() {
             r#"id = "offset""#,
             &[
                 (
-                    "`offset` cannot identify a message: it is a position in a log, which changes if the same message is \
-                     published again",
+                    "`offset` cannot identify a message: it is a position in a log, which changes if the same message \
+                     is published again",
                     PRODUCER_ID,
                     r#""offset""#,
                 ),

@@ -133,7 +133,7 @@ fn parameters_have_roles_by_position() {
             "async fn f(s: State<A>, m: M, tx: &mut Tx<Postgres>) -> R {}",
             &[(
                 second,
-                "move `s` behind `tx`; extractors come last",
+                "move `s` after `tx`; extractors come last",
                 "&mut Tx<Postgres>",
             )],
         ),
@@ -141,7 +141,7 @@ fn parameters_have_roles_by_position() {
             "async fn f(State(s): inbox_core::State<A>, m: M, tx: &mut Tx<Postgres>) -> R {}",
             &[(
                 second,
-                "move the first parameter behind `tx`; extractors come last",
+                "move the first parameter after `tx`; extractors come last",
                 "&mut Tx<Postgres>",
             )],
         ),
