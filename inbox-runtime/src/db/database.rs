@@ -27,8 +27,8 @@ use super::stored::receipt::Storing;
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot hold an inbox",
-    label = "not a database of sqlx 0.9, or its feature of this framework is off",
+    message = "`{Self}` is not a supported database",
+    label = "not an sqlx 0.9 database, or its feature is not enabled",
     note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)",
     note = "if you wrote one of these, it is from another version of sqlx: depend on `sqlx = \"0.9\"`, and see `cargo tree -d`"
 )]
