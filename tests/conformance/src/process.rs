@@ -42,7 +42,7 @@ impl Process {
         let task = serde_json::json!({
             "address": address,
             "ledger": ledger.to_str().ok_or("the path of the temporary directory is not UTF-8")?,
-            "fail point": point,
+            "point": point,
         });
         let mut child = Command::new(std::env::current_exe()?)
             .args(["--exact", &test, "--nocapture", "--test-threads=1"])
