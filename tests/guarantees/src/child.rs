@@ -59,7 +59,7 @@ pub fn steps() -> impl Iterator<Item = FailPoint> {
 #[must_use]
 pub fn number(point: FailPoint) -> usize {
     let index = steps().position(|other| other == point);
-    index.expect("a step without a number") + 1
+    index.expect("unknown fail point") + 1
 }
 
 /// Prints a line for the parent process.
@@ -109,14 +109,14 @@ impl Consumer {
     /// kills the process.
     #[must_use]
     pub fn start(program: impl AsRef<OsStr>, orders: &impl serde::Serialize) -> Self {
-        let orders = serde_json::to_string(orders).expect("orders without JSON");
+        let orders = serde_json::to_string(orders).expect("failed to serialize the orders");
         let mut process = Command::new(program)
             .arg(orders)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .expect("the consumer does not start");
+            .expect("failed to start the child process");
         let input = process.stdin.take();
         let output = process.stdout.take().expect("no output");
         Self {
@@ -178,7 +178,7 @@ impl Consumer {
     /// Allows or forbids the process to grow its files, which simulates a full disk.
     pub fn let_files_grow(&self, may_grow: bool) {
         let limit = if may_grow { "unlimited" } else { "0" };
-        let process = self.process.id().expect("it is gone");
+        let process = self.process.id().expect("the child process has exited");
         let status = std::process::Command::new("prlimit")
             .arg(format!("--pid={process}"))
             .arg(format!("--fsize={limit}:"))
@@ -205,13 +205,18 @@ impl Consumer {
 
     /// Releases the process from [`Orders::wait_at`].
     pub async fn go(&mut self) {
-        let input = self.input.as_mut().expect("it was stopped");
-        input.write_all(b"go\n").await.expect("it is gone");
+        let input = self.input.as_mut().expect("the child's stdin is closed");
+        input
+            .write_all(b"go\n")
+            .await
+            .expect("the child process has exited");
     }
 
     /// Kills the process with SIGKILL, and returns the output read so far.
     pub async fn kill(mut self) -> Vec<String> {
-        self.process.start_kill().expect("it was gone before");
+        self.process
+            .start_kill()
+            .expect("the child process had already exited");
         let _ = self.process.wait().await;
         self.said
     }
@@ -253,7 +258,7 @@ impl Consumer {
         TimeLimit::new(LIMIT)
             .wait_for(ending)
             .await
-            .expect("it lives on")
+            .expect("the child process did not exit")
             .expect("no status")
     }
 }

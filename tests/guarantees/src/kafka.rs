@@ -57,7 +57,7 @@ impl TestTopic {
         let made = admin(&self.brokers)
             .create_topics([&topic], &AdminOptions::new())
             .await
-            .expect("Kafka does not answer");
+            .expect("Kafka did not respond");
         for one in made {
             one.expect("no topic");
         }
@@ -68,7 +68,7 @@ impl TestTopic {
         let deleted = admin(&self.brokers)
             .delete_topics(&[&self.name], &AdminOptions::new())
             .await
-            .expect("Kafka does not answer");
+            .expect("Kafka did not respond");
         for one in deleted {
             one.expect("not deleted");
         }
@@ -83,7 +83,7 @@ impl TestTopic {
                 &AdminOptions::new(),
             )
             .await
-            .expect("Kafka does not answer");
+            .expect("Kafka did not respond");
         for one in made {
             one.expect("no partitions");
         }

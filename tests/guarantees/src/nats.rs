@@ -99,7 +99,7 @@ impl TestStream {
         let (user, password) = user.split_once(':').expect("no password in the url");
         let options = ConnectOptions::with_user_and_password(user.into(), password.into());
         Self {
-            client: options.connect(url).await.expect("NATS does not answer"),
+            client: options.connect(url).await.expect("NATS did not respond"),
             publisher: Nats::new(url).publisher(),
             url: url.to_owned(),
             name,
@@ -168,7 +168,7 @@ impl TestStream {
             .client
             .request_with_headers(self.subject(), map, body.into())
             .await
-            .expect("no stream takes it");
+            .expect("no stream has this subject");
         let stored: Value = serde_json::from_slice(&stored.payload).expect("no JSON");
         assert!(stored["seq"].is_u64(), "not stored: {stored}");
     }
@@ -244,7 +244,7 @@ impl TestStream {
     async fn ask(&self, verb: &str, body: &Value) -> Value {
         let subject = format!("$JS.API.{verb}");
         let answer = self.client.request(subject, body.to_string().into()).await;
-        let answer = answer.expect("JetStream does not answer");
+        let answer = answer.expect("JetStream did not respond");
         let answer: Value = serde_json::from_slice(&answer.payload).expect("no JSON");
         assert!(answer.get("error").is_none(), "{verb}: {answer}");
         answer

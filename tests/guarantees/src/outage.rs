@@ -166,7 +166,7 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
     pub fn server(&self) -> &OwnServer {
         match &self.host {
             Host::Server(server) => server,
-            Host::Proxy(_) | Host::Folder { .. } => panic!("there is no server of its own"),
+            Host::Proxy(_) | Host::Folder { .. } => panic!("the database has no dedicated server"),
         }
     }
 
@@ -177,7 +177,8 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
             Host::Server(server) => block_in_place(|| server.stop()),
             Host::Proxy(proxy) => proxy.refuse(),
             Host::Folder { folder, .. } => {
-                std::fs::rename(folder, folder.with_extension("away")).expect("it is away already");
+                std::fs::rename(folder, folder.with_extension("away"))
+                    .expect("the database is already stopped");
             }
         }
     }
@@ -210,7 +211,8 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
             Host::Server(server) => block_in_place(|| server.again()),
             Host::Proxy(proxy) => proxy.accept(),
             Host::Folder { folder, .. } => {
-                std::fs::rename(folder.with_extension("away"), folder).expect("it is not away");
+                std::fs::rename(folder.with_extension("away"), folder)
+                    .expect("the database is not stopped");
             }
         }
     }
@@ -240,8 +242,12 @@ impl<Db: TestDatabase> OwnDatabase<Db> {
             Host::Server(server) => block_in_place(|| server.resume()),
             Host::Proxy(proxy) => proxy.resume(),
             Host::Folder { writer, .. } => {
-                let writer = writer.lock().await.take().expect("nobody holds the lock");
-                writer.close().await.expect("the lock is not given back");
+                let writer = writer
+                    .lock()
+                    .await
+                    .take()
+                    .expect("the database is not paused");
+                writer.close().await.expect("failed to release the lock");
             }
         }
     }

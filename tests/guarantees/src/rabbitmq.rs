@@ -79,7 +79,7 @@ impl TestQueue {
     pub async fn attach(url: &str, name: String) -> Self {
         let connection = Connection::connect(url, ConnectionProperties::default())
             .await
-            .expect("RabbitMQ does not answer");
+            .expect("RabbitMQ did not respond");
         Self {
             channel: connection.create_channel().await.expect("no channel"),
             publisher: RabbitMq::new(url).publisher(),

@@ -162,7 +162,7 @@ fn take_start(bytes: &mut Vec<u8>) -> bool {
     else {
         return false;
     };
-    assert_eq!(version, VERSION_3, "the client does not begin as it should");
+    assert_eq!(version, VERSION_3, "unexpected startup message");
     let whole = bytes.len() >= length as usize;
     if whole {
         bytes.drain(..length as usize);

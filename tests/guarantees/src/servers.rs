@@ -109,7 +109,7 @@ impl OwnServer {
             .envs(self.settings)
             .stdin(Stdio::null())
             .output()
-            .expect("the script of the test servers does not run");
+            .expect("failed to run tests/services");
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{verb} {}: {said}", self.name);
     }

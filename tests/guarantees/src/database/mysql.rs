@@ -16,10 +16,13 @@ use crate::waiting::{LIMIT, eventually};
 impl Sandbox<MySql> {
     /// Creates an empty database on the server at `address`.
     pub async fn on_mysql_server(address: &str, connections: u32) -> Self {
-        let server: MySqlConnectOptions = address.parse().expect("the server's address is none");
+        let server: MySqlConnectOptions = address.parse().expect("invalid server URL");
         let name = unique("t");
         let create = format!("CREATE DATABASE {name}");
-        let mut conn = server.connect().await.expect("the server does not answer");
+        let mut conn = server
+            .connect()
+            .await
+            .expect("failed to connect to the server");
         conn.execute(sqlx::raw_sql(AssertSqlSafe(create)))
             .await
             .expect("no test database");

@@ -12,7 +12,7 @@ use crate::waiting::eventually;
 impl Sandbox<Postgres> {
     /// Creates an empty database, given the server's URLs for the administrator and for the application.
     pub async fn on_server(admin: &str, app: &str, connections: u32) -> Self {
-        let app: PgConnectOptions = app.parse().expect("the application's address is none");
+        let app: PgConnectOptions = app.parse().expect("invalid application URL");
         let name = unique("t");
         let create = format!("CREATE DATABASE {name} OWNER {}", app.get_username());
         administer(admin, &create).await;
@@ -57,7 +57,7 @@ impl Sandbox<Postgres> {
 
 async fn administer(admin: &str, sql: &str) {
     let admin: PgConnectOptions = admin.parse().expect("the administrator's address");
-    let mut conn = admin.connect().await.expect("PostgreSQL does not answer");
+    let mut conn = admin.connect().await.expect("PostgreSQL did not respond");
     conn.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
         .await
         .unwrap_or_else(|error| panic!("{sql}: {error}"));
@@ -128,7 +128,7 @@ impl TestDatabase for Postgres {
             let left: Vec<String> = sqlx::query_scalar(LEFT_OPEN)
                 .fetch_all(&mut *conn)
                 .await
-                .expect("what is open, prepared and set");
+                .expect("failed to query the session's state");
             assert_eq!(left, [""; 0], "left on a pooled connection");
             all.push(conn);
         }

@@ -113,7 +113,7 @@ impl Scene {
         self.tap.cut();
         // The broker requeues all deliveries of a lost channel together, including the last message.
         let back = u32::try_from(expected.len()).unwrap();
-        eventually("what was in flight is back", || async {
+        eventually("in-flight messages are requeued", || async {
             self.queue.seen().await.ready >= back
         })
         .await;
@@ -174,7 +174,10 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
     let old = scene.dispositions(&[(1, Disposition::Ack), (2, Disposition::Ack), (3, NACK)]);
     scene.tap.cut();
     let lost = Arc::clone(&scene.assignment.settle);
-    eventually("the loss is known", || async { lost.is_gone() }).await;
+    eventually("the lost connection is detected", || async {
+        lost.is_gone()
+    })
+    .await;
 
     let source = scene.queue.source_through(scene.tap.address());
     let mut assignment = source.open(NonZeroUsize::new(5).unwrap()).await.unwrap();
@@ -309,13 +312,13 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
         std::future::ready(settled.len() >= 119)
     })
     .await;
-    assert!(!settled.contains(&61), "what waits for its retry was acked");
+    assert!(!settled.contains(&61), "the delayed message was acked");
     let before = frames.take();
     let mut together = 0;
     for frame in &before {
         match frame {
             SettleFrame::AckUpTo(tag) => {
-                assert!(*tag < 61, "{frame:?} acks what waits for its retry");
+                assert!(*tag < 61, "{frame:?} acks the delayed message");
                 together += 1;
             }
             SettleFrame::Ack(tag) => assert_ne!(*tag, 61),
@@ -325,7 +328,7 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
     assert!(together > 1, "nothing was acked together: {before:?}");
 
     tap.cut();
-    eventually("it came again and is acked", || async {
+    eventually("it is redelivered and acked", || async {
         record.deliveries("m-61") == 2 && record.acks().iter().any(|(id, _)| id == "m-61")
     })
     .await;
@@ -339,6 +342,6 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
     assert_eq!(
         sandbox.attempts("m-61").await,
         0,
-        "forgotten with the success"
+        "a success deletes the attempts"
     );
 }

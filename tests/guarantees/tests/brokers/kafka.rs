@@ -262,7 +262,7 @@ async fn a_shutdown_without_grace_commits_what_is_done_and_the_rest_comes_again(
     assert_eq!(
         record.redelivered(),
         0,
-        "what a shutdown cuts off is not suspected"
+        "a shutdown does not count as a crash"
     );
     for id in ["m-0", "slow-1", "m-2"] {
         sandbox.assert_stored_once(id).await;
@@ -509,7 +509,10 @@ async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
     publish(&topic, 0..20).await;
     topic.until_committed().await;
     topic.delete().await;
-    eventually("it is missed", || async { record.opened().0 > 1 }).await;
+    eventually("the deletion is detected", || async {
+        record.opened().0 > 1
+    })
+    .await;
     topic.make(&[]).await;
     // A producer that saw the topic disappear rejects messages until it refreshes its metadata.
     let topic = TestTopic::attach(&topic.brokers, topic.name.clone(), 1);
@@ -786,7 +789,7 @@ async fn what_is_handed_back_is_read_again_before_anything_behind_it_is_committe
     assert_eq!(
         new.envelope.id.as_deref(),
         Some("m-3"),
-        "nothing else comes again"
+        "nothing else is redelivered"
     );
     let dispositions = vec![
         (again.token, Disposition::Ack),
@@ -987,7 +990,7 @@ mod slow {
         let mut kills = 0;
         let last = loop {
             let mut consumer = Consumer::start(PROGRAM, &orders);
-            eventually("it kills, or is given up", || {
+            eventually("the process dies or dead-letters it", || {
                 let (is_dead, sandbox) = (consumer.is_dead(), &sandbox);
                 async move { is_dead || !sandbox.dead_letters().await.is_empty() }
             })
@@ -996,7 +999,7 @@ mod slow {
                 break consumer;
             }
             kills += 1;
-            assert!(kills < 10, "the message kills for ever");
+            assert!(kills < 10, "the message keeps crashing processes");
         };
         // The first delivery is not counted; max_attempts is 5.
         assert!((5..=7).contains(&kills), "{kills} kills");
@@ -1044,7 +1047,7 @@ mod slow {
         assert_eq!(topic.committed().await, [51]);
         sleeper.stop().await;
         other.stop().await;
-        assert_eq!(topic.committed().await, [51], "nothing goes back");
+        assert_eq!(topic.committed().await, [51], "nothing is nacked");
         for n in 0..=50 {
             sandbox.assert_stored_once(&format!("m-{n}")).await;
         }

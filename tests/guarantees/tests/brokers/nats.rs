@@ -159,7 +159,7 @@ on_each_database! {
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
         let void = record.failed_settles();
         assert!(in_one_transaction().contains(&void.len()), "{void:?}");
-        assert_eq!(void, ids[..void.len()], "only what was in flight may try to settle");
+        assert_eq!(void, ids[..void.len()], "only running messages may try to settle");
         for id in ids {
             assert!(record.deliveries(id) >= 2, "{id}");
             assert_eq!(scene.entries(id).len(), 1, "{id}");
@@ -245,12 +245,12 @@ on_each_database! {
             let waited = pair[1] - pair[0];
             assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
         }
-        assert_eq!(record.acks().last().unwrap().0, "fails-thrice-1", "the others go on");
+        assert_eq!(record.acks().last().unwrap().0, "fails-thrice-1", "the others continue");
         assert_eq!(record.nacks(), 3);
         assert_eq!(record.deliveries("fails-thrice-1"), 4);
         sandbox.assert_stored_once("fails-thrice-1").await;
         assert_eq!(sandbox.ledger_total().await, 21);
-        assert_eq!(sandbox.attempts("fails-thrice-1").await, 0, "forgotten with the success");
+        assert_eq!(sandbox.attempts("fails-thrice-1").await, 0, "a success deletes the attempts");
         stream.until_all_acked().await;
     }
 
@@ -363,7 +363,7 @@ on_each_database! {
         let mut tokens = Vec::new();
         while tokens.len() < all - most {
             let next = TimeLimit::new(60 * SECOND).wait_for(other.deliveries.next()).await;
-            tokens.push(next.expect("not handed back").unwrap().unwrap().token);
+            tokens.push(next.expect("not nacked").unwrap().unwrap().token);
         }
         other.deliveries.stop().await;
         let back = tokens.into_iter().map(|token| (token, Disposition::Nack { delay: None }));
@@ -763,7 +763,7 @@ async fn what_an_old_stream_had_in_flight_acks_nothing_of_the_new_one() {
     stream.publish(order("new")).await;
     let mut other = open().await;
     other.deliveries.next().await.unwrap().unwrap();
-    eventually("the old consumer is missed", || async {
+    eventually("the deleted consumer is detected", || async {
         busy.settle.is_gone()
     })
     .await;
@@ -997,7 +997,7 @@ mod slow {
             scene.pass(2);
             // Messages that had not started yet wait for their redelivery.
             let done = 1 + i64::try_from(at_once).unwrap();
-            eventually("the work goes on without the broker", || async {
+            eventually("work continues without the broker", || async {
                 sandbox.ledger_total().await >= done
             })
             .await;

@@ -87,7 +87,7 @@ on_each_database! {
         assert_eq!(
             void,
             ids[..void.len()],
-            "only what was in flight may try to settle; the others are not started any more"
+            "only running messages may try to settle; the others must not start"
         );
         for id in ids {
             assert_eq!(record.deliveries(id), 2, "{id}");
@@ -118,7 +118,7 @@ on_each_database! {
         })
         .await;
         queue.publish(order("m-4")).await;
-        assert_eq!(record.acks().len(), 0, "all places are taken");
+        assert_eq!(record.acks().len(), 0, "the prefetch is full");
 
         // Revokes the deliveries two minutes before their retries are due.
         close_connections(&queue.name).await;
@@ -158,12 +158,12 @@ on_each_database! {
                 assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
             }
             let last = record.acks().last().cloned().unwrap();
-            assert_eq!(last.0, "fails-thrice-1", "the others go on while it is delayed in memory");
-            assert_eq!(record.nacks(), 0, "it is delayed in memory, not handed back");
+            assert_eq!(last.0, "fails-thrice-1", "the others continue while it is delayed in memory");
+            assert_eq!(record.nacks(), 0, "it is delayed in memory, not nacked");
             assert_eq!(record.deliveries("fails-thrice-1"), 1);
             sandbox.assert_stored_once("fails-thrice-1").await;
             assert_eq!(sandbox.ledger_total().await, 21);
-            assert_eq!(sandbox.attempts("fails-thrice-1").await, 0, "forgotten with the success");
+            assert_eq!(sandbox.attempts("fails-thrice-1").await, 0, "a success deletes the attempts");
             assert_eq!(queue.left().await, 0);
         }
     }
@@ -280,7 +280,7 @@ on_each_database! {
         eventually("all six are acked", || async { record.acks().len() == 6 }).await;
         running.stop().await;
 
-        assert_eq!(queue.left().await, 0, "nothing comes again");
+        assert_eq!(queue.left().await, 0, "nothing is redelivered");
         let mut reasons = sandbox.dead_letters().await;
         reasons.sort();
         assert_eq!(
@@ -337,7 +337,7 @@ on_each_database! {
         elsewhere.rollback().await.unwrap();
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
-        assert_eq!(record.deliveries("m-1"), 1, "delayed in memory, not handed back");
+        assert_eq!(record.deliveries("m-1"), 1, "delayed in memory, not nacked");
         assert_eq!(dead.take().await, None);
         assert_eq!(queue.left().await, 0);
         sandbox.assert_stored_once("m-1").await;
@@ -413,7 +413,7 @@ on_each_database! {
         scene.pass(2);
         // Messages that had not started yet wait for their redelivery.
         let done = 1 + i64::try_from(at_once).unwrap();
-        eventually("the work goes on without the broker", || async {
+        eventually("work continues without the broker", || async {
             sandbox.ledger_total().await >= done
         })
         .await;
@@ -423,7 +423,7 @@ on_each_database! {
         let tries = record.opened().0 - before.0;
         assert!(
             (1..=20).contains(&tries),
-            "{tries} tries in 5 s are no back-off"
+            "no backoff: {tries} tries in 5 s"
         );
         restart.wait().await;
         restart.wait().await;
@@ -486,11 +486,7 @@ async fn lost_commits_and_outages<Db: Proxied, H: Handler<Db = Db>>(handler: H) 
     proxy.accept();
     eventually("it is acked", || async { record.acks().len() == 1 }).await;
     running.stop().await;
-    assert_eq!(
-        record.deliveries("m-1"),
-        1,
-        "delayed in memory, not handed back"
-    );
+    assert_eq!(record.deliveries("m-1"), 1, "delayed in memory, not nacked");
     assert_eq!(dead.take().await, None);
     assert_eq!(queue.left().await, 0);
     sandbox.assert_stored_once("m-1").await;

@@ -103,5 +103,5 @@ pub(super) async fn until_reported(monitor: &Monitor, words: &[&str]) -> String 
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("not told within a minute: {words:?}, but {told}");
+    panic!("{words:?} not reported within a minute: {told}");
 }

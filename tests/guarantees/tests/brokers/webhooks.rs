@@ -302,10 +302,9 @@ async fn during_an_outage_senders_are_told_to_come_again() {
         );
     }
     proxy.accept();
-    eventually(
-        "what was stored late is billed without a repeat",
-        || async { sandbox.ledger_rows("us/9").await == 1 },
-    )
+    eventually("the late message is billed without a resend", || async {
+        sandbox.ledger_rows("us/9").await == 1
+    })
     .await;
     join_all(messages().map(|(id, event)| site.post_until_taken(id, event, ORDER))).await;
     site.ends_having_billed(&sandbox, &ids).await;

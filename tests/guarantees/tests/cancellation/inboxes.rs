@@ -143,7 +143,7 @@ on_each_database! {
                 .unwrap();
                 assert_consistent(&sandbox).await;
                 if round % 10 == 0 {
-                    eventually("nobody has a connection", || async {
+                    eventually("all connections are idle", || async {
                         sandbox.pool.num_idle() == usize::try_from(sandbox.pool.size()).unwrap()
                     })
                     .await;
@@ -365,7 +365,7 @@ async fn at_each_packet<Db: Wired>(
             Dropped::RunUntil => drop_run_until(running, &broker, tells).await,
         };
         tripwire.disarm();
-        eventually("nobody has a connection", || async {
+        eventually("all connections are idle", || async {
             pool.num_idle() == usize::try_from(pool.size()).unwrap()
         })
         .await;

@@ -314,6 +314,6 @@ on_each_database! {
             }
         }
         assert_consistent(&bench.sandbox).await;
-        assert!(drops > 40, "{drops} places to be dropped at are too few");
+        assert!(drops > 40, "only {drops} drop points");
     }
 }

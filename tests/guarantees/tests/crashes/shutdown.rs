@@ -72,7 +72,7 @@ on_each_database! {
         // One more, which stays with the broker.
         broker.publish("orders", order("later"));
         let running = Running::start(inbox);
-        eventually("all hands full", || async {
+        eventually("the workers and prefetch are full", || async {
             slowness.started() >= running_at_once
                 && broker.queue_state("orders").outstanding == running_at_once + PREFETCHED
         })
@@ -118,7 +118,7 @@ on_each_database! {
         assert_eq!(sandbox.claims_total().await, 0);
         assert_eq!(sandbox.balance("acc-1").await, 0);
         assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await, 0, "it counts nothing");
-        assert_eq!(broker.queue_state("orders").ready, running_at_once + PREFETCHED + 1, "all of it comes again");
+        assert_eq!(broker.queue_state("orders").ready, running_at_once + PREFETCHED + 1, "all messages are redelivered");
     }
 
     mod slow {

@@ -48,10 +48,10 @@ on_each_database! {
                     break;
                 }
                 kills += 1;
-                assert!(kills < 10, "the message kills for ever");
+                assert!(kills < 10, "the message keeps crashing processes");
                 queue.until_consumed_by(0).await;
             }
-            assert_eq!(kills, 5, "the first death counts too (W8)");
+            assert_eq!(kills, 5, "the first crash counts too");
             assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
             let text = sandbox.dead_letter_texts().await.remove(0);
             assert!(text.contains("5 attempts ended with their process"), "{text}");
@@ -69,7 +69,7 @@ on_each_database! {
             }
             assert_eq!(sandbox.ledger_total().await, INNOCENTS as i64);
             let counted = rows(&sandbox, "SELECT count(*) FROM inbox_attempts WHERE message_id <> 'killer'").await;
-            assert_eq!(counted, 0, "what ended well is not counted");
+            assert_eq!(counted, 0, "a finished run is not counted");
         }
     }
 

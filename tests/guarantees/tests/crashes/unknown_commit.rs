@@ -62,7 +62,7 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
     let settled = broker.settled();
     assert!(
         settled.len() >= 2,
-        "the unknown outcome was not handed back: {settled:?}"
+        "the in-doubt commit was not nacked: {settled:?}"
     );
     assert!(
         settled.iter().all(|settled| settled.effect == Effect::Done),
@@ -193,7 +193,7 @@ on_each_server! {
         .await;
         assert!(
             broker.settled().is_empty(),
-            "settled although COMMIT has no answer"
+            "settled although COMMIT has no response"
         );
         all_acked(&broker).await;
         assert_acked_at_once(&broker, &monitor);

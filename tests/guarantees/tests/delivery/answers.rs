@@ -82,7 +82,7 @@ impl Api {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        panic!("{key} stays in work");
+        panic!("{key} is still in flight");
     }
 
     /// The handler does `then` after it has billed.

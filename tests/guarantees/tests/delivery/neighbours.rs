@@ -47,7 +47,7 @@ impl Valve {
     }
 
     async fn is_reached(&self) {
-        eventually("somebody waits at the valve", || async {
+        eventually("a message waits at the valve", || async {
             self.reached.load(Ordering::SeqCst) > 0
         })
         .await;
@@ -362,8 +362,8 @@ inbox_guarantees::on_each_server! {
         broker.publish("orders", order("m-1"));
         eventually("it is delivered", || async { record.deliveries("m-1") == 1 }).await;
         let stopping = tokio::spawn(running.stop());
-        eventually("it is handed back", || async { broker.queue_state("orders").ready == 1 }).await;
-        assert_eq!(sandbox.ledger_total().await, 0, "the message that is alone runs on");
+        eventually("it is nacked", || async { broker.queue_state("orders").ready == 1 }).await;
+        assert_eq!(sandbox.ledger_total().await, 0, "the exclusive run continues");
         valve.open();
         let stopped = stopping.await.unwrap();
         assert_eq!((stopped.nacked, stopped.aborted), (1, 0));

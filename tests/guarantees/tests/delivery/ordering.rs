@@ -191,7 +191,7 @@ on_each_database! {
             assert_eq!(seen.overlapping, HashSet::new());
             assert!(
             seen.most > 1 || workers::<Db>(4) == 1,
-            "different keys were not in work at once"
+            "different keys did not run concurrently"
         );
             for key in KEYS {
                 let in_order: Vec<_> = (0..40).map(|number| id(key, number)).collect();

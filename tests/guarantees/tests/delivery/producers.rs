@@ -160,7 +160,7 @@ async fn a_message_is_the_same_after_park_dead_letter_and_replay() {
     message.headers.push_null("tenant");
     broker.publish("orders", message.clone());
     let running = start(&sandbox, &broker, fail::handler()).await;
-    eventually("it is given up", || async {
+    eventually("it is dead-lettered", || async {
         !sandbox.dead_letters().await.is_empty()
     })
     .await;

@@ -388,7 +388,7 @@ on_each_database! {
                 }
                 let stored = i64::try_from(MANY - failing.len()).unwrap();
                 assert_eq!(crowd.sandbox.balance("acc-1").await, 100 * stored);
-                assert!(again < 16, "{again} runs of neighbours for {} failures", failing.len());
+                assert!(again < 16, "{again} reruns of other messages for {} failures", failing.len());
                 crowd.stage.stop().await;
             }
         }

@@ -202,7 +202,7 @@ async fn what_a_wrong_id_has_refused_is_replayed_for_its_consumer_alone() {
         .unwrap()
         .dead_letters();
     letters.replay(1, "ada").await.unwrap();
-    eventually("it is refused again", || async {
+    eventually("it is rejected again", || async {
         shop.sandbox.dead_letters().await.len() == 3
     })
     .await;

@@ -183,7 +183,7 @@ on_each_database! {
         for id in &ids {
             stage.publish(id);
         }
-        eventually("25 dead letters, and three that are tried on", || async {
+        eventually("25 dead letters and three probes", || async {
             sandbox.dead_letters().await.len() == 25
                 && ids.iter().filter(|id| stage.script.runs(id) > *runs(3).end()).count() == 3
         })

@@ -464,7 +464,7 @@ on_each_database! {
         assert_eq!(
             dead,
             ["attempts_exhausted"],
-            "{counted} counted of at least 4 runs: it runs for ever"
+            "only {counted} of at least 4 runs were counted"
         );
     }
 
@@ -485,7 +485,7 @@ on_each_database! {
             .retry(parks_at_once().first_delay(hour).max_delay(hour));
         let (monitor, running) = watched(builder).await;
         broker.publish("orders", order("m-1"));
-        eventually("it could not be parked more often than it may fail", || async {
+        eventually("parking fails more often than max_attempts", || async {
             monitor.total().infrastructure > 3
         })
         .await;
@@ -535,7 +535,7 @@ on_each_database! {
         database.again();
         eventually("the end", || async { database.sandbox.ledger_rows("m-1").await == 1 }).await;
         running.stop().await;
-        assert_eq!(up, 0, "of 70 looks at a database that is away found it up");
+        assert_eq!(up, 0, "of 70 health checks missed the outage");
     }
 
     #[inbox_handler(consumer = "billing", on = "Refunded")]
@@ -661,7 +661,7 @@ on_each_database! {
             }
             // The other two overlaps can occur briefly, if a lease expires while its message is running. The message is
             // then delivered again, and is a duplicate or already dead-lettered.
-            assert_eq!(found.0, 0, "processed and dead at once: {found:?}");
+            assert_eq!(found.0, 0, "both processed and dead: {found:?}");
         }
 
         /// All due messages are retried promptly, not just one prefetch per poll interval.
@@ -811,10 +811,7 @@ where
     let done = sandbox.ledger_total().await;
     drop(elsewhere);
     running.stop().await;
-    assert_eq!(
-        done, 4,
-        "neighbours wait for a claim that somebody else holds"
-    );
+    assert_eq!(done, 4, "other messages wait for a claim held elsewhere");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1018,7 +1015,7 @@ where
     assert_eq!(
         sandbox.ledger_rows("m-1").await,
         0,
-        "processed and dead: alone it is blocked, among others it is run"
+        "a dead-lettered message ran in a shared transaction"
     );
 }
 

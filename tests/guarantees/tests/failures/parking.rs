@@ -300,7 +300,7 @@ on_each_database! {
         sandbox.assert_stored_once("m-1").await;
         running.stop().await;
         let left = Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await;
-        assert_eq!(left, 0, "a start that ended well is not held against the message");
+        assert_eq!(left, 0, "a finished run is not counted as a crash");
     }
 
     /// Parks a message that has failed once.

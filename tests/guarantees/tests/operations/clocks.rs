@@ -146,7 +146,7 @@ async fn jump_ahead<Db: Billing + SettableClock>(moment: Moment) {
     assert_eq!(
         sandbox.claims_total().await,
         1,
-        "what has expired still goes"
+        "expired rows are still purged"
     );
     deliver(&broker, "young").await;
     running.stop().await;

@@ -166,7 +166,7 @@ on_each_database! {
             check_all(&sandbox, stored::handler, &calls, async || sandbox.ledger_total().await).await;
             let (rows, calls) = (sandbox.ledger_total().await, calls.lock().unwrap());
             assert_eq!(BTreeSet::from_iter(&*calls).len(), usize::try_from(rows).unwrap());
-            assert!(calls.len() > usize::try_from(rows).unwrap(), "no crash came between a call and its answer");
+            assert!(calls.len() > usize::try_from(rows).unwrap(), "no crash came between a call and its result");
         }
     }
 }

@@ -400,7 +400,7 @@ on_each_database! {
             .await
             .unwrap();
         let running = Running::start(inbox);
-        eventually("what nothing needs is purged", || async { sandbox.claims_total().await <= 35 }).await;
+        eventually("unneeded claims are purged", || async { sandbox.claims_total().await <= 35 }).await;
         assert_eq!(ids(pool, "inbox_processed_messages").await, needed);
         assert_eq!(ids(pool, "inbox_dead_letters").await, letters);
         assert_eq!(ids(pool, "inbox_messages").await, waiting);
@@ -409,7 +409,7 @@ on_each_database! {
         Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id <> 'needed-1'").await;
         Db::run(pool, "DELETE FROM inbox_messages WHERE message_id <> 'needed-16'").await;
         needed.retain(|id| ["needed-1", "needed-16"].contains(&id.as_str()));
-        eventually("what was needed before is purged", || async { sandbox.claims_total().await <= 2 }).await;
+        eventually("the released claims are purged", || async { sandbox.claims_total().await <= 2 }).await;
         running.stop().await;
         assert_eq!(ids(pool, "inbox_processed_messages").await, needed);
     }
@@ -654,9 +654,9 @@ on_each_database! {
                 .await
                 .unwrap();
             let running = Running::start(inbox);
-            eventually("a batch is in work", || Db::is_purging(pool)).await;
+            eventually("a batch is running", || Db::is_purging(pool)).await;
             running.stop().await;
-            eventually("nobody is at it", || async { !Db::is_purging(pool).await }).await;
+            eventually("no purge is running", || async { !Db::is_purging(pool).await }).await;
             Db::assert_clean(&of_inbox).await;
             assert_eq!(sandbox.claims_total().await, 10);
         }
@@ -742,7 +742,7 @@ async fn one_session_at_a_time_purges_on_mysql() {
         at_once = at_once.max(MySql::number(pool, PURGING_ON_MYSQL).await);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(at_once, 1, "sessions that purge at one time");
+    assert_eq!(at_once, 1, "concurrent purge sessions");
     for running in running {
         running.stop().await;
     }

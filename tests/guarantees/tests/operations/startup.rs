@@ -141,7 +141,7 @@ on_each_database! {
         let running = Running::start(inbox);
         for (learned, words) in &findings {
             source.answers(learned.clone());
-            eventually("the monitor tells why it is closed", || async {
+            eventually("the monitor reports why it is closed", || async {
                 let health = monitor.health();
                 matches!(&health.sources[0].1, Condition::Down { error, .. }
                     if words.iter().all(|word| error.contains(word)))

@@ -23,7 +23,7 @@ on_each_database! {
         let (running, monitor) = watch(scene.relay()).await;
         scene.post.expect(&["c-1", "x"]).await;
         scene.until_rows(2, "status = 'waiting'").await;
-        eventually("it asks for attention", || async { monitor.health().needs_attention() }).await;
+        eventually("an alert is raised", || async { monitor.health().needs_attention() }).await;
         assert_eq!(monitor.relay().unwrap().broker, Condition::Up);
 
         let outbox = scene.outbox().await;

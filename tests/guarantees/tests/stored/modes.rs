@@ -115,7 +115,7 @@ mod with_an_inline_consumer {
             hold.until_it_has(3).await;
             scene.deliver(&ids[10..]).await;
             assert_eq!(scene.booked("audit").await.len(), ids.len());
-            assert_eq!(monitor.total().failures, 0, "it took a time-out to free a worker");
+            assert_eq!(monitor.total().failures, 0, "it took a timeout to free a worker");
             drop(hold);
             scene.expect(&ids).await;
             running.stop().await;

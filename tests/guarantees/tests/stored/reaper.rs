@@ -57,7 +57,7 @@ on_each_database! {
             // Only PostgreSQL shows which transaction wrote a row.
             if Db::NAME == Postgres::NAME {
                 let most = scene.number("SELECT count(*) FROM inbox_messages GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1").await;
-                assert!(most <= 10_000, "{most} rows at once");
+                assert!(most <= 10_000, "{most} rows in one transaction");
             }
         }
     }

@@ -148,7 +148,7 @@ async fn kept_while_waiting<H: Handler>(
     assert_eq!(
         sandbox.ledger_rows(&dead).await,
         0,
-        "processed beside its open dead letter"
+        "processed despite its open dead letter"
     );
     assert_eq!(sandbox.claims(&dead).await, 0);
     for number in 1..together {

@@ -146,7 +146,7 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
         "another client waited for the backlog"
     );
     all_acked(&broker).await;
-    eventually("what is old is purged", || async {
+    eventually("expired rows are purged", || async {
         sandbox.claims_total().await == 450
     })
     .await;
@@ -198,7 +198,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     all_acked(&broker).await;
     broker.publish("orders", order("escaping").message_type("Escaping"));
     all_acked(&broker).await;
-    eventually("what failed is tried again", || async {
+    eventually("the failed message is retried", || async {
         sandbox.ledger_total().await == 41
     })
     .await;
@@ -308,7 +308,7 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
     assert_eq!(discarded, 2);
     let totals = letters.replay_all(&query, "ada", |_| ()).await.unwrap();
     assert_eq!(totals.changed, LETTERS as u64 - 5);
-    eventually("what was not discarded is done", || async {
+    eventually("the replayed messages are processed", || async {
         sandbox.ledger_total().await == LETTERS as i64 - 2
     })
     .await;

@@ -132,7 +132,7 @@ impl Scene {
         let gate = format!("gate-{}", ids[0]);
         self.publish([&gate]);
         self.publish(&ids);
-        eventually("all lie before the worker", || async {
+        eventually("all messages are queued", || async {
             self.broker.queue_state("orders").outstanding == ids.len() + 1
         })
         .await;
@@ -246,7 +246,7 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixtee
         assert_eq!(
             claims == 0,
             committed + 1 == commits,
-            "only the last has nothing behind it"
+            "only the last commit has no next claim"
         );
         largest = largest.max(messages);
         committed += 1;
@@ -345,7 +345,7 @@ async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
     while told("idx_scan").await == before {
         assert!(
             time_limit.has_time_left(),
-            "each claim reads all that is kept"
+            "each claim scans the whole table"
         );
         work().await;
     }

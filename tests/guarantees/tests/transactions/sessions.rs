@@ -258,7 +258,7 @@ mod on_postgres {
             assert_eq!(
                 first,
                 stage.script.answers(id),
-                "{id}: the first answer is the process id of the session"
+                "{id}: the first result is the session's process id"
             );
         }
         assert_eq!(
@@ -602,7 +602,7 @@ mod on_mysql {
             assert_eq!(stage.script.runs(id), 1, "{id} failed: {answers:?}");
         }
         let (first, last) = (stage.script.answers("m-1"), stage.script.answers("m-3"));
-        assert_eq!(first, last, "the first answer is the number of the session");
+        assert_eq!(first, last, "the first result is the session id");
         assert_eq!(first[1..], before[0][..LOOK.len()]);
         idle(pool).await;
         assert_eq!(look_at_pool(pool).await, before);

@@ -191,7 +191,7 @@ async fn a_session_that_is_lost_before_the_flush_acks_nothing_by_another_ones() 
     stage.stop().await;
     assert!(
         is_one_looked_up_again,
-        "none of those before it was looked up again: {:?}",
+        "no earlier message was looked up again: {:?}",
         claims.lock().unwrap()
     );
 }
@@ -236,7 +236,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
         let id = id(round);
         let failures = monitor.total().infrastructure;
         broker.publish("orders", order(&id));
-        eventually("the handler has a number", || async {
+        eventually("the handler has a transaction id", || async {
             !script.answers(&id).is_empty()
         })
         .await;
@@ -266,7 +266,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
     }
     drop(go_on);
     running.stop().await;
-    assert!(is_given_again, "no number was given again");
+    assert!(is_given_again, "no transaction id was reused");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -132,7 +132,7 @@ on_each_database! {
         let shared = Db::shared(&sandbox, &said).await;
         assert!(
             shared >= Db::ENOUGH || !dispatch::is_shared(),
-            "{shared} transactions with several messages prove little"
+            "only {shared} transactions had several messages"
         );
     }
 }

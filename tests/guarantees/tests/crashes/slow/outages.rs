@@ -156,7 +156,7 @@ on_each_database! {
         no_ack_during_the_outage(&[&recorded[0].1, &recorded[1].1]).await;
         for (_, record, _) in &recorded {
             assert!(record.acks().is_empty());
-            assert_eq!(record.nacks(), 0, "nothing is handed back for an outage");
+            assert_eq!(record.nacks(), 0, "an outage causes no nacks");
         }
 
         database.again();
@@ -189,7 +189,7 @@ on_each_database! {
         assert_processed_once(&database.sandbox, "m", &record, &commits).await;
         running.stop().await;
         assert_eq!(queue.left().await, 0);
-        assert_eq!(record.nacks(), 0, "held, not handed back");
+        assert_eq!(record.nacks(), 0, "held, not nacked");
     }
 }
 
@@ -287,7 +287,7 @@ where
     assert_processed_once(&database.sandbox, "m", &record, &commits).await;
     running.stop().await;
     assert_eq!(queue.left().await, 0);
-    assert_eq!(record.nacks(), 0, "held, not handed back");
+    assert_eq!(record.nacks(), 0, "held, not nacked");
 }
 
 #[tokio::test(flavor = "multi_thread")]
