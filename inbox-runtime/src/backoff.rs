@@ -42,8 +42,8 @@ pub(crate) fn between(first: Duration, max: Duration, n: u32) -> Duration {
 
 /// Returns the delay after the n-th failure of a handler.
 ///
-/// The first five delays are `first`. Each later one is a quarter longer, which makes it a quarter of all earlier delays
-/// together. Jitter adds up to another quarter, and the result is at most `max`.
+/// The first five delays are `first`. Each later one is a quarter longer, which makes it a quarter of all earlier
+/// delays together. Jitter adds up to another quarter, and the result is at most `max`.
 pub(crate) fn gradual(first: Duration, max: Duration, n: u32) -> Duration {
     let factor = GROWTH.powf(n.saturating_sub(5).into()) * (1.0 + fastrand::f64() / 4.0);
     let delay = Duration::try_from_secs_f64(first.as_secs_f64() * factor);

@@ -36,7 +36,7 @@ pub(crate) async fn limited<T>(
 pub(crate) async fn read<'a, Db: InboxDatabase, T>(
     pool: &Pool<Db>,
     statements: &'a Db::Statements,
-    // The double reference tells the compiler that what the closure borrows outlives the future.
+    // The double reference tells the compiler that the borrowed statements outlive the future.
     queries: impl for<'c> FnOnce(
         &'c mut Db::Connection,
         &'c &'a Db::Statements,
@@ -120,6 +120,6 @@ pub(crate) fn release_at<Db: Database>(pool: &Pool<Db>) -> Option<Instant> {
 }
 
 pub(crate) fn timed_out(what: &str) -> sqlx::Error {
-    let text = format!("{what} took longer than its limit");
+    let text = format!("{what} timed out");
     io::Error::new(io::ErrorKind::TimedOut, text).into()
 }

@@ -87,29 +87,30 @@ impl<Db: InboxDatabase> Inbox<Db> {
         Admin::of(&self.cx)
     }
 
-    /// Runs the handlers that take a message, at most once per message id, and returns the outcome.
+    /// Runs the handlers that match a message, unless it is a duplicate, and returns the outcome.
     ///
-    /// Use this when your code receives and acknowledges the messages: in a consumer loop, a serverless function or an HTTP
-    /// route. The inbox needs no source. Acknowledge the message unless the outcome is [`Outcome::Retry`].
+    /// Use this when your code receives and acknowledges the messages: in a consumer loop, a serverless function or an
+    /// HTTP route. The inbox needs no source. Acknowledge the message unless the outcome is [`Outcome::Retry`].
     ///
     /// Claims, attempts and dead letters work as they do for a source, with these differences:
     ///
-    /// - The message is never parked. Until every consumer has finished, the outcome is `Retry`, also when the database
+    /// - The message is never parked. Until every consumer has finished, the outcome is `Retry`, even when the database
     ///   is unavailable. Consumers that have finished skip the message on the next call.
-    /// - The caller controls concurrency and order. Each call holds one connection of the pool, and on SQLite calls take
-    ///   turns. The [circuit breaker](crate::CircuitBreaker) and [pausing](Admin::pause) do not apply.
+    /// - The caller controls concurrency and order. Each call holds one connection of the pool, and on SQLite calls
+    ///   take turns. The [circuit breaker](crate::CircuitBreaker) and [pausing](Admin::pause) do not apply.
     /// - The purge, replays of dead letters and the relay need [`run_until`](Self::run_until) in some process, or the
     ///   [CLI](crate::guide::operating) for the purge. To call `process` while this inbox runs, use a
     ///   [`processor`](Self::processor). Once its shutdown has begun, no handler starts and the outcome is `Retry`.
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe. The work runs in a task of its own, and continues if the future is dropped. Call it again
-    /// to learn the outcome.
+    /// This method is cancel safe. The work runs in a separate task, and continues if the future is dropped. Call it
+    /// again to learn the outcome.
     ///
     /// # Errors
     ///
-    /// Returns a [`ProcessError`] if a stored handler takes the message, or if the request's source is unknown or missing.
+    /// Returns a [`ProcessError`] if a stored handler matches the message, or if the request's source is unknown or
+    /// missing.
     ///
     /// # Panics
     ///
@@ -179,7 +180,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// - Each message runs alone, as a first attempt, on the current data. It does not see the writes of earlier ones.
     /// - The handler takes real locks and uses up sequence numbers. On SQLite, workers wait for it.
     /// - The database rejects a COMMIT by the handler. Behind a transaction pooler, a handler that has ended the
-    ///   transaction can still write afterwards, as in a real run.
+    ///   transaction can still write afterward, as in a real run.
     ///
     /// # Errors
     ///
@@ -364,7 +365,7 @@ async fn joined<T: Default>(task: JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| {
         tracing::error!(
             error = &error as &dyn std::error::Error,
-            "a task of the inbox died"
+            "one of the inbox's tasks panicked or was canceled"
         );
         T::default()
     })

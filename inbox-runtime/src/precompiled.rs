@@ -1,8 +1,9 @@
 //! Compiles the runtime here for each enabled database, so that applications do not compile it again after every edit.
 //!
-//! rustc instantiates generic code in the crate that uses it, unless a dependency already has the instance and either the
-//! build is unoptimized or the function is `#[inline(never)]`. The functions named below have that attribute, and the types
-//! that they return hide their futures, so an application only links to them. The linker drops what it does not use.
+//! rustc instantiates generic code in the crate that uses it, unless a dependency already has the instance and either
+//! the build is unoptimized or the function is `#[inline(never)]`. The functions named below have that attribute, and
+//! the types that they return hide their futures, so an application only links to them. The linker drops what it does
+//! not use.
 
 #![allow(dead_code, reason = "naming a function in a static instantiates it")]
 

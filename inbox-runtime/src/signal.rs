@@ -18,7 +18,8 @@ use std::future::pending;
 /// ```
 pub async fn shutdown_signal() {
     if let Err(error) = either_signal().await {
-        tracing::error!(%error, "signals cannot be listened to; they end the process without a grace period");
+        tracing::error!(%error, "the signal handlers cannot be installed; a signal will terminate the process \
+            without a graceful shutdown");
         pending().await
     }
 }

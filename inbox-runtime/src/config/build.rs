@@ -152,13 +152,13 @@ async fn inspect_broker(source: &dyn Source, checks: &SourceChecks) -> BrokerInf
     let why = match tokio::time::timeout(INSPECT_TIMEOUT, source.inspect(&checks.limits)).await {
         Ok(Ok(info)) => return info,
         Ok(Err(error)) => with_causes(&error),
-        Err(_) => format!("it did not answer within {INSPECT_TIMEOUT:?}"),
+        Err(_) => format!("the broker did not respond within {INSPECT_TIMEOUT:?}"),
     };
     tracing::warn!(
         source = %checks.source,
         system = source.system(),
         error = %why,
-        "the broker cannot be asked for its settings; they are checked when the source is opened"
+        "the broker's settings cannot be read; they will be checked when the source is opened"
     );
     BrokerInfo::new(source.capabilities())
 }

@@ -38,8 +38,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// # Ok(()) }
     /// ```
     ///
-    /// [`PgConnectOptions::options`]:
-    /// https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.options
+    /// [`PgConnectOptions::options`]: https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.options
     pub fn builder(pool: Pool<Db>) -> InboxBuilder<Db> {
         InboxBuilder {
             config: Config::new(pool),
@@ -72,7 +71,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
 /// # Ok(()) }
 /// # }
 /// ```
-#[must_use = "nothing is checked or run before `.build()`"]
+#[must_use = "a builder does nothing until you call `.build()`"]
 pub struct InboxBuilder<Db: InboxDatabase> {
     pub(super) config: Config<Db>,
 }
@@ -742,8 +741,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns the consumers, their subscriptions and their id rules as text, for a snapshot test.
     ///
     /// Renaming a consumer or changing an id rule makes every message new to that consumer, so a redelivery would be
-    /// applied twice. Dropping a subscription makes it miss messages. A [snapshot test](crate::guide::testing#the-manifest)
-    /// shows these changes in code review.
+    /// applied twice. Dropping a subscription makes it miss messages. A [snapshot
+    /// test](crate::guide::testing#the-manifest) shows these changes in code review.
     ///
     /// The text has one line per subscription. It is sorted, contains no Rust paths, and needs no connection to the
     /// database or a broker. `id` lists the places that may hold a message's id, in the order in which they are tried.

@@ -49,7 +49,8 @@ struct Shared<Db: InboxDatabase> {
     in_flight: InFlight,
     /// The failures that the database has not recorded, kept for the message's next call.
     histories: Mutex<HashMap<Identity, History>>,
-    /// Makes calls take turns on a database with one writer. Otherwise, calls that wait to write could exhaust the pool.
+    /// Makes calls take turns on a database with one writer. Otherwise, calls that wait to write could exhaust the
+    /// pool.
     single_writer: tokio::sync::Mutex<()>,
 }
 
@@ -184,8 +185,8 @@ pub enum ProcessError {
     ///
     /// A copy from that source would have a different id, and would be processed a second time.
     #[error(
-        "the handler `{handler}` listens to the source `{name}`, which scopes its ids; say where the message comes \
-         from with `ProcessRequest::new(envelope).source(..)`"
+        "the handler `{handler}` listens to the source `{name}`, which scopes its ids; name the message's source \
+         with `ProcessRequest::new(envelope).source(..)`"
     )]
     SourceRequired {
         /// The name of the handler.

@@ -246,8 +246,8 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Returns `true` if the breaker counts this job's failure, and may hold the job.
     ///
-    /// Only a broker or the database is sure to keep a message that is held. And if others have succeeded since this
-    /// message began to fail, the message is at fault and not the deploy.
+    /// Only a broker or the database is sure to keep a held message. If others have succeeded since this message began
+    /// to fail, the cause is the message and not the deploy.
     fn is_guarded(&self) -> bool {
         let is_among_good = |since| self.breaker().has_succeeded_since(since);
         self.receipt.peer == Peer::Broker && !self.history.failing_since.is_some_and(is_among_good)

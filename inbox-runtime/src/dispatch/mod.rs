@@ -1,4 +1,5 @@
-//! Moves deliveries from their sources to [`process`](crate::process), and settles them afterwards. Start with `worker.rs`.
+//! Moves deliveries from their sources to [`process`](crate::process), and settles them afterward. Start with
+//! `worker.rs`.
 //!
 //! ```text
 //! receiver ─► routing ─► queue ─► gather ─► process ─► settle ─► ack or nack

@@ -18,7 +18,8 @@ pub(crate) struct Subscriber<Db: InboxDatabase> {
     /// The lane of its consumer in the queue.
     pub(crate) lane: usize,
     pub(crate) breaker: Breaker,
-    /// For messages that cannot be stored. It is separate because storing a message does not show that its handler works.
+    /// For messages that cannot be stored. It is separate because storing a message does not show that its handler
+    /// works.
     pub(crate) store_breaker: Breaker,
     /// Guards the warning that `order_by` found no key.
     pub(crate) missing_key_warning: Once,
@@ -86,8 +87,8 @@ impl<Db: InboxDatabase> Route<Db> {
         if let (None, Some(by), false) = (&key, spec.order_by, spec.is_stored()) {
             subscriber.missing_key_warning.call_once(|| {
                 tracing::warn!(
-                    "`order_by = \"{by}\"` of {} finds no text or integer in a message, so such messages run in any order; \
-                     correct the option or the producer (this is said once)",
+                    "`order_by = \"{by}\"` of {} finds no text or integer in a message, so such messages run in any \
+                     order; correct the option or the producer (this is logged only once)",
                     place(spec)
                 );
             });

@@ -110,8 +110,8 @@ pub(super) fn without_handler<Db: InboxDatabase>(
     let why = match envelope.type_name().as_deref() {
         None => match envelope.body() {
             Ok(_) => format!(
-                "the message has no type, and the handlers of its source take only {}; let the producer set the \
-                 type (the guide's chapter on producers says where), or leave `on` off a handler",
+                "the message has no type, and the handlers of its source take only {}; set the type in the producer \
+                 (see the guide's chapter on producers), or remove `on` from a handler",
                 types_taken(route, consumer)
             ),
             Err(why) => format!("the message has no type that can be read: {why}"),

@@ -116,7 +116,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         }
         tracing::warn!(
             deliveries = self.unacked.len(),
-            "the session was lost before its commits were flushed; their messages are tried again"
+            "the session was lost before its commits were flushed; their messages will be retried"
         );
         for mut job in self.unacked.drain(..) {
             job.reopen();
@@ -216,7 +216,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             Invalid::NoId(problem) if peer != Peer::Broker => {
                 // A client reads its reply, but a webhook sender may not, so log the problem.
                 if peer == Peer::Sender {
-                    tracing::warn!(source = job.route.source, %problem, "a message was refused");
+                    tracing::warn!(source = job.route.source, %problem, "a message was rejected");
                 }
                 return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
             }
@@ -271,7 +271,8 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
         } => return Next::Nack(None),
         Status::Waiting { until, why } => {
             let delay = until.saturating_duration_since(Instant::now());
-            // A request that is sent again has no history, so its first tries stay here to find out whether a fault lasts.
+            // A request that is sent again has no history, so its first tries stay here to find out whether a fault
+            // lasts.
             let stays_for_now = job.receipt.peer != Peer::Broker
                 && matches!(why, Retry::Infrastructure(_) | Retry::Postponed { .. })
                 && job.history.uncounted_tries < LASTING_TRIES
@@ -343,7 +344,7 @@ async fn send(source: &str, settle: &dyn Settle, dispositions: Vec<(SettleToken,
             Err(error) => tracing::warn!(
                 source,
                 error = error as &dyn std::error::Error,
-                "a delivery was not settled; it will come again"
+                "a delivery was not settled; it will be redelivered"
             ),
         }
     }
@@ -351,7 +352,7 @@ async fn send(source: &str, settle: &dyn Settle, dispositions: Vec<(SettleToken,
         tracing::warn!(
             source,
             deliveries = sent - results.len(),
-            "the broker did not answer the settle; the deliveries may come again"
+            "the broker did not confirm an ack or nack; the messages may be redelivered"
         );
     }
 }

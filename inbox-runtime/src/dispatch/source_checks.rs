@@ -64,8 +64,8 @@ impl SourceChecks {
         let slow = self.handlers.iter().filter(|spec| spec.timeout > window);
         slow.map(|spec| {
             format!(
-                "source `{}`: the broker takes a delivery away after {}{}, but {} may run for {}: its message would be \
-                 delivered again meanwhile; raise the one at the broker, or lower the handler's `timeout`",
+                "source `{}`: the broker redelivers an unacknowledged message after {}{}, but {} may run for {}; \
+                 raise the broker's limit, or lower the handler's `timeout`",
                 self.source,
                 in_words(window),
                 setting(capabilities.settle_setting),
@@ -86,16 +86,16 @@ impl SourceChecks {
             return None;
         }
         let remedy = if needed <= MAX_RETENTION {
-            format!("give `.retention(..)` at least {}", in_words(needed))
+            format!("set `.retention(..)` to at least {}", in_words(needed))
         } else {
-            "let the broker forget its messages earlier".to_owned()
+            "shorten the broker's retention".to_owned()
         };
         Some(format!(
-            "source `{}` can deliver a message again {}{}, but the retention of {} forgets it earlier (a margin of {} \
-             included), and it would be processed twice; {remedy}",
+            "source `{}` can redeliver a message {}{}, but the retention of {} does not cover that plus a margin of \
+             {}, so the message could be processed twice; {remedy}",
             self.source,
             if window == Duration::MAX {
-                "for ever".to_owned()
+                "forever".to_owned()
             } else {
                 format!("for {}", in_words(window))
             },
@@ -115,8 +115,8 @@ impl SourceChecks {
         let bytes = capabilities.max_payload?;
         (bytes > payload_limit.bytes).then(|| {
             format!(
-                "source `{}` delivers payloads of up to {bytes} bytes, but {} stores at most {} ({}): a larger one could \
-                 be neither parked nor kept as a dead letter; raise that limit, or lower the broker's",
+                "source `{}` delivers payloads of up to {bytes} bytes, but {} stores at most {} ({}), so a larger \
+                 one could be neither parked nor dead-lettered; raise that limit, or lower the broker's",
                 self.source, payload_limit.database, payload_limit.bytes, payload_limit.limited_by
             )
         })
@@ -186,7 +186,7 @@ mod tests {
         assert!(found(MIN_RETENTION, None).is_empty());
         let never = found(days(365), Some(Duration::MAX));
         assert_eq!(never.len(), 1);
-        assert!(never[0].contains("again for ever"), "{never:?}");
+        assert!(never[0].contains("a message forever"), "{never:?}");
     }
 
     #[test]

@@ -101,7 +101,8 @@ impl ConsumerRecords {
                         recorded = %old,
                         configured = %entry,
                         "a consumer's id rule has changed, so messages that it processed under the recorded rule are \
-                         applied again if they are redelivered; restore that rule, or see \"Consumer records\" in the guide"
+                         applied again if they are redelivered; restore that rule, or see \"Consumer records\" in the \
+                         guide"
                     );
                 }
             }

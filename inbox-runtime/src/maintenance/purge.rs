@@ -86,7 +86,7 @@ impl Sweep {
                 removed = self.removed,
                 kept = self.examined - self.removed,
                 batches = self.batches,
-                "purged what is older than the retention"
+                "purged expired rows"
             );
         }
         Swept::Wholly
@@ -123,7 +123,7 @@ impl<Db: InboxDatabase> Purge<Db> {
                 Err(Ended::Busy) => {
                     tries += 1;
                     let wait = backoff::temporary(tries);
-                    tracing::debug!(?wait, "the purge lets others go first");
+                    tracing::debug!(?wait, "the database is busy, so the purge is postponed");
                     wait
                 }
                 Err(Ended::Failed(error)) => {
@@ -133,7 +133,7 @@ impl<Db: InboxDatabase> Purge<Db> {
                         error = &error as &dyn std::error::Error,
                         tries,
                         ?wait,
-                        "the purge failed and is tried again; until it succeeds the tables grow"
+                        "the purge failed and will be retried; the tables grow until it succeeds"
                     );
                     wait
                 }

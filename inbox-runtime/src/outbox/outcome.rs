@@ -57,7 +57,7 @@ pub(super) fn report<Db: InboxDatabase>(
                 message_id,
                 failure = failure.as_str(),
                 holds_its_key = *holds_key && message.key.is_some(),
-                "a message of the outbox was set aside; retry or discard it"
+                "an outbox message was dead-lettered; retry or discard it"
             ),
             (Err(error), _) => retried.push(error),
         }
@@ -66,7 +66,7 @@ pub(super) fn report<Db: InboxDatabase>(
         tracing::warn!(
             messages = retried.len(),
             error = FailureText::of_error(*first).as_str(),
-            "messages of the outbox were not published; they are tried again"
+            "outbox messages were not published and will be retried"
         );
     }
     watch.count(sent, tried.len() - sent);

@@ -75,7 +75,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             }
             Ok(())
         };
-        let marking = limited(STATEMENT_LIMIT, "marking what is sent", marking);
+        let marking = limited(STATEMENT_LIMIT, "marking sent messages", marking);
         let (sent, marked) = tokio::join!(self.relay.sender.send(messages), marking);
         let confirmed = sent.tried.iter().filter(|(_, result)| result.is_ok());
         self.has_sent_all = confirmed.count() == taken;
@@ -170,7 +170,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         };
         limited(
             self.cx.settings.commit_timeout + STATEMENT_LIMIT,
-            "recording what was sent",
+            "recording sent messages",
             recording,
         )
         .await

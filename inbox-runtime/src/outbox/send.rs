@@ -187,7 +187,7 @@ async fn call(
     let mut results = results.into_iter().flatten().flatten();
     let no_result = || PublishError::Failed {
         destination: destination.clone(),
-        source: format!("the publisher panicked, or gave no answer within {CALL_TIMEOUT:?}").into(),
+        source: format!("the publisher panicked, or did not return within {CALL_TIMEOUT:?}").into(),
     };
     Vec::from_iter(messages.into_iter().map(|message| {
         let result = match &message.envelope {

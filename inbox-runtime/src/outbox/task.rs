@@ -184,7 +184,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
 
     async fn work(&mut self) -> sqlx::Result<Duration> {
         if self.schedule.poll_at() <= Instant::now() {
-            limited(STATEMENT_LIMIT, "the look at the outbox", self.poll()).await?;
+            limited(STATEMENT_LIMIT, "polling the outbox", self.poll()).await?;
         }
         if self.has_work() {
             return self.round().await;

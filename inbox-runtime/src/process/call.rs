@@ -107,5 +107,8 @@ fn classify<Db: InboxDatabase>(
 fn panic_text(panic: &(dyn Any + Send)) -> String {
     let literal = panic.downcast_ref::<&str>().copied();
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    literal.or(formatted).unwrap_or("without a text").to_owned()
+    literal
+        .or(formatted)
+        .unwrap_or("no panic message")
+        .to_owned()
 }

@@ -177,15 +177,14 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             ErrorClass::Transient => {
                 tracing::debug!(
                     error = text.as_str(),
-                    "a copy of the message is in work elsewhere"
+                    "a copy of the message is in flight elsewhere"
                 );
                 self.roll_back(session).await;
                 Retry::InProgressElsewhere
             }
             ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
             _ => {
-                let what =
-                    "the claim failed: the schema, the privileges or the session are at fault";
+                let what = "the claim failed because of the schema, the privileges or the session's settings";
                 self.cx.monitor.report_fault(what, text.as_str());
                 Retry::Infrastructure(Some(backoff::misconfigured(1)))
             }
@@ -238,8 +237,9 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     }
 }
 
-/// Durability. With `ack_after_flush`, a commit need not wait for the disk, because the next commit that does wait makes
-/// it durable. That holds only within one session: a new one may reach a server that recovered without those commits.
+/// Durability. With `ack_after_flush`, a commit need not wait for the disk, because the next commit that does wait
+/// makes it durable. That holds only within one session: a new one may reach a server that recovered without those
+/// commits.
 impl<Db: InboxDatabase> Connection<'_, Db> {
     /// Returns `true` if every outcome since the last [lost commit](Self::take_lost_commits) is durable.
     pub(crate) const fn is_durable(&self) -> bool {

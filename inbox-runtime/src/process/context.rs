@@ -63,8 +63,8 @@ impl<Db: InboxDatabase> Context<Db> {
             None => self.published.notify_one(),
             Some(once) => once.call_once(|| {
                 tracing::warn!(
-                    "a handler has published, and this inbox has no relay; add `.relay(publisher)`, unless another \
-                     process has one"
+                    "a handler published a message, but this inbox has no relay; add `.relay(publisher)` unless \
+                     another process has one"
                 );
             }),
         }

@@ -106,7 +106,7 @@ async fn recall_steps<Db: InboxDatabase>(
         .await?
         {
             None => suspended.fail(format!(
-                "the step {step:?} has no answer yet, and a dry run makes no call"
+                "the step {step:?} has no stored result, and a dry run makes no calls"
             )),
             remembered => _ = reply.send(remembered),
         }

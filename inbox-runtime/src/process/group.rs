@@ -1,7 +1,7 @@
 //! A group is the messages of one handler that share a transaction.
 //!
-//! A failure is only ever attributed to a message that is alone in its group. The members of a larger group that fails are
-//! returned to the caller, to run again in smaller groups.
+//! A failure is only ever attributed to a message that is alone in its group. The members of a larger group that fails
+//! are returned to the caller, to run again in smaller groups.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -43,7 +43,7 @@ pub(super) enum State {
     /// The claim is in the open transaction.
     Won(Won),
     Duplicate,
-    /// The member no longer takes part in the transaction, and has an outcome of its own.
+    /// The member no longer takes part in the transaction, and has its own outcome.
     Left(Retry),
 }
 

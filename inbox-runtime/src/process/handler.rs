@@ -45,7 +45,8 @@ impl<Db: InboxDatabase> Registered<Db> {
 
 /// Finds the handler of a row that belongs to `consumer`.
 ///
-/// The source only decides among several handlers, because it may have been renamed or removed since the row was written.
+/// The source only decides among several handlers, because it may have been renamed or removed since the row was
+/// written.
 pub(crate) fn handler_of_row<'h, H>(
     handlers: &'h [H],
     spec_of: fn(&H) -> &HandlerSpec,

@@ -82,7 +82,8 @@ impl<'a> Message<'a> {
         self.row?.waited
     }
 
-    /// Estimates which uncounted try this is. Such tries are not recorded, so a parked message is assumed to have had several.
+    /// Estimates which uncounted try this is. Such tries are not recorded, so a parked message is assumed to have had
+    /// several.
     pub(super) fn uncounted_try(&self) -> u32 {
         let before = self
             .waited()

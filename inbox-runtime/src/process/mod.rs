@@ -1,7 +1,7 @@
 //! Runs messages through their handler in a claim-first transaction. Start with `pipeline.rs`.
 //!
-//! This module takes messages and a connection, and returns outcomes. Its callers decide where messages come from, where
-//! they wait, and when they are acknowledged.
+//! This module takes messages and a connection, and returns outcomes. Its callers decide where messages come from,
+//! where they wait, and when they are acknowledged.
 
 mod attempts;
 mod call;

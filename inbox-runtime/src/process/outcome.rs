@@ -42,7 +42,7 @@ pub(crate) enum Retry {
     Infrastructure(Option<Duration>),
     /// COMMIT got no response. The next claim shows whether it succeeded.
     UnknownCommit,
-    /// The sender gets a reply that explains the refusal, and decides whether to try again.
+    /// The sender gets a reply that explains the error, and decides whether to try again.
     Refused,
     /// The shutdown dropped the handler.
     Aborted,
@@ -66,6 +66,6 @@ pub(crate) enum Fault {
 }
 
 impl Retry {
-    /// Immediately, in a transaction of its own.
+    /// Runs the message again immediately, in its own transaction.
     pub(crate) const ALONE: Self = Self::Regroup(1);
 }

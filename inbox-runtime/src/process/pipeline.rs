@@ -1,7 +1,8 @@
 //! The stages that every message passes: claim, handle, fence, commit.
 //!
-//! Messages pass them in groups, with one transaction per group. A single message is a group of one. If the process dies
-//! at any await, the transaction is committed or rolled back as a whole, and the claim of the redelivery shows which.
+//! Messages pass them in groups, with one transaction per group. A single message is a group of one. If the process
+//! dies at any await, the transaction is committed or rolled back as a whole, and the claim of the redelivery shows
+//! which.
 
 use std::panic::AssertUnwindSafe;
 
@@ -66,7 +67,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
     // A bug in the inbox must not lose the caller's deliveries. A handler's panic is caught in `handle`.
     let outcome = AssertUnwindSafe(pass.instrument(span)).catch_unwind().await;
     let outcome = outcome.unwrap_or_else(|_| {
-        tracing::error!("the delivery path panicked; the messages are tried again");
+        tracing::error!("the delivery path panicked; the messages will be retried");
         conn.claimed_ahead = None;
         lookahead.cancel();
         let tries = group.members[0].message.history.uncounted_tries;

@@ -55,7 +55,9 @@ pub(super) async fn guarded(
 }
 
 pub(super) fn lease_lost() -> Retry {
-    tracing::warn!("a lease was lost while its message was in work; that work is rolled back");
+    tracing::warn!(
+        "a lease was lost while its message was in flight; the transaction is rolled back"
+    );
     Retry::InProgressElsewhere
 }
 
@@ -63,7 +65,7 @@ pub(super) fn lease_lost() -> Retry {
 pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
     tracing::warn!(
         error = FailureText::of_error(error).as_str(),
-        "{what} failed; nothing is counted against the message"
+        "{what} failed; this does not count as an attempt"
     );
     Retry::Infrastructure(None)
 }
@@ -74,7 +76,7 @@ pub(super) fn report_collision(message: &Message<'_>, key: ClaimKey<'_>, state_o
     tracing::error!(
         consumer = key.consumer,
         message_id = key.message_id,
-        "another payload under an id that {state_of_the_first}: the id is not unique, or the producer changed the \
-         message between two sends; it is skipped as a duplicate"
+        "a different payload arrived under an id that {state_of_the_first}, and is skipped as a duplicate; either \
+         the id is not unique, or the producer changed the message when resending it"
     );
 }

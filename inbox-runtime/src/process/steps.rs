@@ -51,7 +51,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     if suspended.is_aborted() {
         tracing::warn!(
             handler = handler.spec.name,
-            "the handler was cut off by the shutdown in its steps"
+            "the shutdown aborted the handler during its steps"
         );
         conn.aborted += 1;
         return Err(Retry::Aborted.into());
@@ -80,8 +80,8 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 Request::Start(step, reply) => _ = reply.send(self.start(step).await?),
                 // Storing it would fail like an outage, which costs no attempt, so the call would repeat forever.
                 Request::Store(step, result, _) if result.json.len() as u64 > limit => suspended.fail(format!(
-                    "the answer of the step `{step}` has {} bytes as JSON, and the database takes {limit}; return a \
-                     reference to it",
+                    "the result of the step `{step}` is {} bytes as JSON, but the database accepts at most {limit}; \
+                     store it elsewhere and return a reference to it",
                     result.json.len()
                 )),
                 Request::Store(step, result, reply) => {
@@ -131,8 +131,8 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         }
         self.message.counters.count(Event::Collision);
         tracing::error!(
-            "another payload under an id whose step has answered: the id is not unique, or the producer changed the \
-             message between two sends; it goes on with that answer"
+            "a different payload arrived under an id whose step already has a result, and continues with that \
+             result; either the id is not unique, or the producer changed the message when resending it"
         );
         Ok(())
     }
@@ -160,7 +160,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
 
     async fn try_store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
         let (mut session, _permit) = self.begin().await?;
-        let (what, hash) = ("storing the answer of a step", self.payload_hash());
+        let (what, hash) = ("storing the result of a step", self.payload_hash());
         let stored = statement(
             what,
             session

@@ -127,7 +127,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
                 let tx = OwnedMutexGuard::map(Arc::clone(&lent).lock_owned().await, Session::tx);
                 let _ = reply.send(lend_tx(tx));
                 let ended = supervise(cx, self.time_left, running).await;
-                let kept = "the handler has kept its transaction beyond its end, in a task or a state; nothing is committed";
+                let kept = "the handler kept its transaction after returning, for example in a task or in shared \
+                    state; nothing was committed";
                 session = Arc::into_inner(lent)
                     .ok_or_else(|| Failure::bug(kept))?
                     .into_inner();

@@ -80,7 +80,7 @@ impl CircuitBreaker {
         let (min, max) = (Duration::from_millis(1), Duration::from_hours(1));
         let interval = out_of_range("probe_interval", self.probe_interval, min, max);
         let threshold = (self.failure_threshold == 0).then(|| {
-            "failure_threshold(0) must be at least 1; to switch the breaker off, use `.circuit_breaker(None)`".to_owned()
+            "failure_threshold(0) must be at least 1; to disable the breaker, use `.circuit_breaker(None)`".to_owned()
         });
         threshold.into_iter().chain(interval).collect()
     }

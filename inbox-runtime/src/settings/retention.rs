@@ -7,7 +7,7 @@ use crate::wording::{in_words, out_of_range};
 pub(crate) const MIN_RETENTION: Duration = Duration::from_secs(60);
 pub(crate) const MAX_RETENTION: Duration = Duration::from_hours(36_525 * 24);
 
-/// Sets how long finished rows are kept, and how they are deleted. Pass it to [`InboxBuilder::retention`].
+/// Settings for how long finished rows are kept, and how they are deleted. Pass them to [`InboxBuilder::retention`].
 ///
 /// The purge never deletes dead letters, waiting or unsent messages, or the claims that these need. A [`Duration`]
 /// converts into the default retention with that time for [processed](Self::processed) messages.
@@ -241,7 +241,7 @@ impl PurgePolicy {
         let mut problems = Vec::new();
         if !(1..=100_000).contains(&self.rows) {
             problems.push(format!(
-                "purge: rows({}) must be between 1 and 100000: one transaction removes so many",
+                "purge: rows({}) must be between 1 and 100000",
                 self.rows
             ));
         }

@@ -120,9 +120,7 @@ impl RetryPolicy {
             Self::DAY,
         ));
         if self.max_conflict_runs == 0 {
-            problems.push(
-                "max_conflict_runs(0): a handler is run at least once; give 1 or more".to_owned(),
-            );
+            problems.push("max_conflict_runs(0) must be at least 1".to_owned());
         }
         problems
     }
@@ -131,7 +129,8 @@ impl RetryPolicy {
         let (first, max) = (self.first, self.max_delay);
         (first.is_zero() || first > max || max > Self::DAY).then(|| {
             format!(
-                "the first retry delay ({first:?}) must be above zero, and the maximum ({max:?}) between it and one day"
+                "the first retry delay ({first:?}) must be above zero, and the maximum delay ({max:?}) must be \
+                 between the first delay and one day"
             )
         })
     }

@@ -179,7 +179,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         }
         while let Some((consumer, turns)) = self.turns.pop_first() {
             let passing = self.pass_on(&mut session, &consumer, &turns);
-            let passed = limited(STATEMENT_LIMIT, "advancing aggregates", passing).await;
+            let passed = limited(STATEMENT_LIMIT, "advancing ordering keys", passing).await;
             unless_busy(passed, &mut session).await?;
         }
         for lane in 0..self.dispatcher.backlog.lanes.len() {
@@ -265,7 +265,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if leases > 0 {
             tracing::warn!(
                 leases,
-                "leases have run out; their messages are tried again"
+                "leases have expired; their messages will be retried"
             );
             self.dispatcher.backlog.scheduled.notify_one();
         }

@@ -37,7 +37,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
             tracing::warn!(
                 failures,
                 error = lost.err().map(tracing::field::display),
-                "notifications cannot be received; polling goes on while that is tried again"
+                "notifications cannot be received; relying on polling while reconnecting"
             );
             dispatcher.cx.sleep(backoff::reconnect(failures)).await;
         }

@@ -1,7 +1,7 @@
 //! Messages that wait in the database: stored, parked and replayed ones.
 //!
-//! In stored mode, `store.rs` inserts each delivery and acks it after the commit. From then on the database is one more
-//! source, and a lease stands for a delivery. If the process dies, the lease expires and the message is delivered again.
+//! In stored mode, `store.rs` inserts each delivery and acks it after the commit. The database then acts as another
+//! source, whose deliveries are leases. If the process dies, the lease expires and the message is delivered again.
 //!
 //! ```text
 //! poller, listener, store ──── "due" ─► leaser ── deliver ─► dispatch

@@ -58,7 +58,7 @@ impl<Db: InboxDatabase> Poller<Db> {
                     tracing::warn!(
                         failures,
                         error = &error as &dyn std::error::Error,
-                        "the messages that wait in the database cannot be read; trying again"
+                        "polling the database for waiting messages failed; trying again"
                     );
                     backoff::reconnect(failures)
                 }

@@ -18,8 +18,8 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
         for earlier in config.specs().take(index) {
             if overlap(&earlier, spec) {
                 problems.push(format!(
-                    "two handlers of consumer `{}` take the same messages, and each message would reach only one \
-                     of them: {} and {handler}; give one of them another consumer, or tell them apart with `on` or `from`",
+                    "two handlers of consumer `{}` match the same messages, but only one of them could process each: \
+                     {} and {handler}; give one a different consumer, or distinguish them with `on` or `from`",
                     spec.consumer,
                     place(&earlier),
                 ));
@@ -28,7 +28,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
     }
     for repeated in &config.repeated_state {
         problems.push(format!(
-            "`.state(..)` was given two values of type `{repeated}`; wrap one in a type of its own"
+            "`.state(..)` was given two values of type `{repeated}`; wrap one of them in a newtype"
         ));
     }
 }
@@ -44,7 +44,7 @@ fn handler_problems<Db: InboxDatabase>(
     }
     for missing in candidate.requirements.missing(&config.state) {
         problems.push(format!(
-            "it needs `State<{}>`, which was not given; add `.state(value)`",
+            "it needs `State<{}>`, which was not provided; add `.state(value)`",
             missing.type_name()
         ));
     }

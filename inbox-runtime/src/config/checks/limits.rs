@@ -25,20 +25,21 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
     ] {
         if is_set && !is_supported {
             problems.push(format!(
-                "{method}() is for PostgreSQL, not for {}; remove it",
+                "{method}() requires PostgreSQL and does not work on {}; remove it",
                 Db::NAME
             ));
         }
         if is_set && settings.behind_pooler {
             problems.push(format!(
-                "{method}() needs to keep its session, which behind_transaction_pooler() rules out; remove one of them"
+                "{method}() needs a dedicated server session, so it cannot be combined with \
+                 behind_transaction_pooler(); remove one of them"
             ));
         }
     }
     if config.publishers.len() > 1 {
         problems.push(
-            "`.relay(..)` was given more than once, and an outbox has one publisher; for several brokers, implement a \
-             `Publisher` that chooses by the destination"
+            "`.relay(..)` was called more than once, but an outbox has one publisher; for several brokers, implement \
+             a `Publisher` that routes by destination"
                 .to_owned(),
         );
     }
@@ -74,7 +75,7 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
     let (consumers, concurrency) = (config.consumers(), config.concurrency());
     if let Some(limit) = Db::MAX_CONCURRENCY.filter(|limit| concurrency > *limit) {
         problems.push(format!(
-            "concurrency({concurrency}): {} writes one transaction at a time, so at most {limit} is of use",
+            "concurrency({concurrency}): {} writes one transaction at a time; set the concurrency to {limit}",
             Db::NAME
         ));
     }
@@ -83,7 +84,7 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
         if !consumers.contains(&name.as_str()) {
             let known = list(consumers.iter().copied());
             problems.push(format!(
-                "{call} names no consumer; the consumers are {known}"
+                "{call} names an unknown consumer; the consumers are {known}"
             ));
         } else if !(1..=concurrency).contains(workers) {
             problems.push(format!(
@@ -112,8 +113,8 @@ fn check_pool<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>
     let needed = workers.saturating_add(tasks.len());
     if pool < needed {
         problems.push(format!(
-            "the pool has at most {pool} connections, but {workers} workers and {} for {} need {needed}; raise \
-             `max_connections` or lower the concurrency",
+            "the pool has at most {pool} connections, but the inbox needs {needed}: {workers} for workers and {} for \
+             background tasks ({}); raise `max_connections` or lower the concurrency",
             tasks.len(),
             tasks.join(", ")
         ));

@@ -13,7 +13,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
     for (index, (name, source)) in config.sources.iter().enumerate() {
         if name.trim().is_empty() || name.contains(char::is_control) {
             problems.push(format!(
-                "the source name {name:?} is blank or has a control character, so a dead letter could not store it"
+                "the source name {name:?} is blank or has a control character; choose another name"
             ));
         }
         for problem in source_problems(config, name, &**source) {
@@ -76,7 +76,7 @@ fn source_problems<Db: InboxDatabase>(
         && (scope.is_empty() || scope.contains(['/', '\0']) || scope.len() > 64)
     {
         problems.push(format!(
-            "the id scope {scope:?} must have 1 to 64 bytes and no `/`, because it is the first part of every id"
+            "the id scope {scope:?} must be 1 to 64 bytes long and cannot contain `/`, because it prefixes every id"
         ));
     }
     problems
@@ -99,32 +99,32 @@ fn check_listeners<Db: InboxDatabase>(
         consumers.insert(spec.consumer);
         if has_client && spec.id != IdFrom::MessageId {
             problems.push(format!(
-                "{handler} has an `id` of its own, so one client of source `{name}` could get another's answer; \
-                 remove it, or name its sources in `from`"
+                "{handler} sets the `id` option, so one client of source `{name}` could receive another's response; \
+                 remove the option, or list the handler's sources in `from`"
             ));
         }
         if has_client && spec.is_stored() {
             problems.push(format!(
-                "{handler} is stored, but the clients of source `{name}` wait for its answer; remove \
-                 `mode = \"stored\"`, or name its sources in `from`"
+                "{handler} is stored, but the clients of source `{name}` wait for its response; remove `mode = \
+                 \"stored\"`, or list the handler's sources in `from`"
             ));
         } else if !has_client && candidate.requirements.needs_client() {
             problems.push(format!(
-                "{handler} returns a `Response`, which nobody would get from source `{name}`; return `()`, or name \
-                 the endpoint of an API in `from`"
+                "{handler} returns a `Response`, but source `{name}` has no client to receive it; return `()`, or \
+                 name an idempotent endpoint in `from`"
             ));
         }
     }
     if consumers.is_empty() && !config.handlers.is_empty() {
         problems.push(format!(
-            "no handler listens to the source `{name}`: every message of it would become a dead letter; register \
-             a handler for it or remove it"
+            "no handler listens to the source `{name}`, so all of its messages would be dead-lettered; register a \
+             handler for it or remove it"
         ));
     }
     if has_client && consumers.len() > 1 {
         problems.push(format!(
-            "the clients of source `{name}` get one answer, but several consumers listen to it ({}); name the \
-             sources of each in `from`",
+            "the clients of source `{name}` get one response, but several consumers listen to it ({}); list each \
+             handler's sources in `from`",
             list(consumers.into_iter())
         ));
     }
@@ -157,9 +157,9 @@ fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<St
             && !is_shared
         {
             problems.push(format!(
-                "the messages of several sources ({}) all go to {}: give each handler its source, as in \
-                 `from = {first:?}`. If one is meant to take them all, say whether an id means the same message in each \
-                 (`.shared_id_space({names:?})` and no scopes) or not (`.id_scope(source, scope)` for each)",
+                "the messages of several sources ({}) all go to {}; give each handler its source, as in `from = \
+                 {first:?}`. If a handler should read all of them, declare whether equal ids identify the same \
+                 message (`.shared_id_space({names:?})` and no scopes) or not (`.id_scope(source, scope)` for each)",
                 list(names.iter().copied()),
                 list(consumers.into_iter()),
             ));

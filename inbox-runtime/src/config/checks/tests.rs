@@ -105,7 +105,7 @@ async fn each_mistake_is_one_problem() {
         (plain().listen_notify(), "PostgreSQL"),
         (
             one_source(&[spec().mode(Mode::Stored)]).relay(MemoryBroker::new()),
-            "the relay, maintenance need 5",
+            "needs 5: 1 for workers and 4 for background tasks (storing, leases, the relay, maintenance)",
         ),
     ] {
         let problems = super::problems(&builder.config);

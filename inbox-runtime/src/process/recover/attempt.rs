@@ -52,7 +52,7 @@ pub(super) async fn count<Db: InboxDatabase>(
             message_id = %member.id,
             minutes = since_first.as_secs() / 60,
             failure = failure.as_str(),
-            "a message has been failing for minutes, and others may too"
+            "a message has been failing for minutes; others may be failing too"
         );
     }
 

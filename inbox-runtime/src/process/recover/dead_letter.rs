@@ -18,13 +18,14 @@ use crate::process::report::{guarded, report_collision, statement, storing};
 
 const STORING: &str = "storing the dead letter";
 
-const WHERE_THE_ID_IS: &str = "; let the producer set one, or tell the handler where it is: `id = \"payload:/order_id\"` or \
-    `id = \"header:NAME\"`";
+const WHERE_THE_ID_IS: &str = "; set one in the producer, or tell the handler where it is with `id = \
+    \"payload:/order_id\"` or `id = \"header:NAME\"`";
 
-const BLOCKED: &str = "another message under this id, with another payload, is an open dead letter; decide about both";
+const BLOCKED: &str = "a message with the same id and a different payload is an open dead letter; replay or discard \
+    each of them";
 
-const COLLISION: &str = "another message under this id, with another payload, was processed or waits for its next attempt: \
-    the id is not unique, or the producer changed the message between two sends";
+const COLLISION: &str = "a message with the same id and a different payload was processed or is waiting for its next \
+    attempt; either the id is not unique, or the producer changed the message when resending it";
 
 /// The reason why a message cannot be given to a handler.
 pub(crate) enum Invalid {
@@ -129,10 +130,10 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
 ) -> Outcome {
     let failures = member.counted().attempts;
     let text = match member.earlier().all().saturating_sub(failures) {
-        0 => FailureText::new("the message had used up its attempts before"),
+        0 => FailureText::new("the message had already used up its attempts"),
         crashes => FailureText::new(format!(
-            "{crashes} attempts ended with their process (a crash, an abort, the memory limit, a kill), and \
-             {failures} failed"
+            "{crashes} attempts ended because the process died (it crashed, aborted, ran out of memory or was \
+             killed), and {failures} failed"
         )),
     };
     let letter = letter(member, DeadLetterReason::AttemptsExhausted, &text);
@@ -165,8 +166,8 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     .await?;
     commit_without_claim(conn, session, handler.key(member.id)).await?;
     tracing::warn!(
-        "an open dead letter holds the message id, so a copy does not run; replay the dead letter, which \
-         `inbox dead-letters list --message-id ..` finds"
+        "the message was not run because its id has an open dead letter; find that with `inbox dead-letters list \
+         --message-id ..` and replay it"
     );
     Ok(Finished::DeadLetter(DeadLetterReason::Blocked))
 }
@@ -188,8 +189,8 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
     failure: &FailureText,
 ) -> Outcome {
     let text = FailureText::new(format!(
-        "the handler made the inbox transaction durable itself (a COMMIT of its own), for this message or another in \
-         the same transaction; whether its work is complete is not known, and it will not be repeated. {}",
+        "the handler committed the inbox transaction itself with a raw COMMIT, while handling this message or another \
+         in the same transaction; its work may be incomplete, and will not be repeated. {}",
         failure.as_str()
     ));
     let letter = letter(member, DeadLetterReason::HandlerCommitted, &text);
@@ -307,7 +308,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
         blocks_ordering_key = message
             .stored_row()
             .map(|_| ending(message, letter.reason) == FinalStatus::Stopped),
-        "kept as a dead letter"
+        "the message was dead-lettered"
     );
     Finished::DeadLetter(letter.reason)
 }

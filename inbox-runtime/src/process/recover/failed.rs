@@ -133,7 +133,7 @@ fn retry<Db: InboxDatabase>(
         Fault::Connection => {
             tracing::warn!(
                 failure,
-                "the handler's connection failed; nothing is counted against the message"
+                "the handler's connection failed; this does not count as an attempt"
             );
             Retry::LostConnection
         }
@@ -152,7 +152,7 @@ fn retry<Db: InboxDatabase>(
         Fault::OwnStatement | Fault::Outage => {
             tracing::warn!(
                 error = failure,
-                "ending the transaction failed; the message is tried again"
+                "ending the transaction failed; the message will be retried"
             );
             Retry::Infrastructure(None)
         }
@@ -172,7 +172,10 @@ fn postpone<Db: InboxDatabase>(
     let handler_place = place(&handler.spec);
     match fault {
         Fault::Conflict => {
-            tracing::warn!(failure, "the handler keeps meeting conflicts");
+            tracing::warn!(
+                failure,
+                "the handler's transaction keeps conflicting with others"
+            );
             delay = delay.max(handler.retry.after_failure(1));
         }
         Fault::Connection => monitor.report_fault(

@@ -22,7 +22,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
 ) -> Outcome {
     tracing::warn!(
         error = FailureText::of_error(error).as_str(),
-        "the outcome of COMMIT is unknown; its claim will tell"
+        "the outcome of COMMIT is unknown; looking up the claim"
     );
     let unknown = Retry::UnknownCommit;
     let mut session = conn.try_session().await.or(Err(unknown))?;
@@ -35,7 +35,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     conn.keep(session);
     match found {
         FoundClaim::Ours => {
-            tracing::info!("the claim is there");
+            tracing::info!("the claim exists, so the COMMIT succeeded");
             conn.note_unflushed();
             Ok(Finished::Processed)
         }

@@ -75,7 +75,7 @@ pub(super) async fn resume<Db: InboxDatabase>(
 ) -> Option<Outcome> {
     group.members[0].message.history.in_doubt.as_ref()?;
     let resolving = async {
-        let failure = FailureText::new("It was an earlier run, which did not succeed.");
+        let failure = FailureText::new("This happened in an earlier run, which failed.");
         let session = conn.session().await?;
         match in_doubt::resolve(conn, group, session).await? {
             FoundClaim::Ours => Ok(in_doubt::report_committed(conn, group, &failure).await),

@@ -69,8 +69,6 @@ fn outcome_of_timeout<Db: InboxDatabase>(session: &Session<Db>) -> CommitOutcome
     if session.may_have_committed() {
         CommitOutcome::Unknown(timed_out("COMMIT"))
     } else {
-        CommitOutcome::Unproven(timed_out(
-            "a statement that the handler gave up waiting for",
-        ))
+        CommitOutcome::Unproven(timed_out("a statement that the handler abandoned"))
     }
 }

@@ -94,8 +94,8 @@ impl<'a> Fence<'a> {
         };
         match outcome {
             CommitOutcome::Aborted => Failure::bug(format!(
-                "the handler returned Ok although a statement of its had failed, which aborted the transaction ({}); \
-                 return the error, or run what may fail in `tx.savepoint()`",
+                "the handler returned Ok although one of its statements failed, which aborted the transaction ({}); \
+                 return the error, or run statements that may fail in `tx.savepoint()`",
                 self.swallowed
                     .as_deref()
                     .unwrap_or("the error is not known")
@@ -105,8 +105,8 @@ impl<'a> Fence<'a> {
                  released nor rolled back (forgotten with `mem::forget`), or the transaction was ended"
             )),
             CommitOutcome::Garbled => Failure::bug(
-                "the handler left a statement half-read (a COPY), so the database's answers no longer belong to \
-                 their statements; read it to its end",
+                "the handler left a statement half-read (such as a COPY), so the connection is out of sync; read it \
+                 to the end",
             ),
             CommitOutcome::Unproven(error) => {
                 caused_by("the transaction could not be checked before COMMIT", error)

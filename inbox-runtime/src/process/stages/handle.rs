@@ -86,7 +86,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
         Err(Unhandled::Aborted) => {
             tracing::warn!(
                 handler = spec.name,
-                "the handler was cut off by the shutdown and is rolled back"
+                "the shutdown aborted the handler; its transaction is rolled back"
             );
             conn.aborted += 1;
             Abort::Retry(if group.is_single() {

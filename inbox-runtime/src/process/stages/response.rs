@@ -42,14 +42,14 @@ pub(super) async fn recall<Db: InboxDatabase>(
     let (handler, member) = group.first();
     let mut session = conn.session().await?;
     let result = statement(
-        "reading the answer",
+        "reading the stored response",
         session.response(handler.key(member.id)),
     )
     .await?;
     conn.keep(session);
     let Some(result) = result else {
         tracing::error!(
-            "the claim has no answer: another source made it, or its handler committed by itself"
+            "the claim has no stored response; either another source made it, or its handler ran its own COMMIT"
         );
         return Err(member.message.refuse(Reply::Failed));
     };

@@ -85,7 +85,8 @@ fn compare<Db: InboxDatabase>(
             tracing::warn!(
                 consumer = key.consumer,
                 message_id = key.message_id,
-                "the claim was neither made nor is it there (a purge, or a trigger on the table?); trying again"
+                "the claim was not inserted, but does not exist either; a purge or a trigger on the table may have \
+                 removed it. Trying again"
             );
             member.leave(Retry::Infrastructure(None));
             continue;

@@ -61,7 +61,7 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
 /// # Panics
 ///
 /// Each check panics if a message is not processed, has no effect, or has a different effect than the first one.
-#[must_use = "nothing is checked without `.all().await`"]
+#[must_use = "checks do nothing until you call `.all().await`"]
 pub struct Checks<'i, Db: InboxDatabase, Message, Effect> {
     inbox: &'i TestInbox<'i, Db>,
     message: Message,
@@ -102,7 +102,7 @@ where
         trial.send(&process.broker);
         process.work().await;
         trial.send(&process.broker);
-        self.expect(&process, &trial, &baseline, "that came twice")
+        self.expect(&process, &trial, &baseline, "that was delivered twice")
             .await;
     }
 
@@ -130,7 +130,7 @@ where
             &first,
             &trial,
             &baseline,
-            "that reached two processes at once",
+            "that reached two processes concurrently",
         )
         .await;
     }
@@ -171,14 +171,14 @@ where
                 assert!(
                     passed > 0,
                     "no statement could be made to fail, so nothing was checked\n\
-                     help: run statements on `&mut *tx`, or call the other three checks by their names"
+                     help: run statements on `&mut *tx`, or call the other three checks individually"
                 );
                 return;
             };
             assert!(
                 calls(&process.tripwire.take_points()) > calls(&baseline.points),
-                "a handler returned Ok although this had failed: {statement}\n\
-                 help: return the error with `?`, or run what may fail in `tx.savepoint()`"
+                "a handler returned Ok although this statement failed: {statement}\n\
+                 help: return the error with `?`, or run statements that may fail in `tx.savepoint()`"
             );
             let what = format!("that failed once at `{statement}`");
             self.expect(&process, &trial, &baseline, &what).await;
@@ -193,12 +193,12 @@ where
         let process = self.process().await;
         let trial = self.trial(&process).await;
         trial.send(&process.broker);
-        finish(&process, &trial, "that nothing disturbed").await;
+        finish(&process, &trial, "that was delivered normally").await;
         let change = self.change(&trial).await;
         assert!(
             change != 0,
-            "a message was processed, and the effect is still {}\n\
-             help: read a number that every message changes, and give each message an id of its own",
+            "a message was processed, but the effect is still {}\n\
+             help: measure a number that every message changes, and give each message a unique id",
             trial.effect_before
         );
         let points = process.tripwire.take_points();
@@ -210,7 +210,7 @@ where
         let route = process.route(self.inbox.source.as_deref(), &message);
         assert!(
             process.outcome(route, &message).await != Outcome::Processed,
-            "the id of the message {:?} was processed before\nhelp: make it from the number that the closure gets",
+            "the id of the message {:?} was processed before\nhelp: derive the id from the closure's argument",
             message.id.as_deref().unwrap_or_default()
         );
         process.tripwire.take_points();
@@ -236,8 +236,9 @@ where
         let change = self.change(trial).await;
         assert!(
             change == baseline.change,
-            "a message {what} changed the effect by {change}, and an undisturbed one by {}\n\
-             help: only what goes through `tx` happens once; publish with `tx.publish`, and call services in `Steps`",
+            "a message {what} changed the effect by {change}, but a normal delivery changed it by {}\n\
+             help: only changes made through `tx` happen exactly once; publish with `tx.publish`, and call services \
+             in `Steps`",
             baseline.change
         );
     }

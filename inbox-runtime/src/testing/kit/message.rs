@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 pub fn message(id: impl Into<String>, body: &(impl Serialize + ?Sized)) -> Envelope {
     let envelope = Envelope::json(body);
     envelope
-        .unwrap_or_else(|error| panic!("the message cannot be JSON: {error}"))
+        .unwrap_or_else(|error| panic!("the message cannot be serialized as JSON: {error}"))
         .id(id)
 }
 
@@ -68,7 +68,7 @@ impl Published {
     pub fn json<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.envelope.payload).unwrap_or_else(|error| {
             panic!(
-                "what was published to `{}` cannot be decoded: {error}",
+                "the message published to `{}` cannot be decoded: {error}",
                 self.destination
             )
         })

@@ -138,7 +138,8 @@ impl<Db: InboxDatabase> Process<Db> {
             ([route], _) => route,
             ([], Some(route)) if source.is_none() => route,
             _ => panic!(
-                "say which source the message comes from, as in `inbox.source(name).deliver(..)`; they are {}",
+                "the message's source is ambiguous or unknown; select it with `inbox.source(name).deliver(..)`. The \
+                 sources are {}",
                 list(all.iter().map(|route| route.source.as_str()))
             ),
         }
@@ -169,7 +170,7 @@ impl<Db: InboxDatabase> Process<Db> {
             }
             assert!(
                 time_limit.has_time_left(),
-                "the inbox is still at work after {TIME_LIMIT:?}: {health:?}"
+                "the inbox is still busy after {TIME_LIMIT:?}: {health:?}"
             );
             tokio::time::sleep(TICK).await;
         }

@@ -57,7 +57,7 @@ pub(super) fn pool_like<Db: InboxDatabase>(pool: &Pool<Db>) -> Pool<Db> {
 
 pub(super) fn runtime() -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build();
-    runtime.unwrap_or_else(|error| panic!("the test inbox got no runtime: {error}"))
+    runtime.unwrap_or_else(|error| panic!("the test inbox's runtime cannot be started: {error}"))
 }
 
 impl<Db: InboxDatabase> Drop for Setup<'_, Db> {

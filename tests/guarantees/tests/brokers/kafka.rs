@@ -828,7 +828,7 @@ async fn a_retention_shorter_than_the_topics_is_refused_with_both_values() {
     let compacted = TestTopic::on(&brokers, 1, &[("cleanup.policy", "compact")]).await;
     let (builder, _) = inbox(&sandbox, &Scene::new(), compacted.source());
     let error = builder.build().await.unwrap_err().to_string();
-    assert!(error.contains("for ever"), "{error}");
+    assert!(error.contains("forever"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

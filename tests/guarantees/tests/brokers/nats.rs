@@ -498,7 +498,7 @@ async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting
             json!({ "headers_only": true }),
             ["`headers_only`", "no payloads", "without"],
         ),
-        (&forever, json!({}), ["for ever", "`max_age`", "15 days"]),
+        (&forever, json!({}), ["forever", "`max_age`", "15 days"]),
     ] {
         let stream = TestStream::on(&url, stream.clone(), consumer).await;
         let builder = of(&sandbox, &Scene::new()).source("orders", stream.source());

@@ -156,7 +156,7 @@ on_each_database! {
             running.stop().await;
             // A message that is interrupted more often than it has attempts is dead-lettered. That happens on a slow
             // database.
-            let ended = "SELECT message_id FROM inbox_dead_letters WHERE failure LIKE '%ended with their process%'";
+            let ended = "SELECT message_id FROM inbox_dead_letters WHERE failure LIKE '%because the process died%'";
             let given_up = Db::texts(&sandbox.pool, ended).await;
             assert!(given_up.len() < all.len() / 10, "{given_up:?}");
             all.retain(|id| !given_up.contains(id));

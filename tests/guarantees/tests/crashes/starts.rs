@@ -54,7 +54,7 @@ on_each_database! {
             assert_eq!(kills, 5, "the first crash counts too");
             assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
             let text = sandbox.dead_letter_texts().await.remove(0);
-            assert!(text.contains("5 attempts ended with their process"), "{text}");
+            assert!(text.contains("5 attempts ended because the process died"), "{text}");
             let killer = rows(&sandbox, "SELECT count(*) FROM inbox_dead_letters WHERE message_id = 'killer'").await;
             assert_eq!(killer, 1);
             let consumer = Consumer::start(PROGRAM, &orders(&sandbox, &queue));

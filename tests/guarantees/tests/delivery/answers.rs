@@ -280,9 +280,9 @@ async fn handlers_that_do_not_fit_their_peers_are_refused_at_the_start() {
         .register(audit::handler());
     let problems = inbox.build().await.unwrap_err().to_string();
     for problem in [
-        "nobody would get from source `orders`",
+        "source `orders` has no client to receive it",
         "is stored, but",
-        "`id` of its own",
+        "sets the `id` option",
         "several consumers",
     ] {
         assert!(problems.contains(problem), "{problem}: {problems}");

@@ -104,7 +104,7 @@ on_each_database! {
         let mut kept = Vec::new();
         for entry in letters.list(&Filter::new()).await.unwrap().entries {
             assert_eq!((entry.reason.as_str(), entry.consumer.as_deref()), ("collision", Some("billing")));
-            assert!(entry.failure.contains("another payload"), "{}", entry.failure);
+            assert!(entry.failure.contains("different payload"), "{}", entry.failure);
             let shown = letters.get(entry.id).await.unwrap();
             let order: OrderPlaced = serde_json::from_slice(&shown.payload).unwrap();
             kept.push(format!("{}:{}", entry.message_id.unwrap(), order.amount));

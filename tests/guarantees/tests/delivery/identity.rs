@@ -413,7 +413,7 @@ on_each_database! {
         let told = || {
             log.text()
                 .lines()
-                .filter(|line| line.contains("ERROR") && line.contains(&id) && line.contains("another payload"))
+                .filter(|line| line.contains("ERROR") && line.contains(&id) && line.contains("different payload"))
                 .count()
         };
         broker.publish("orders", order(&id));

@@ -212,7 +212,7 @@ where
     stage.deliver("m-2").await;
     assert_eq!(stage.monitor.total().parked, 1);
     let text = stage.monitor.health().fault.unwrap();
-    assert!(text.contains("gave up waiting"), "{text}");
+    assert!(text.contains("the handler abandoned"), "{text}");
     assert_eq!(sandbox.ledger_rows("m-1").await, 0);
     sandbox.assert_stored_once("m-2").await;
     stage.stop().await;

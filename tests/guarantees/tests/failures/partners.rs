@@ -218,7 +218,7 @@ async fn a_limit_for_a_consumer_must_be_possible() {
     assert_eq!(
         builder.build().await.unwrap_err().problems(),
         [
-            r#"consumer_concurrency("biling", 1) names no consumer; the consumers are `billing`"#,
+            r#"consumer_concurrency("biling", 1) names an unknown consumer; the consumers are `billing`"#,
             r#"consumer_concurrency("billing", 0) must be between 1 and the concurrency of 1"#
         ]
     );

@@ -75,8 +75,8 @@ on_each_database! {
             (typed("m-2", "Viewed"), "Ignored"),
             (typed("bad", "Placed"), "DeadLetter(\"no such account"),
             (typed("m-3", "Plcaed"), "only `Placed`; add it to the `on`"),
-            (Envelope::new("{}").id("m-4"), "take only `Placed`; let the producer set the type"),
-            (Envelope::new("{}").message_type("Placed"), "or tell the handler where it is: `id = "),
+            (Envelope::new("{}").id("m-4"), "take only `Placed`; set the type in the producer"),
+            (Envelope::new("{}").message_type("Placed"), "or tell the handler where it is with `id = "),
         ] {
             let outcome = format!("{:?}", inbox.deliver(message).await);
             assert!(outcome.contains(expected), "{expected}: {outcome}");
@@ -151,7 +151,7 @@ on_each_database! {
     async fn a_swallowed_error_is_found_with_its_statement() {
         let (sandbox, calls) = (Db::fresh(2).await, Calls::default());
         let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || sandbox.ledger_total().await)).await;
-        assert!(found.contains("returned Ok although this had failed: UPDATE accounts SET balance = 7"), "{found}");
+        assert!(found.contains("returned Ok although this statement failed: UPDATE accounts SET balance = 7"), "{found}");
     }
 
     mod slow {
@@ -219,7 +219,7 @@ async fn a_source_is_asked_for_and_a_missing_table_is_named() {
     })
     .await;
     let found = panic_of(inbox.deliver(order("m-1"))).await;
-    assert!(found.contains("they are `orders`, `refunds`"), "{found}");
+    assert!(found.contains("sources are `orders`, `refunds`"), "{found}");
     inbox
         .source("orders")
         .deliver_all(["m-1", "m-2", "m-3"].map(order))

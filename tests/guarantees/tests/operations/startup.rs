@@ -123,7 +123,7 @@ on_each_database! {
         let hasty = BrokerInfo::new(capabilities().settle_window(Duration::from_secs(20)).settle_setting("ack_wait"));
         let odd = BrokerInfo::new(capabilities()).problems(["the stream has no name".to_owned()]);
         let findings = [
-            (forever, ["`orders`", "for ever (`max_age`)", "15 days"]),
+            (forever, ["`orders`", "forever (`max_age`)", "15 days"]),
             (hasty, ["20 seconds (`ack_wait`)", "charge", "30 seconds"]),
             (odd, ["`orders`", "the stream", "no name"]),
         ];
@@ -234,9 +234,9 @@ on_each_database! {
         assert_reported(&refused, &["shared_id_space", "`missing`"]);
         assert_reported(&refused, &["two values of type `u8`"]);
         assert_reported(&refused, &["prefetch(0)"]);
-        assert_reported(&refused, &["at most 3 connections", "need 9"]);
+        assert_reported(&refused, &["at most 3 connections", "needs 9"]);
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
-        assert_reported(&refused, &["::from_nowhere`", here, "2s", "maximum (1s)"]);
+        assert_reported(&refused, &["::from_nowhere`", here, "2s", "maximum delay (1s)"]);
         assert_reported(&refused, &["max_conflict_runs(0)"]);
         for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "max_delay_in_memory(", "failure_threshold(", "messages_per_transaction("] {
             assert_reported(&refused, &[limit]);
@@ -250,7 +250,7 @@ on_each_database! {
             assert!(told.count() >= 1, "{words:?} in:\n{refused}");
         }
         if max_concurrency::<Db>().is_some() {
-            assert_reported(&refused, &["concurrency(8)", "at most 1"]);
+            assert_reported(&refused, &["concurrency(8)", "set the concurrency to 1"]);
             assert_reported(&refused, &["::serializable`", here, "isolation serializable"]);
         }
         // The error's text includes every problem.

@@ -198,7 +198,7 @@ on_each_database! {
         let running = start(inbox(&scene, &card, rejects_the_first::handler()).dead_letter_collisions()).await;
         all_acked(&scene.broker).await;
         running.stop().await;
-        assert!(scene.sandbox.dead_letter_texts().await[0].contains("another payload"));
+        assert!(scene.sandbox.dead_letter_texts().await[0].contains("different payload"));
         assert_eq!((card.calls(), scene.sandbox.ledger_total().await), (1, 0));
     }
 
@@ -261,7 +261,7 @@ async fn an_answer_that_the_database_cannot_hold_costs_an_attempt() {
             .await;
     all_acked(&scene.broker).await;
     running.stop().await;
-    assert!(scene.sandbox.dead_letter_texts().await[0].contains("the database takes"));
+    assert!(scene.sandbox.dead_letter_texts().await[0].contains("the database accepts at most"));
 }
 
 /// The message id selects how the handler uses its steps. It has one attempt.

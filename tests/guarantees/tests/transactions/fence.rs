@@ -90,7 +90,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
         let mut words = words;
         if is_shared() && reason == "handler_committed" && self.reasons("m-2").await == [reason] {
             letters = 2;
-            words = &["made the inbox transaction durable itself"];
+            words = &["committed the inbox transaction itself"];
         }
         assert_eq!(self.sandbox.dead_letters().await.len(), letters);
         let text = self.sandbox.dead_letter_texts().await.concat();
@@ -319,7 +319,7 @@ mod on_postgres {
     async fn a_swallowed_error_is_not_taken_for_success() {
         let trial = of([swallow("SELECT 1/0")]).await;
         trial
-            .refused(&["although a statement of its had failed", "division by zero"])
+            .refused(&["although one of its statements failed", "division by zero"])
             .await;
     }
 
@@ -391,10 +391,7 @@ mod on_postgres {
     async fn an_aborted_transaction_begun_after_commit_does_not_hide_the_commit() {
         of([run("COMMIT"), run("BEGIN"), swallow("SELECT 1/0")])
             .await
-            .handler_committed(&[
-                "made the inbox transaction durable itself",
-                "division by zero",
-            ])
+            .handler_committed(&["committed the inbox transaction itself", "division by zero"])
             .await;
     }
 
@@ -429,7 +426,7 @@ mod on_postgres {
             run("SELECT pg_terminate_backend(pg_backend_pid())"),
         ])
         .await
-        .handler_committed(&["made the inbox transaction durable itself"])
+        .handler_committed(&["committed the inbox transaction itself"])
         .await;
     }
 
@@ -443,7 +440,9 @@ mod on_postgres {
         Postgres::run(&sandbox.pool, refuse).await;
         let script = Script::default().always("m-1", [run("COMMIT"), Step::Fail("half done")]);
         let trial = Trial::of(sandbox, script, charge::handler()).await;
-        trial.handler_committed(&["COMMIT of its own"]).await;
+        trial
+            .handler_committed(&["committed the inbox transaction itself"])
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -699,7 +698,7 @@ mod on_mysql {
         let told = MySql::texts(pool, "SELECT last_failure FROM inbox_attempts").await;
         let told = told.concat();
         assert!(
-            told.contains("although a statement of its had failed") || told == "second",
+            told.contains("although one of its statements failed") || told == "second",
             "{told:?}"
         );
         trial.stage.deliver("m-2").await;

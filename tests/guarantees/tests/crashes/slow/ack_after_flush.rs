@@ -302,7 +302,7 @@ async fn a_database_that_flushes_every_commit_refuses_the_option() {
         refused
             .problems()
             .iter()
-            .any(|problem| problem.contains("ack_after_flush() is for PostgreSQL")),
+            .any(|problem| problem.contains("ack_after_flush() requires PostgreSQL")),
         "{refused}"
     );
 }

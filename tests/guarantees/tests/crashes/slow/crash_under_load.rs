@@ -73,7 +73,7 @@ async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
         suspects.len() < 5
             && suspects
                 .iter()
-                .all(|text| text.contains("ended with their process")),
+                .all(|text| text.contains("ended because the process died")),
         "{suspects:?}"
     );
     let messages = messages - i64::try_from(suspects.len()).unwrap();
