@@ -9,7 +9,7 @@ use sqlx::Pool;
 use tokio::sync::Mutex;
 
 use super::validate::check_name;
-use super::{AdminError, DeadLetters, Messages, Outbox, TableStats};
+use super::{AdminError, TableStats};
 use crate::connection::ConnectionGuard;
 use crate::db::{
     AuditEntry, AuditRows, FailureText, Finding, InboxDatabase, InspectOptions, SessionConfig,
@@ -35,7 +35,7 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 ///
 /// # Cancel safety
 ///
-/// You can drop the future of any method, including those of [`DeadLetters`], [`Messages`] and [`Outbox`]. Each
+/// You can drop the future of any method, including those of `DeadLetters`, `Messages` and `Outbox`. Each
 /// transaction either commits or rolls back completely, so a bulk action keeps the changes that it has made so far. The
 /// audit log may then show the action without a result.
 ///
@@ -196,30 +196,6 @@ impl<Db: InboxDatabase> Admin<Db> {
         })
     }
 
-    /// Returns a handle that lists, replays and discards dead letters.
-    #[must_use]
-    pub fn dead_letters(&self) -> DeadLetters<Db> {
-        DeadLetters {
-            admin: self.clone(),
-        }
-    }
-
-    /// Returns a handle that manages waiting messages, blocked ordering keys and processed stored messages.
-    #[must_use]
-    pub fn messages(&self) -> Messages<Db> {
-        Messages {
-            admin: self.clone(),
-        }
-    }
-
-    /// Returns a handle that lists, retries, redirects and discards unsent outbox messages.
-    #[must_use]
-    pub fn outbox(&self) -> Outbox<Db> {
-        Outbox {
-            admin: self.clone(),
-        }
-    }
-
     /// Returns the database's current time, for use with [`Filter::as_of`](super::Filter::as_of).
     ///
     /// # Errors
@@ -231,7 +207,7 @@ impl<Db: InboxDatabase> Admin<Db> {
 
     /// Returns the latest `limit` changes that operators made, newest first.
     ///
-    /// Entries are kept in `inbox_audit` for 90 days. The entry that records a [`Messages::replay`] is kept until you
+    /// Entries are kept in `inbox_audit` for 90 days. The entry that records a `Messages::replay` is kept until you
     /// delete it.
     ///
     /// # Errors

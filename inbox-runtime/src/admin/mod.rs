@@ -25,8 +25,8 @@ pub use handle::{Admin, CheckReport};
 pub use messages::{Messages, ReplayReport};
 pub use outbox::Outbox;
 pub use purge::Expired;
-pub use results::{BulkReport, Page, Progress};
-pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status, TableStats};
+pub use results::{BulkReport, Page, Progress, TableStats};
+pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]
 pub use crate::db::{

@@ -34,7 +34,17 @@ const SUBJECT: &str = "the outbox";
 /// ```
 #[derive(Debug)]
 pub struct Outbox<Db: InboxDatabase> {
-    pub(super) admin: Admin<Db>,
+    admin: Admin<Db>,
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Returns a handle that lists, retries, redirects and discards unsent outbox messages.
+    #[must_use]
+    pub fn outbox(&self) -> Outbox<Db> {
+        Outbox {
+            admin: self.clone(),
+        }
+    }
 }
 
 impl<Db: InboxDatabase> Outbox<Db> {

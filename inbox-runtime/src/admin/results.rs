@@ -1,6 +1,7 @@
 //! Result types that several `Admin` methods share.
 
 use std::fmt;
+use std::time::Duration;
 
 use super::AdminError;
 
@@ -71,4 +72,22 @@ impl fmt::Display for BulkReport {
         let (changed, skipped, failed) = (self.changed, self.skipped, self.errors.len());
         write!(f, "{changed} changed, {skipped} skipped, {failed} failed")
     }
+}
+
+/// The size of one table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TableStats {
+    /// The table's name, without its schema.
+    pub name: String,
+    /// The number of rows. Above 100,000 this is the database's estimate.
+    pub rows: u64,
+    /// The size in bytes, including indexes.
+    pub bytes: u64,
+    /// The age of the oldest row that is kept only because of its retention.
+    pub oldest: Option<Duration>,
+    /// The longest retention that an inbox has recorded for this table.
+    pub retention: Option<Duration>,
+    /// How long the oldest row has been due for purging, or `None` if the retention is unknown.
+    pub purge_lag: Option<Duration>,
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
@@ -91,24 +91,6 @@ pub enum ProcessState {
     Stopped,
     /// The process stopped reporting without shutting down. It was killed, is frozen, or cannot reach the database.
     Silent,
-}
-
-/// The size of one table.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TableStats {
-    /// The table's name, without its schema.
-    pub name: String,
-    /// The number of rows. Above 100,000 this is the database's estimate.
-    pub rows: u64,
-    /// The size in bytes, including indexes.
-    pub bytes: u64,
-    /// The age of the oldest row that is kept only because of its retention.
-    pub oldest: Option<Duration>,
-    /// The longest retention that an inbox has recorded for this table.
-    pub retention: Option<Duration>,
-    /// How long the oldest row has been due for purging, or `None` if the retention is unknown.
-    pub purge_lag: Option<Duration>,
 }
 
 impl<Db: InboxDatabase> Admin<Db> {

@@ -55,7 +55,7 @@ const CONDITIONS: &[&str] = &[
 /// ```
 #[derive(Debug)]
 pub struct DeadLetters<Db: InboxDatabase> {
-    pub(super) admin: Admin<Db>,
+    admin: Admin<Db>,
 }
 
 /// The result of replaying a dead letter.
@@ -68,6 +68,16 @@ pub enum ReplayOutcome {
     AlreadyQueued,
     /// The message was already processed. Nothing was changed.
     Duplicate,
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Returns a handle that lists, replays and discards dead letters.
+    #[must_use]
+    pub fn dead_letters(&self) -> DeadLetters<Db> {
+        DeadLetters {
+            admin: self.clone(),
+        }
+    }
 }
 
 impl<Db: InboxDatabase> DeadLetters<Db> {

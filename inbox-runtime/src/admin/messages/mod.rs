@@ -51,7 +51,17 @@ pub(super) const STORED: &[&str] = &[
 /// ```
 #[derive(Debug)]
 pub struct Messages<Db: InboxDatabase> {
-    pub(super) admin: Admin<Db>,
+    admin: Admin<Db>,
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Returns a handle that manages waiting messages, blocked ordering keys and processed stored messages.
+    #[must_use]
+    pub fn messages(&self) -> Messages<Db> {
+        Messages {
+            admin: self.clone(),
+        }
+    }
 }
 
 impl<Db: InboxDatabase> Messages<Db> {
