@@ -186,7 +186,8 @@ impl Action {
 impl From<Expired> for Confirmation {
     fn from(expired: Expired) -> Self {
         let (count, more) = (expired.rows, or_more(expired.is_capped));
-        let mut text = format!("purge {count}{more} rows that are older than their retention");
+        let rows = if count == 1 { "row" } else { "rows" };
+        let mut text = format!("purge {count}{more} expired {rows}");
         if let Some(time) = expired.claim_retention {
             text += &format!(" (claims: {})", format::span(time));
         }

@@ -139,7 +139,7 @@ on_each_database! {
         assert_eq!((number("purge_lag") / 86_400.0).round(), 5.0);
         assert!(number("size") > 0.0 && (number("steady_state") / number("size") - 0.75).abs() < 0.01, "{claims}");
 
-        assert!(inbox(url, "purge", 1).await.contains("purge 1 rows that are older than their retention (claims: 15 days)"));
+        assert!(inbox(url, "purge", 1).await.contains("purge 1 expired row (claims: 15 days)"));
         assert_eq!(asked(url, "purge --yes", 0).await["changed"], 1);
         assert_eq!(scene.sandbox.claims("loud-1").await, 1);
         Db::run(pool, "DELETE FROM inbox_consumers").await;
