@@ -69,7 +69,7 @@ fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::sqlite::migrate::migrate;
+    use crate::db::database::Storage as _;
     use inbox_core::Tables;
 
     async fn plan(conn: &mut SqliteConnection, statement: &str) -> Vec<String> {
@@ -84,7 +84,7 @@ mod tests {
     async fn expired_rows_are_found_by_the_index_on_their_time() {
         let mut conn = SqliteConnection::connect("sqlite::memory:").await.unwrap();
         let tables = Tables::default();
-        migrate(&mut conn, &tables).await.unwrap();
+        Sqlite::migrate(&mut conn, &tables).await.unwrap();
         let tables = TableNames::new::<Sqlite>(&tables, "main");
         for (rows, index) in [
             (
