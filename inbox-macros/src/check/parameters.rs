@@ -90,7 +90,7 @@ fn check_any_role(parameter: &PatType, diag: &mut Diagnostics) {
         diag.push(
             Diagnostic::new(
                 opaque,
-                "`impl Trait` makes the handler generic: the runtime needs one concrete type",
+                "`impl Trait` makes the handler generic: the inbox needs one concrete type",
             )
             .help("name the type"),
         );
@@ -248,7 +248,7 @@ fn not_borrowed(second: &PatType) -> Diagnostic {
         let what = match borrowed {
             Some(_) => "the transaction must be borrowed mutably",
             None => {
-                "the transaction must be borrowed: it is committed by the runtime after the handler returns"
+                "the transaction must be borrowed: it is committed by the inbox after the handler returns"
             }
         };
         let ours = match types::looks_like_ours(ty) {

@@ -67,7 +67,7 @@ fn modifiers(signature: &Signature, diag: &mut Diagnostics) {
         diag.push(
             Diagnostic::new(
                 unsafety,
-                "an inbox handler cannot be `unsafe`: the runtime calls it",
+                "an inbox handler cannot be `unsafe`: the inbox calls it",
             )
             .help("put the unsafe part in a block"),
         );
@@ -118,7 +118,7 @@ fn generics(signature: &Signature, diag: &mut Diagnostics) {
     } else {
         Diagnostic::new(
             brackets,
-            "an inbox handler cannot be generic: the runtime needs one concrete message type",
+            "an inbox handler cannot be generic: the inbox needs one concrete message type",
         )
         .help("write one handler per message type around a generic helper")
     };
@@ -182,7 +182,7 @@ fn output<'f>(signature: &'f Signature, diag: &mut Diagnostics) -> Option<&'f Ty
         diag.push(
             Diagnostic::new(
                 opaque,
-                "an inbox handler cannot return `impl Trait`: the runtime has to name the type",
+                "an inbox handler cannot return `impl Trait`: the inbox has to name the type",
             )
             .help("name the error type, e.g. `-> Result<(), HandlerError>`"),
         );

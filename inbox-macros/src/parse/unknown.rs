@@ -66,11 +66,11 @@ pub(crate) fn remedy(unknown: &str) -> String {
         return r#"write `id = ".."` for the message id, or `order_by = ".."` for the ordering key"#.to_owned();
     }
     if SUBSCRIPTION.contains(&word) {
-        return r#"the subscription belongs to the runtime builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#
+        return r#"the subscription belongs to the inbox builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#
             .to_owned();
     }
     if let Some((_, method)) = BUILDER_SETTINGS.iter().find(|(name, _)| *name == word) {
-        return format!("this belongs to the runtime builder: `.{method}`");
+        return format!("this belongs to the inbox builder: `.{method}`");
     }
     for whole in OPTIONS {
         if let Some(part) = named(whole.parts, word) {

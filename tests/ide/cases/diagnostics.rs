@@ -145,7 +145,7 @@ async fn charge(order: OrderPlaced) -> Result<(), HandlerError> {
         text: r#"
 #[inbox_handler(consumer = "billing")]
 async fn charge(order: OrderPlaced, tx: Tx<Postgres>) -> Result<(), HandlerError> {
-                                        ^^ the transaction must be borrowed: it is committed by the runtime after the handler returns
+                                        ^^ the transaction must be borrowed: it is committed by the inbox after the handler returns
     Ok(())
 }
 "#,

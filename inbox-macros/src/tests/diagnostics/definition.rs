@@ -130,7 +130,7 @@ fn all_mistakes_are_reported_in_source_order() {
             ),
             ("the message is passed by value", "remove the `&`", "&O"),
             (
-                "the transaction must be borrowed: it is committed by the runtime after the handler returns",
+                "the transaction must be borrowed: it is committed by the inbox after the handler returns",
                 "`tx: &mut Tx<Postgres>`",
                 "Tx<Postgres>",
             ),

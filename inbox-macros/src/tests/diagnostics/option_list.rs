@@ -130,7 +130,7 @@ fn options_are_written_with_an_equals_sign() {
 
 #[test]
 fn unknown_options_are_explained() {
-    let of_builder = r#"the subscription belongs to the runtime builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#;
+    let of_builder = r#"the subscription belongs to the inbox builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#;
     let consumer = r#"use `consumer = "billing"`"#;
     assert_options(&[
         (
@@ -219,7 +219,7 @@ fn unknown_options_are_explained() {
                 ),
                 (
                     "unknown option `concurrency`",
-                    "this belongs to the runtime builder: `.concurrency(4)`",
+                    "this belongs to the inbox builder: `.concurrency(4)`",
                     "concurrency",
                 ),
                 ("unknown option `a-b`", OPTIONS, "a-b"),
@@ -311,7 +311,7 @@ fn words_for_the_order_the_batch_and_the_own_transaction() {
             r#"consumer = "x", routing_key = "a""#,
             &[(
                 "unknown option `routing_key`",
-                r#"the subscription belongs to the runtime builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#,
+                r#"the subscription belongs to the inbox builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#,
                 "routing_key",
             )],
         ),

@@ -14,12 +14,12 @@ fn parameters_are_reported_from_left_to_right() {
             ),
             ("the message is passed by value", "remove the `&`", "&M"),
             (
-                "the transaction must be borrowed: it is committed by the runtime after the handler returns",
+                "the transaction must be borrowed: it is committed by the inbox after the handler returns",
                 "`tx: &mut Tx<P>`",
                 "Tx<P>",
             ),
             (
-                "`impl Trait` makes the handler generic: the runtime needs one concrete type",
+                "`impl Trait` makes the handler generic: the inbox needs one concrete type",
                 "name the type",
                 "impl Send",
             ),
@@ -60,7 +60,7 @@ fn parameters_have_roles_by_position() {
         (
             "async fn f(m: M, tx: Tx<Postgres>) -> R {}",
             &[(
-                "the transaction must be borrowed: it is committed by the runtime after the handler returns",
+                "the transaction must be borrowed: it is committed by the inbox after the handler returns",
                 "`tx: &mut Tx<Postgres>`",
                 "Tx<Postgres>",
             )],

@@ -64,7 +64,7 @@ fn modifiers_are_checked() {
         ),
         (
             "async unsafe fn",
-            "an inbox handler cannot be `unsafe`: the runtime calls it",
+            "an inbox handler cannot be `unsafe`: the inbox calls it",
             "put the unsafe part in a block",
             "unsafe",
         ),
@@ -105,9 +105,9 @@ fn modifiers_are_checked() {
 
 #[test]
 fn handlers_are_not_generic() {
-    let generic = "an inbox handler cannot be generic: the runtime needs one concrete message type";
+    let generic = "an inbox handler cannot be generic: the inbox needs one concrete message type";
     let helper = "write one handler per message type around a generic helper";
-    let opaque = "`impl Trait` makes the handler generic: the runtime needs one concrete type";
+    let opaque = "`impl Trait` makes the handler generic: the inbox needs one concrete type";
     assert_items(&[
         (
             "async fn f<T>(m: T, tx: &mut Tx<P>) -> R {}",
@@ -185,7 +185,7 @@ fn methods_are_not_handlers() {
 #[test]
 fn the_return_type_is_named() {
     let must = "an inbox handler must return `Result<(), E>`";
-    let opaque = "an inbox handler cannot return `impl Trait`: the runtime has to name the type";
+    let opaque = "an inbox handler cannot return `impl Trait`: the inbox has to name the type";
     let name_it = "name the error type, e.g. `-> Result<(), HandlerError>`";
     let parameters = "(m: M, tx: &mut Tx<P>)";
     for (output, headline, help, at) in [
