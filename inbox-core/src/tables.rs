@@ -119,7 +119,9 @@ impl Tables {
         self
     }
 
-    /// Names all tables `{prefix}_processed`, `{prefix}_outbox` and so on, for a second inbox in the same schema.
+    /// Sets the prefix of all table names, so that a second inbox can use the same schema.
+    ///
+    /// The tables are then named `{prefix}_processed`, `{prefix}_outbox` and so on.
     ///
     /// The prefix can have up to 35 bytes. It replaces a name that was set with [`processed`](Self::processed).
     ///

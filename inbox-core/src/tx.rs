@@ -20,7 +20,7 @@ use crate::tables::Tables;
 ///
 /// `&mut Tx<Db>` is an sqlx executor, so pass `&mut *tx` to any query. `Tx` also dereferences to the connection.
 ///
-/// A handler cannot commit the transaction. The runtime commits when the handler returns `Ok`, and rolls back when it
+/// A handler cannot commit the transaction. The inbox commits when the handler returns `Ok`, and rolls back when it
 /// returns `Err`, panics or times out.
 ///
 /// In a unit test, create a transaction with [`Tx::begin`].
@@ -124,7 +124,7 @@ impl<Db: Database> Tx<Db> {
         })
     }
 
-    /// Not available: the runtime commits.
+    /// Not available: the inbox commits.
     #[doc(hidden)]
     pub fn commit(&mut self) -> Ready<sqlx::Result<()>>
     where
@@ -226,7 +226,7 @@ impl<Db: Database> fmt::Debug for Tx<Db> {
     }
 }
 
-/// The runtime's handle to a [`Tx`], with the operations that a handler must not use.
+/// The inbox's handle to a [`Tx`], with the operations that a handler must not use.
 #[derive(Debug)]
 pub struct WorkerTx<Db: Database>(Tx<Db>);
 
@@ -294,7 +294,7 @@ impl<Db: Database> WorkerTx<Db> {
 
 /// The error of the last statement that used [`Tx`] as its executor.
 ///
-/// Wrappers such as `anyhow::Error` can hide a database error from the source chain. This copy lets the runtime
+/// Wrappers such as `anyhow::Error` can hide a database error from the source chain. This copy lets the inbox
 /// classify the failure anyway.
 #[derive(Debug, Default)]
 pub(crate) struct LastError(Option<(ErrorClass, String)>);

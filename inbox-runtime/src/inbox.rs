@@ -20,7 +20,9 @@ use crate::outbox::Relay;
 use crate::process::{Context, Registered};
 use crate::stored::{Leaser, Poller, listen, run_store};
 
-/// A service's message processor, which receives messages from sources and runs their handlers exactly once.
+/// A service's message processor, which receives messages from sources and runs their handlers.
+///
+/// A handler may run more than once for a message, but its changes are committed only once.
 ///
 /// Create one with [`Inbox::builder`]. Then either call [`run_until`](Self::run_until) to consume from its sources, or
 /// pass it messages with [`process`](Self::process).
@@ -58,10 +60,12 @@ pub struct Inbox<Db: InboxDatabase> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// Deliveries that were nacked because they had not started, were waiting for a retry, or shared a transaction
-    /// with an aborted handler. Each counts once for every consumer that had not finished it.
+    /// The number of deliveries that were returned to the broker (nacked).
+    ///
+    /// These had not started, were waiting for a retry, or shared a transaction with an aborted handler. A delivery
+    /// that two consumers had not finished counts twice.
     pub nacked: usize,
-    /// Handlers that were still running when the shutdown timeout expired, and were rolled back.
+    /// The number of handlers that were still running when the shutdown timeout expired, and were rolled back.
     pub aborted: usize,
 }
 
@@ -94,8 +98,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
     ///
     /// Claims, attempts and dead letters work as they do for a source, with these differences:
     ///
-    /// - The message is never parked. Until every consumer has finished, the outcome is `Retry`, even when the database
-    ///   is unavailable. Consumers that have finished skip the message on the next call.
+    /// - The message is never [parked](crate::guide::glossary). Until every consumer has finished, the outcome is
+    ///   `Retry`, even when the database is unavailable. Consumers that have finished skip the message on the next
+    ///   call.
     /// - The caller controls concurrency and order. Each call holds one connection of the pool, and on SQLite calls
     ///   take turns. The [circuit breaker](crate::CircuitBreaker) and [pausing](Admin::pause) do not apply.
     /// - The purge, replays of dead letters and the relay need [`run_until`](Self::run_until) in some process, or the

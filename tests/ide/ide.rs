@@ -115,7 +115,7 @@ mod slow {
                 found.and_then(|found| is(&text, &found)),
             );
         }
-        println!("answered after {:.1?}", begin.elapsed());
+        println!("responded after {:.1?}", begin.elapsed());
         report.finish();
     }
 }

@@ -1,6 +1,6 @@
 // Sends webhooks that the senders' own libraries have signed: node send.mjs SENDER URL SECRET
 //
-// Each is sent twice and must be accepted twice; a forgery of it must be refused. Prints [id, type, body] for each.
+// Each is sent twice and must be accepted twice; a forgery of it must be rejected. Prints [id, type, body] for each.
 // The tests that run this are in tests/guarantees/tests/brokers/senders.rs.
 
 import assert from "node:assert/strict";

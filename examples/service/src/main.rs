@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     configure(pool, &broker)
         .migrate_on_start()
         .build()
-        .await? // lists every configuration problem at once, before the first message
+        .await? // reports all configuration problems before the first message
         .run_until(shutdown_signal()) // Ctrl-C or SIGTERM
         .await;
     Ok(())

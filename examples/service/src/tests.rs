@@ -12,13 +12,13 @@ async fn an_order_is_charged_once(pool: PgPool) -> sqlx::Result<()> {
     assert_eq!(inbox.deliver(order(0)).await, Outcome::Processed);
     assert_eq!(inbox.deliver(order(0)).await, Outcome::Duplicate);
 
-    // A duplicate, two copies at once, a crash at each fail point, each statement failing.
+    // Checks that each order adds one row despite duplicates, crashes and SQL errors.
     let charges = || sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&pool);
     inbox.checks(order, charges).all().await;
     Ok(())
 }
 
-// Fails if a consumer is renamed, or if its subscriptions or id rules change.
+// Fails if a consumer is renamed, receives different messages, or reads ids from another place.
 #[tokio::test]
 async fn the_manifest_is_unchanged() -> sqlx::Result<()> {
     let pool = PgPool::connect_lazy("postgres://unused")?;

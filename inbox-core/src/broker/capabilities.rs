@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::reply::Peer;
 
-/// The properties of a broker that determine how the runtime retries, delays and orders its deliveries.
+/// The properties of a broker that determine how the inbox retries, delays and orders its deliveries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
@@ -14,7 +14,7 @@ pub struct Capabilities {
     /// The maximum delay that the broker can apply to a redelivery.
     ///
     /// The adapter must support every delay from zero to this value, and rounds up if the broker only has fixed
-    /// intervals. If this is `None`, the runtime delays or parks the message itself.
+    /// intervals. If this is `None`, the inbox keeps the message in memory or in the database until it is due.
     pub max_delay: Option<Duration>,
     /// Whether a nack counts toward a limit at which the broker drops or moves the message.
     pub counts_nacks: bool,
@@ -139,7 +139,7 @@ impl Capabilities {
         self
     }
 
-    /// Sets the broker's name for the redelivery window.
+    /// Sets the name of the broker setting that limits how late a message can be redelivered.
     #[must_use]
     pub const fn redelivery_setting(mut self, name: &'static str) -> Self {
         self.redelivery_setting = Some(name);
@@ -194,10 +194,10 @@ pub struct BrokerInfo {
     /// Broker settings that would cause messages to be lost or not consumed.
     ///
     /// Each entry names the setting, its value and the remedy. Do not list problems that follow from the capabilities,
-    /// because the runtime checks those itself.
+    /// because the inbox checks those itself.
     pub problems: Vec<String>,
     /// Risky settings that may be intentional, and settings that could not be checked. Warnings do not prevent startup.
-    /// The runtime logs each one when it first appears.
+    /// The inbox logs each one when it first appears.
     pub warnings: Vec<String>,
 }
 

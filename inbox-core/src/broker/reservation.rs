@@ -13,7 +13,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Creates a reservation.
+    /// Creates a reservation for a broker resource that two sources must not share.
     ///
     /// `broker` identifies the broker. It is never displayed, so it may contain credentials. `description` completes
     /// the sentence "the sources `a` and `b` share ...", and should name the resource, the consequence and the remedy.

@@ -11,14 +11,14 @@ use crate::error::BoxError;
 ///
 /// # Settling in batches
 ///
-/// The runtime settles all deliveries of a transaction in one call, and several workers call concurrently. The adapter
+/// The inbox settles all deliveries of a transaction in one call, and several workers call concurrently. The adapter
 /// chooses which requests to send to the broker, subject to these rules:
 ///
 /// 1. **Settle a delivery only after its token was passed to a call.** A cumulative request may cover only deliveries
 ///    from this call or earlier ones. It must stop before the first delivery that is still in flight.
 /// 2. **Accept any order.** The dispositions of a call are not sorted, and may have gaps.
 /// 3. **Build and send each request atomically.** No other call may intervene between deciding which deliveries a
-///    request covers and fixing its position on the wire. The runtime may also drop the future when its timeout
+///    request covers and fixing its position on the wire. The inbox may also drop the future when its timeout
 ///    expires. Each delivery must then either have been sent or still count as unsettled.
 /// 4. **Return one result per disposition,** in the same order. `Ok` means that the caller has nothing left to do. It
 ///    does not guarantee that the message will not be redelivered.
@@ -48,7 +48,7 @@ pub trait Settle: Send + Sync {
 
     /// Records the reply for a waiting [`Peer`](crate::Peer).
     ///
-    /// The runtime settles the delivery afterward. Send the reply together with that ack or nack, never before it. If a
+    /// The inbox settles the delivery afterward. Send the reply together with that ack or nack, never before it. If a
     /// delivery gets several replies, send any one of them. This method is never called if the peer is a broker.
     fn reply(&self, token: &SettleToken, reply: Reply) {
         let _ = (token, reply);
@@ -56,7 +56,7 @@ pub trait Settle: Send + Sync {
 
     /// Returns `true` if the assignment is known to have ended.
     ///
-    /// The runtime then starts no more of its deliveries, because they cannot be settled and will be redelivered.
+    /// The inbox then starts no more of its deliveries, because they cannot be settled and will be redelivered.
     fn is_gone(&self) -> bool {
         false
     }
@@ -64,7 +64,7 @@ pub trait Settle: Send + Sync {
     /// Returns `true` if this delivery is known to be revoked, even if its assignment is still active.
     ///
     /// For example, its partition moved to another member of the group, or its [client](crate::Peer::Client) stopped
-    /// waiting. The runtime calls this before starting a delivery, and neither starts nor settles a revoked one.
+    /// waiting. The inbox calls this before starting a delivery, and neither starts nor settles a revoked one.
     fn is_revoked(&self, token: &SettleToken) -> bool {
         let _ = token;
         self.is_gone()

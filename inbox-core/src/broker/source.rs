@@ -15,13 +15,13 @@ use crate::message::IdSource;
 
 /// A source of messages, such as a queue, topic or stream.
 ///
-/// A `Source` only holds configuration, and [`Source::open`] connects. Whenever an [`Assignment`] ends, the runtime
+/// A `Source` only holds configuration, and [`Source::open`] connects. Whenever an [`Assignment`] ends, the inbox
 /// opens the source again, with backoff. An adapter must therefore report a lost connection instead of reconnecting.
 ///
 /// # The contract of an adapter
 ///
 /// An adapter implements this trait, [`Deliveries`] and [`Settle`]. It reports the broker's behavior, and leaves
-/// storing messages and all decisions about them to the runtime. The `inbox-conformance` crate tests an adapter against
+/// storing messages and all decisions about them to the inbox. The `inbox-conformance` crate tests an adapter against
 /// a real broker.
 ///
 /// **Never ack automatically.** Only [`Disposition::Ack`](crate::Disposition::Ack) may remove a message from the
@@ -32,12 +32,12 @@ use crate::message::IdSource;
 /// **Expect explicit nacks.** Many brokers do not redeliver an unacknowledged message while the connection is open. The
 /// runtime therefore acks each delivery, nacks it, or retries it from memory. It nacks only if the broker supports a
 /// [delay](Capabilities::max_delay), when half of the [settle window](Capabilities::settle_window) has passed, or at
-/// shutdown. If the broker [counts nacks](Capabilities::counts_nacks), the runtime does not nack because of an outage
+/// shutdown. If the broker [counts nacks](Capabilities::counts_nacks), the inbox does not nack because of an outage
 /// or because a copy is in flight elsewhere. A nack is never a rejection. The inbox stores its own dead letters, so the
 /// adapter must never tell the broker to drop or move a message.
 ///
 /// **Report delivery limits.** A broker's delivery count also increases when a connection drops, so it is never
-/// compared with `max_attempts`. The runtime uses the count and the [`redelivered`](Delivery::redelivered) flag only to
+/// compared with `max_attempts`. The inbox uses the count and the [`redelivered`](Delivery::redelivered) flag only to
 /// detect messages that may have crashed a process. If such redeliveries can reach a limit of the broker, report that
 /// limit as a problem in [`inspect`](Self::inspect).
 ///
@@ -45,7 +45,7 @@ use crate::message::IdSource;
 /// later one. A delivery tag is not a valid token, because tags restart on each channel. Use a process-wide counter,
 /// for example, or a position in a log, which always refers to the same record.
 ///
-/// **Leave reconnecting to the runtime.** When the assignment is lost, [`Deliveries::next`] must return an error, even
+/// **Leave reconnecting to the inbox.** When the assignment is lost, [`Deliveries::next`] must return an error, even
 /// if the prefetch limit is reached, and yield nothing afterward. Turn off the client library's automatic recovery, or
 /// report the end of its session. From then on, [`Settle::settle`] returns
 /// [`SettleError::Gone`](crate::SettleError::Gone) and [`Settle::is_gone`] returns `true`, so that queued deliveries
@@ -53,17 +53,17 @@ use crate::message::IdSource;
 ///
 /// **Respect the prefetch limit.** An assignment must never have more than `prefetch` unsettled deliveries, across all
 /// partitions. If the client library fetches more, hold them back. If the broker expects regular polling, keep polling
-/// while the runtime takes no deliveries.
+/// while the inbox takes no deliveries.
 ///
 /// **Send heartbeats.** If the broker has a [lease](Capabilities::lease), renew it for every unsettled delivery from a
 /// background task, at least three times per lease period. Stop when the assignment ends, so that the messages of a
 /// dead process are redelivered.
 ///
-/// **Yield each message once for all consumers.** The runtime runs every consumer and settles the delivery when the
+/// **Yield each message once for all consumers.** The inbox runs every consumer and settles the delivery when the
 /// last one finishes. If any of them parked or dead-lettered the message, the delivery is eventually acked and never
 /// nacked.
 ///
-/// **Leave ordering to the runtime.** If the source sets [`orders_by_key`](Capabilities::orders_by_key), messages with
+/// **Leave ordering to the inbox.** If the source sets [`orders_by_key`](Capabilities::orders_by_key), messages with
 /// the same [`Envelope::key`](crate::Envelope::key) run sequentially within the process. A failure breaks this order:
 /// later messages overtake one that is waiting for a retry, and most brokers reorder a nacked message.
 ///
@@ -101,7 +101,7 @@ pub trait Source: Send + Sync + 'static {
 
     /// Reads the broker's settings, such as its retention, without changing them.
     ///
-    /// The runtime calls this when the inbox is built, where a problem fails the build. It calls it again before each
+    /// The inbox calls this method during `build()`, where a problem fails the build. It calls it again before each
     /// [`open`](Self::open), where a problem keeps the source closed until it is fixed. The default implementation
     /// returns [`capabilities`](Self::capabilities) without contacting the broker.
     ///
@@ -120,11 +120,11 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Returns an error if the source cannot be opened. The runtime logs it and retries.
+    /// Returns an error if the source cannot be opened. The inbox logs it and retries.
     ///
     /// # Cancel safety
     ///
-    /// Implementations must be cancel safe. The runtime may drop the future at any await point.
+    /// Implementations must be cancel safe. The inbox may drop the future at any await point.
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError>;
 }
 
@@ -149,7 +149,7 @@ impl fmt::Debug for Assignment {
 pub trait Deliveries: Send {
     /// Returns the next delivery, or `None` if the assignment ended normally.
     ///
-    /// Waits while `prefetch` deliveries are unsettled. The runtime still calls it then, in order to notice a lost
+    /// Waits while `prefetch` deliveries are unsettled. The inbox still calls it then, in order to notice a lost
     /// assignment.
     ///
     /// # Errors

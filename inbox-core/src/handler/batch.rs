@@ -27,7 +27,7 @@ use crate::message::MessageId;
 /// struct Payment { account: i64, cents: i64 }
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// // The runtime creates batches. In a unit test, collect one from ids and messages.
+/// // The inbox creates batches. In a unit test, collect one from ids and messages.
 /// let payments: Batch<Payment> = [
 ///     (MessageId::new("p-1")?, Payment { account: 7, cents: 100 }),
 ///     (MessageId::new("p-2")?, Payment { account: 8, cents: 250 }),
@@ -87,7 +87,7 @@ impl<M> Batch<M> {
         self.0.len()
     }
 
-    /// Returns `true` if the batch has no messages. The runtime never passes an empty batch to a handler.
+    /// Returns `true` if the batch has no messages. The inbox never passes an empty batch to a handler.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

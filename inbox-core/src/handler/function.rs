@@ -1,4 +1,4 @@
-//! The trait through which the runtime calls a handler.
+//! The trait through which the inbox calls a handler.
 
 use std::fmt;
 use std::future::Future;
@@ -17,7 +17,7 @@ use crate::tx::Tx;
 pub type HandlerFuture<'a> =
     Pin<Box<dyn Future<Output = Result<Option<Response>, CallError>> + Send + 'a>>;
 
-/// A message handler that the runtime can call.
+/// A message handler that the inbox can call.
 ///
 /// [`macro@crate::inbox_handler`] creates a [`HandlerFn`], which implements this trait. Implement it yourself to write
 /// a handler without the attribute.
@@ -45,7 +45,7 @@ pub trait Handler: Send + Sync + 'static {
         tx: &'a mut Tx<Self::Db>,
     ) -> HandlerFuture<'a>;
 
-    /// Calls a handler that [has steps](HandlerSpec::has_steps). The runtime uses this instead of [`call`](Self::call).
+    /// Calls a handler that [has steps](HandlerSpec::has_steps). The inbox uses this instead of [`call`](Self::call).
     fn call_with_steps(
         &self,
         incoming: &[Incoming<'_>],

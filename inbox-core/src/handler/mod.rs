@@ -1,4 +1,4 @@
-//! Handlers: their options, their parameters, and how the runtime calls them.
+//! Handlers: their options, their parameters, and how the inbox calls them.
 
 mod batch;
 mod decode;

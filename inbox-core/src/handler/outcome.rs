@@ -73,7 +73,7 @@ impl<E: Into<HandlerError>> IntoHandlerError for E {}
     note = "store a value through `tx` and return `Ok(())`; only the handler of an idempotent endpoint returns a value, as `Result<Response, E>`"
 )]
 pub trait HandlerOutcome {
-    /// Converts the handler's return value into the result that the runtime expects.
+    /// Converts the handler's return value into the result that the inbox expects.
     ///
     /// # Errors
     ///

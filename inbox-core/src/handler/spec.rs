@@ -62,7 +62,7 @@ pub struct HandlerSpec {
     pub mode: Mode,
     /// Whether a dead letter blocks later stored messages with the same ordering key. By default, it does.
     pub on_dead_letter: OnDeadLetter,
-    /// Where a stored message's due time comes from. If this is `None`, every message is due immediately.
+    /// The header or payload field that holds the earliest time at which a stored message may run, if any.
     pub not_before: Option<NotBefore>,
     /// Whether the handler takes [`Steps`](crate::Steps) instead of a transaction. If so, it gets one message at a
     /// time.
@@ -193,7 +193,9 @@ impl HandlerSpec {
         self
     }
 
-    /// Sets where a message's due time comes from. By default, messages are due immediately.
+    /// Sets the header or payload field that holds the earliest time at which a message may run.
+    ///
+    /// By default, messages run immediately.
     ///
     /// Requires [`Mode::Stored`].
     #[must_use]

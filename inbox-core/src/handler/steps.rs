@@ -178,7 +178,7 @@ impl<Db: Database> Steps<Db> {
 
     /// Ends the steps and begins the transaction, which contains the message's claim.
     ///
-    /// The runtime commits the transaction when the handler returns `Ok`.
+    /// The inbox commits the transaction when the handler returns `Ok`.
     ///
     /// If a copy of the message was processed in the meantime, or the database is unavailable, this method does not
     /// return and the handler is dropped. In the second case, the next attempt reuses the stored results.

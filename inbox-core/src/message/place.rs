@@ -61,7 +61,7 @@ impl fmt::Display for OrderBy {
     }
 }
 
-/// The place from which a stored handler reads a message's due time.
+/// The header or payload field that holds a stored message's *due time*, the earliest time at which it may run.
 ///
 /// [`Envelope::not_before`](crate::Envelope::not_before) lists the accepted time formats. `Display` uses the
 /// attribute's syntax, such as `header:x-not-before`.

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::{Admin, AdminError};
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
 
-/// A consumer's retention, id rules and pause state. Returned by [`Admin::consumers`].
+/// A consumer's retention, [id rules](crate::guide::glossary) and pause state. Returned by [`Admin::consumers`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerRecord {

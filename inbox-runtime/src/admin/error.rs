@@ -69,7 +69,7 @@ pub enum AdminError {
         /// The id of the conflicting dead letter.
         other: i64,
     },
-    /// The dead letter was reopened or replayed while it was being discarded.
+    /// While the dead letter was being discarded, it was replayed or its message failed again.
     #[error(
         "dead letter {id} was reopened or replayed while it was being discarded; check it and try again"
     )]

@@ -161,7 +161,8 @@ impl<Db: InboxDatabase> Admin<Db> {
 
     /// Runs the startup checks on a database, as an inbox with default settings would.
     ///
-    /// The tables do not have to exist. Missing tables are listed in the report as problems.
+    /// The tables do not have to exist. Missing tables are listed in the report as problems. Set
+    /// `behind_transaction_pooler` if `pool` connects through a pooler in transaction mode, such as `PgBouncer`.
     ///
     /// # Errors
     ///
@@ -172,7 +173,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// ```no_run
     /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, Tables};
     /// # async fn example<Db: InboxDatabase>(pool: sqlx::Pool<Db>) -> Result<(), AdminError> {
-    /// let report = Admin::<Db>::check(&pool, &Tables::default(), false).await?;
+    /// let behind_pooler = false;
+    /// let report = Admin::<Db>::check(&pool, &Tables::default(), behind_pooler).await?;
     /// for problem in &report.problems {
     ///     eprintln!("{problem}");
     /// }

@@ -433,7 +433,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets how long a lease on a stored message, a parked message or a step lasts unless it is renewed.
+    /// Sets how long a lease on a stored message, a [parked](crate::guide::glossary) message or a step lasts unless it
+    /// is renewed.
     ///
     /// A process renews its leases three times per period, so a handler can run for much longer than this. After a
     /// crash, the messages are retried when their leases expire. Defaults to 30 seconds, and must be between 1 second
@@ -475,7 +476,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets how often the inbox checks the database for stored, parked, replayed and outbox messages that are due.
+    /// Sets how often the inbox checks the database for stored, [parked](crate::guide::glossary), replayed and outbox
+    /// messages that are due.
     ///
     /// Messages that this process wrote do not wait for the next poll. Defaults to 1 second, and must be between 10
     /// milliseconds and 1 hour.
@@ -738,7 +740,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Returns the consumers, their subscriptions and their id rules as text, for a snapshot test.
+    /// Returns the consumers, their subscriptions and their [id rules](crate::guide::glossary) as text, for a snapshot
+    /// test.
     ///
     /// Renaming a consumer or changing an id rule makes every message new to that consumer, so a redelivery would be
     /// applied twice. Dropping a subscription makes it miss messages. A [snapshot

@@ -158,7 +158,7 @@ pub enum Outcome {
     Retry(Duration),
 }
 
-/// The error returned by [`Inbox::process`](crate::Inbox::process) if a request does not fit the configuration.
+/// The error returned by [`Inbox::process`](crate::Inbox::process) if it cannot route a message.
 ///
 /// No handler has run, and nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -213,7 +213,8 @@ impl<Db: InboxDatabase> Processor<Db> {
     ///
     /// # Errors
     ///
-    /// Returns a [`ProcessError`] if the request does not fit the inbox's configuration.
+    /// Returns a [`ProcessError`] if the message matches a handler in stored mode, or if `request` names an unusable
+    /// source or omits a required one.
     ///
     /// # Cancel safety
     ///

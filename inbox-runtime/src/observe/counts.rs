@@ -53,7 +53,8 @@ pub struct Counts {
     pub infrastructure: u64,
     /// Retries because the outcome of a COMMIT was unknown. These do not count as attempts.
     pub unknown_commits: u64,
-    /// Messages that had the same id as a processed or parked message, but a different payload.
+    /// Messages that had the same id as a processed or [parked](crate::guide::glossary) message, but a different
+    /// payload.
     pub collisions: u64,
     /// Failed attempts to store, park or dead-letter a message. The delivery stays unacknowledged and is retried.
     pub not_stored: u64,

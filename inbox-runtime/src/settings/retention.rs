@@ -192,7 +192,7 @@ impl Default for PurgePolicy {
 }
 
 impl PurgePolicy {
-    /// Sets the maximum number of rows per batch, from 1 to 100,000. Defaults to 5,000.
+    /// Sets the maximum number of rows that the purge deletes per batch, from 1 to 100,000. Defaults to 5,000.
     ///
     /// # Examples
     ///
@@ -205,7 +205,8 @@ impl PurgePolicy {
         self
     }
 
-    /// Sets the pause between batches, from 1 millisecond to 10 minutes. Defaults to 100 milliseconds.
+    /// Sets the pause between the purge's batches of deletes, from 1 millisecond to 10 minutes. Defaults to 100
+    /// milliseconds.
     ///
     /// # Examples
     ///

@@ -147,7 +147,7 @@ impl Settle for LosesAckSettle {
     }
 }
 
-/// Hides the settle window from the runtime, which otherwise nacks in time.
+/// Hides the settle window from the inbox, which otherwise nacks in time.
 pub(crate) struct HidesWindow<S>(pub(crate) S);
 
 #[async_trait]

@@ -109,7 +109,7 @@ impl<R: Rig> Queue<R> {
     }
 }
 
-/// An open assignment, used as the runtime uses it.
+/// An open assignment, used as the inbox uses it.
 pub(crate) struct Opened {
     deliveries: Box<dyn Deliveries>,
     settle: Arc<dyn Settle>,

@@ -18,11 +18,11 @@ use inbox_runtime::testing::FailPoint;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Event {
-    /// The runtime tried to open the source. The value is `false` if opening it or inspecting its broker failed.
+    /// The inbox tried to open the source. The value is `false` if opening it or inspecting its broker failed.
     Opened(bool),
     /// The source has stopped delivering.
     Stopped,
-    /// The runtime received a delivery.
+    /// The inbox received a delivery.
     Delivered {
         /// The message id.
         id: String,
@@ -36,7 +36,7 @@ pub enum Event {
         /// The message id.
         id: String,
     },
-    /// The runtime started to settle the messages with these ids. Other deliveries may arrive before that completes.
+    /// The inbox started to settle the messages with these ids. Other deliveries may arrive before that completes.
     Settling(Vec<String>),
     /// A delivery was settled.
     Settled {
@@ -44,7 +44,7 @@ pub enum Event {
         id: String,
         /// The requested disposition.
         disposition: Disposition,
-        /// The time at which the runtime requested the ack or nack.
+        /// The time at which the inbox requested the ack or nack.
         at: Instant,
         /// Whether the ack or nack succeeded.
         done: bool,

@@ -117,7 +117,7 @@ impl TestTopic {
         };
         tokio::task::spawn_blocking(setting)
             .await
-            .expect("no answer");
+            .expect("no response");
     }
 
     /// Connects to an existing topic.
@@ -197,7 +197,7 @@ impl TestTopic {
             .await
             .expect("not sent");
         let mut head = vec![0; 22 + self.name.len()];
-        broker.read_exact(&mut head).await.expect("no answer");
+        broker.read_exact(&mut head).await.expect("no response");
         broker.read_i16().await.expect("no error code")
     }
 
@@ -260,7 +260,7 @@ impl TestTopic {
         };
         tokio::task::spawn_blocking(asking)
             .await
-            .expect("no answer")
+            .expect("no response")
     }
 
     /// Returns the end offset of each partition.
@@ -280,7 +280,7 @@ impl TestTopic {
         };
         tokio::task::spawn_blocking(asking)
             .await
-            .expect("no answer")
+            .expect("no response")
     }
 
     /// Waits until everything is committed.
@@ -305,7 +305,7 @@ impl TestTopic {
         };
         tokio::task::spawn_blocking(asking)
             .await
-            .expect("no answer")
+            .expect("no response")
     }
 
     /// Waits until the group has `members` members and has finished rebalancing.

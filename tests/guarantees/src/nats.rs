@@ -188,7 +188,7 @@ impl TestStream {
         sent.extend([headers, body, b"\r\nPING\r\n"].concat());
         server.write_all(&sent).await.expect("not sent");
         let mut lines = BufReader::new(server).lines();
-        while let Some(line) = lines.next_line().await.expect("no answer") {
+        while let Some(line) = lines.next_line().await.expect("no response") {
             assert!(!line.starts_with("-ERR"), "{line}");
             if line == "PONG" {
                 return;

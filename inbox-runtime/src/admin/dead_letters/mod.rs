@@ -199,7 +199,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::DeadLetterNotFound`] if the dead letter does not exist, [`AdminError::Changed`] if it is
-    /// reopened or replayed during the call, or an error if a statement fails.
+    /// replayed or its message fails again during the call, or an error if a statement fails.
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
         // Read first: on SQLite, the audit entry waits for any transaction that is reopening this dead letter.
         let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
@@ -255,8 +255,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// [Discards](Self::discard) all matching dead letters, oldest first.
     ///
     /// Each dead letter gets its own transaction, after which `progress` is called. Dead letters that are created
-    /// during the call are not included. A dead letter that is reopened or replayed after it was selected is kept, and
-    /// reported as [`AdminError::Changed`].
+    /// during the call are not included. If a dead letter is replayed or its message fails again during the call, the
+    /// dead letter is kept and reported as [`AdminError::Changed`].
     ///
     /// # Errors
     ///

@@ -61,7 +61,7 @@ impl Ticker {
         let at = again.or_else(|| self.cursor.take(now))?;
         let token = next_token();
         unacked.delivered.insert(token.number(), at);
-        // An old tick may have crashed the previous process. Marking it as redelivered makes the runtime record its
+        // An old tick may have crashed the previous process. Marking it as redelivered makes the inbox record its
         // start.
         let is_redelivered = again.is_some() || at <= self.opened_at;
         Some(

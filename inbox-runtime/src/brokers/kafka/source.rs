@@ -66,11 +66,11 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// # Retries and redelivery
 ///
-/// Kafka cannot delay or redeliver a single record. The runtime waits out short retry delays in memory and parks the
+/// Kafka cannot delay or redeliver a single record. The inbox waits out short retry delays in memory and parks the
 /// message in the database for longer ones, so the partition does not stall. When a partition moves, its new owner
 /// receives the uncommitted records again and skips those that were already processed.
 ///
-/// To detect a message that crashes the process, the runtime counts the starts of records that were in flight during a
+/// To detect a message that crashes the process, the inbox counts the starts of records that were in flight during a
 /// crash. The source identifies those records by storing an upper bound in the metadata of each committed offset, and
 /// never delivering a record beyond it. If the metadata is missing, for example after a manual offset reset, the first
 /// `prefetch` records count as already started.
@@ -100,7 +100,7 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// # Outages
 ///
 /// librdkafka reconnects automatically, and unacknowledged deliveries stay valid as long as the member remains in the
-/// group. If no broker responds for `session.timeout.ms`, the runtime closes the source and opens it again.
+/// group. If no broker responds for `session.timeout.ms`, the inbox closes the source and opens it again.
 ///
 /// # Examples
 ///

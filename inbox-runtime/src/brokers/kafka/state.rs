@@ -30,7 +30,7 @@ pub(super) struct State {
     last_window: WindowId,
     /// By token, including those that are still in `ready`.
     unsettled: HashMap<u64, Location>,
-    /// Deliveries that the runtime has not taken yet.
+    /// Deliveries that the inbox has not taken yet.
     pub(super) ready: VecDeque<Delivery>,
     /// Deliveries have stopped, but those already taken can still be settled.
     pub(super) is_stopping: bool,

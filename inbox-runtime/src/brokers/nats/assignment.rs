@@ -158,7 +158,7 @@ impl PullBroker for Consumer {
 }
 
 impl Consumer {
-    /// Records that the assignment is lost, and returns the error for the runtime.
+    /// Records that the assignment is lost, and returns the error for the inbox.
     fn lost(&self, cause: &str) -> String {
         self.was_lost.store(true, Ordering::Relaxed);
         let last_error = &self.connection.last_error;

@@ -29,7 +29,7 @@ const NOWHERE: &str = "nats://127.0.0.1:0";
 ///
 /// let broker = Nats::new("nats://shop:secret@nats.internal:4222");
 /// let orders = broker
-///     .consumer("ORDERS", "billing")
+///     .consumer("ORDERS", "billing") // the stream and the JetStream consumer
 ///     .declare(ConsumerDeclaration::new().filter("orders.placed"));
 /// let publisher = broker.publisher();
 /// ```

@@ -23,7 +23,7 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// A source that reads from a durable pull consumer of a JetStream stream.
 ///
-/// Created by [`Nats::consumer`]. The source uses its own connection. If that connection is lost, the runtime reopens
+/// Created by [`Nats::consumer`]. The source uses its own connection. If that connection is lost, the inbox reopens
 /// the source with a new one and discards pending acks and pull requests. The server redelivers unacked messages after
 /// the consumer's `ack_wait`.
 ///
@@ -40,9 +40,9 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 ///
 /// # Acks and retries
 ///
-/// A message is acked after it is processed, recognized as a duplicate, parked or dead-lettered. The inbox waits for
-/// the server to confirm each ack. It never terminates a message, because the dead letter holds everything needed to
-/// replay it.
+/// A message is acked after it is processed, recognized as a duplicate, [parked](crate::guide::glossary) or
+/// dead-lettered. The inbox waits for the server to confirm each ack. It never terminates a message, because the dead
+/// letter holds everything needed to replay it.
 ///
 /// When a handler fails, the message is nacked if its retry delay is at most [`max_delay`](Self::max_delay), and parked
 /// otherwise. A message that could not be attempted waits in memory, for example during an outage or while another
@@ -178,8 +178,8 @@ impl JetStreamSource {
 
     /// Sets the longest retry delay for which a message is nacked and waits in the server.
     ///
-    /// Messages with longer delays wait in memory or are parked. Defaults to 1 minute, because delayed messages count
-    /// toward `max_ack_pending`.
+    /// Messages with longer delays wait in memory or are [parked](crate::guide::glossary). Defaults to 1 minute,
+    /// because delayed messages count toward `max_ack_pending`.
     ///
     /// # Examples
     ///
@@ -195,7 +195,7 @@ impl JetStreamSource {
         self
     }
 
-    /// Declares how far back a new or reset consumer will ever replay the stream.
+    /// Declares the maximum age of the messages that you will replay by creating or resetting a JetStream consumer.
     ///
     /// The inbox's retention must be longer than this window. Defaults to the stream's `max_age`. The source does not
     /// enforce the window, so older messages that you replay may be processed again.

@@ -1,7 +1,7 @@
 //! The pull loop for brokers that lease messages on request: NATS JetStream, Redis Streams and SQS.
 //!
 //! An adapter implements [`PullBroker`] and calls [`open`]. The loop fetches up to the prefetch, extends the leases of
-//! unsettled messages, and settles each message once. When it stops, it nacks the messages that the runtime has not
+//! unsettled messages, and settles each message once. When it stops, it nacks the messages that the inbox has not
 //! received yet.
 
 mod assignment;

@@ -50,7 +50,7 @@ impl<H: Clone> PullState<H> {
         })
     }
 
-    /// Ends the assignment. Only the first error is reported to the runtime.
+    /// Ends the assignment. Only the first error is reported to the inbox.
     pub(crate) fn fail(&self, error: String) {
         let _ = self.error.set(error);
         self.ended.cancel();

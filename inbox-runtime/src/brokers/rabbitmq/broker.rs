@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Each open source and each publisher has its own connection.
 ///
-/// RabbitMQ deletes a message when it is acked, so it has no redelivery window of its own. A duplicate can still arrive
+/// RabbitMQ deletes a message when it is acked, so it never redelivers an acked message. A duplicate can still arrive
 /// later, for example when a producer retries or an operator moves messages back from a dead letter queue. Declare how
 /// late that can happen with [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window).
 ///

@@ -30,7 +30,7 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A source that consumes a RabbitMQ queue, created by [`RabbitMq::queue`].
 ///
-/// Each time the runtime opens the source, it creates a new connection, channel and subscription. A delivery is always
+/// Each time the inbox opens the source, it creates a new connection, channel and subscription. A delivery is always
 /// settled on the channel that delivered it.
 ///
 /// # Messages
@@ -52,7 +52,7 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// # Retries
 ///
-/// RabbitMQ cannot delay a redelivery, so the runtime waits in memory or parks the message in the database. See
+/// RabbitMQ cannot delay a redelivery, so the inbox waits in memory or parks the message in the database. See
 /// [`settle_window`](Self::settle_window). A nack always requeues the message, because RabbitMQ would otherwise drop it
 /// if the queue has no dead letter exchange.
 ///
@@ -171,7 +171,7 @@ impl RabbitMqSource {
 
     /// Tells the source the server's `consumer_timeout`, after which RabbitMQ requeues unacknowledged deliveries.
     ///
-    /// The runtime never delays a delivery in memory for longer than this. Defaults to 30 minutes, like RabbitMQ. Pass
+    /// The inbox never delays a delivery in memory for longer than this. Defaults to 30 minutes, like RabbitMQ. Pass
     /// `None` if the timeout is disabled on the server.
     ///
     /// # Examples

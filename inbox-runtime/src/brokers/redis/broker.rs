@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// use inbox_runtime::brokers::Redis;
 ///
 /// let broker = Redis::new("redis://shop:secret@redis.internal:6379");
-/// let orders = broker.stream("orders", "billing");
+/// let orders = broker.stream("orders", "billing"); // the stream's key and the consumer group
 /// let publisher = broker.publisher();
 /// ```
 ///

@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// name](Self::consumer_name), and then new entries. At least every 5 seconds, it also claims entries whose
 /// [lease](Self::lease) has expired. It uses two connections, so that acks do not wait behind a blocking read.
 ///
-/// Redis cannot delay an entry, so retries wait in memory or are parked.
+/// Redis cannot delay an entry, so retries wait in memory or are [parked](crate::guide::glossary).
 ///
 /// # Examples
 ///

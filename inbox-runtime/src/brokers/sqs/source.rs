@@ -20,7 +20,7 @@ const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Messages with longer delays are parked. In SQS they would get closer to expiring, and block their FIFO group.
 const MAX_DELAY: Duration = Duration::from_mins(1);
 
-/// After this many receives, the runtime no longer nacks a failed message, regardless of `max_attempts`.
+/// After this many receives, the inbox no longer nacks a failed message, regardless of `max_attempts`.
 const MAX_RECEIVES: u32 = 5;
 
 /// A source that reads a standard or FIFO SQS queue.
@@ -50,8 +50,8 @@ const MAX_RECEIVES: u32 = 5;
 /// reported as down and reopened. SQS also confirms deletes with stale receipts, so even a deleted message can be
 /// redelivered. The inbox then recognizes it as a duplicate.
 ///
-/// When a handler fails, the message normally waits for its retry in memory or is parked. It waits in SQS only if all
-/// of these are true:
+/// When a handler fails, the message normally waits for its retry in memory or is [parked](crate::guide::glossary). It
+/// waits in SQS only if all of these are true:
 ///
 /// - The retry delay is at most a minute.
 /// - The message was received fewer than five times.

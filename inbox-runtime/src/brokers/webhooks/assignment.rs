@@ -1,6 +1,6 @@
 //! Requests that wait to be settled, and the assignments that deliver them.
 //!
-//! A request is kept only while its peer waits for the response, so requests do not pile up if the runtime stalls.
+//! A request is kept only while its peer waits for the response, so requests do not pile up if the inbox stalls.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

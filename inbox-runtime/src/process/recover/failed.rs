@@ -183,7 +183,9 @@ fn postpone<Db: InboxDatabase>(
             failure,
         ),
         Fault::Schema => monitor.report_fault(
-            &format!("the schema or the privileges do not fit the handler {handler_place}"),
+            &format!(
+                "the schema or the privileges do not match the SQL of the handler {handler_place}"
+            ),
             failure,
         ),
         _ => tracing::warn!(failure, "the database was not available to the handler"),

@@ -122,7 +122,7 @@ on_each_database! {
                 let _ = shutdown.await;
             })
             .await;
-        say(format_args!("stopped, {} handed back", stopped.nacked));
+        say(format_args!("stopped, {} nacked", stopped.nacked));
         Ok(())
     }
 }

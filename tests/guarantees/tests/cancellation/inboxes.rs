@@ -384,7 +384,7 @@ async fn at_each_packet<Db: Wired>(
             return packets;
         }
     }
-    unreachable!("there are not so many numbers")
+    unreachable!("the loop only ends by returning")
 }
 
 /// Runs an inbox in a new runtime, and drops that when the packet arrives. Returns `true` if the work finished first.
@@ -491,7 +491,7 @@ async fn at_each_packet_in_each_way<Db: Wired>(
         let first = all.len() % dropped.step::<Db>();
         all.push(at_each_packet(dropped, first, way, several, register).await);
     }
-    println!("{dropped:?} at so many packets: {all:?}");
+    println!("packet counts for {dropped:?}: {all:?}");
     assert!(all.iter().all(|packets| *packets >= 15), "{all:?}");
 }
 

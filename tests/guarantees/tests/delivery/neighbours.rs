@@ -163,7 +163,7 @@ inbox_guarantees::on_each_server! {
     ) -> Result<(), HandlerError> {
         if id.as_str() == "first" {
             if runs.0.fetch_add(1, Ordering::SeqCst) == 0 {
-                return Err("not beside others".into());
+                return Err("the first run fails".into());
             }
             valve.pass().await;
         }

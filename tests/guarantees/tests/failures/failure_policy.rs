@@ -288,7 +288,7 @@ on_each_database! {
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
     async fn relies(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(downstream): State<Arc<AtomicBool>>) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
-        if downstream.load(Ordering::SeqCst) { Ok(()) } else { Err("downstream is away".into()) }
+        if downstream.load(Ordering::SeqCst) { Ok(()) } else { Err("downstream is unavailable".into()) }
     }
 
     /// Messages that an open circuit breaker held back must be retried once the handler is fixed.

@@ -16,7 +16,7 @@ use inbox_runtime::{
 use sqlx::{Postgres, Sqlite};
 
 const HOUR: Duration = Duration::from_hours(1);
-const AWAY: Step = Step::Fail("the partner is away");
+const AWAY: Step = Step::Fail("the dependency is unavailable");
 
 fn every(delay: Duration) -> RetryPolicy {
     RetryPolicy::default().first_delay(delay).max_delay(delay)

@@ -515,9 +515,9 @@ on_each_database! {
                 assert!(error.to_string().contains(&other.to_string()), "{error}");
             }
         }
-        assert_eq!(sandbox.attempts("m-1").await, 2, "a refusal forgets nothing");
+        assert_eq!(sandbox.attempts("m-1").await, 2, "a rejected replay keeps the attempt count");
         dead_letters.discard(first, "ada").await.unwrap();
-        assert_eq!(sandbox.attempts("m-1").await, 2, "they hold the other one back");
+        assert_eq!(sandbox.attempts("m-1").await, 2, "the attempts still apply to the other dead letter");
         assert_eq!(dead_letters.replay(second, "ada").await.unwrap(), ReplayOutcome::Queued);
         assert_eq!(Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages").await, [b"second"]);
 

@@ -598,7 +598,7 @@ on_each_database! {
             assert_eq!(sandbox.ledger_total().await, published);
             assert_eq!(sandbox.claims_total().await, published + 10);
             Db::run(&sandbox.pool, Db::ALLOW).await;
-            eventually("the purge goes on", || async { sandbox.claims_total().await == published }).await;
+            eventually("the purge resumes", || async { sandbox.claims_total().await == published }).await;
             running.stop().await;
             Db::assert_clean(&sandbox.pool).await;
         }
