@@ -1,5 +1,6 @@
 //! `Inbox::process` gives the same guarantee without a source.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, ProcessError, ProcessRequest,
-    State, Tx, inbox_handler,
+    PurgePolicy, Retention, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolOptions;
 use sqlx::{Pool, Postgres, Sqlite};
@@ -46,6 +47,51 @@ on_each_database! {
         let count = |outcome| outcomes.iter().filter(|it| **it == outcome).count();
         assert_eq!((count(Outcome::Processed), count(Outcome::Duplicate)), (3, 21), "{outcomes:?}");
         sandbox.assert_stored_exactly(ids.map(String::from)).await;
+    }
+
+    #[inbox_handler(consumer = "billing")]
+    async fn book(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn copies_in_two_processes_have_one_effect_while_both_purge() {
+        let sandbox = Db::fresh(5).await;
+        let expired = (0..100).map(|n| format!("('old-{n}', 'billing', {})", Db::in_seconds(-100 * 24 * 3600)));
+        let expired = Vec::from_iter(expired).join(", ");
+        Db::run(&sandbox.pool, &format!("INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) VALUES {expired}")).await;
+        let purge = PurgePolicy::default().rows(4).pause(Duration::from_millis(10)).interval(Duration::from_secs(1));
+        let start = async || {
+            let builder = Inbox::builder(sandbox.another_pool(6).await).register(book::handler());
+            let inbox = builder.retention(Retention::default().purge(purge)).build().await.unwrap();
+            (inbox.processor(), Running::start(inbox))
+        };
+        let ((one, first), (other, second)) = (start().await, start().await);
+
+        // Both processes get each message. Returns the number of calls that report `Processed`.
+        let deliver = async |n: usize| {
+            let request = ProcessRequest::new(order(&format!("m-{n}"))).redelivered(n % 2 == 1);
+            let calls = [&one, &other].map(async |processor| loop {
+                match processor.process(request.clone()).await.unwrap() {
+                    Outcome::Retry(delay) => tokio::time::sleep(delay).await,
+                    outcome => break usize::from(outcome == Outcome::Processed),
+                }
+            });
+            join_all(calls).await.into_iter().sum::<usize>()
+        };
+        let sent = Cell::new(0);
+        eventually("the purge has finished", || async {
+            let from = sent.replace(sent.get() + 4);
+            assert_eq!(join_all((from..sent.get()).map(&deliver)).await, [1; 4]);
+            Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_processed_messages WHERE message_id LIKE 'old-%'").await == 0
+        })
+        .await;
+        for n in 0..sent.get() {
+            assert_eq!(deliver(n).await, 0, "m-{n}");
+        }
+        tokio::join!(first.stop(), second.stop());
+        sandbox.assert_stored_exactly((0..sent.get()).map(|n| format!("m-{n}"))).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
