@@ -172,14 +172,20 @@ fn processor<Db: InboxDatabase>(
         route.id_sources.push(IdSource::Property);
         route
     };
-    let mut direct = for_calls(any_source);
+    let sources = receivers.iter().map(|receiver| &receiver.route);
+    let sources = sources.filter(|route| route.capabilities.peer != Peer::Client);
+    let mut direct = any_source.clone();
     direct.source = DIRECT.to_owned();
+    // A copy from a source must get the same id. By default, every broker source prefers the id of a CloudEvent.
+    direct.id_sources = match sources.clone().next() {
+        Some(route) => route.id_sources.clone(),
+        None => vec![IdSource::CloudEvents],
+    };
     direct
         .subscribers
         .retain(|it| it.handler.spec.from.is_empty());
-    let sources = receivers.iter().map(|receiver| &receiver.route);
-    let sources = sources.filter(|route| route.capabilities.peer != Peer::Client);
-    Processor::new(Arc::clone(cx), direct, sources.map(for_calls).collect())
+    let sources = sources.map(for_calls).collect();
+    Processor::new(Arc::clone(cx), for_calls(&direct), sources)
 }
 
 fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {

@@ -308,6 +308,36 @@ async fn calls_share_ids_with_a_running_source_and_their_dead_letters_can_be_rep
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_names_no_source_finds_the_same_id_as_a_source() {
+    let event = order("m-1")
+        .header("ce-source", "/shop")
+        .header("ce-id", "m-1")
+        .header("x-id", "x-1");
+    for has_default_ids in [true, false] {
+        let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+        let builder = || sqlite::builder(&sandbox.pool, Script::default());
+        let source = match has_default_ids {
+            true => broker.queue("orders"),
+            false => broker.queue("orders").id_header("x-id"),
+        };
+        let inbox = builder().source("orders", source).build().await.unwrap();
+        let (processor, running) = (inbox.processor(), Running::start(inbox));
+        broker.publish("orders", event.clone());
+        all_acked(&broker).await;
+
+        let outcome = processor.process(event.clone()).await;
+        assert_eq!(outcome, Ok(Outcome::Duplicate));
+        if has_default_ids {
+            let without_source = builder().build().await.unwrap();
+            let outcome = without_source.process(event.clone()).await;
+            assert_eq!(outcome, Ok(Outcome::Duplicate));
+        }
+        running.stop().await;
+        assert_eq!(sandbox.ledger_total().await, 1);
+    }
+}
+
 #[inbox_handler(consumer = "archive", mode = "stored")]
 async fn archive(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     Ok(())
