@@ -166,12 +166,6 @@ fn processor<Db: InboxDatabase>(
     any_source: &Route<Db>,
     receivers: &[BrokerReceiver<Db>],
 ) -> Processor<Db> {
-    // The caller puts the id into `Envelope::id`, wherever the broker would have carried it.
-    let for_calls = |route: &Route<Db>| {
-        let mut route = route.clone();
-        route.id_sources.push(IdSource::Property);
-        route
-    };
     let sources = receivers.iter().map(|receiver| &receiver.route);
     let sources = sources.filter(|route| route.capabilities.peer != Peer::Client);
     let mut direct = any_source.clone();
@@ -181,11 +175,11 @@ fn processor<Db: InboxDatabase>(
         Some(route) => route.id_sources.clone(),
         None => vec![IdSource::CloudEvents],
     };
+    direct.id_sources.push(IdSource::Property);
     direct
         .subscribers
         .retain(|it| it.handler.spec.from.is_empty());
-    let sources = sources.map(for_calls).collect();
-    Processor::new(Arc::clone(cx), for_calls(&direct), sources)
+    Processor::new(Arc::clone(cx), direct, sources.cloned().collect())
 }
 
 fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {

@@ -104,8 +104,11 @@ impl ProcessRequest {
 
     /// Treats the message as coming from one of the inbox's [sources](crate::InboxBuilder::source).
     ///
-    /// It then reaches the handlers whose `from` names that source, and its id gets that source's
-    /// [scope](crate::InboxBuilder::id_scope). By default it reaches only handlers without `from`.
+    /// The message then reaches the handlers whose `from` names that source. Its id is read from where that source
+    /// reads it, such as a header, and gets the source's [scope](crate::InboxBuilder::id_scope).
+    ///
+    /// By default, a message reaches only handlers without `from`. Its id is read as the inbox's first source would
+    /// read it, or from a CloudEvent if the inbox has no source. If that finds no id, [`Envelope::id`] is used.
     ///
     /// # Examples
     ///

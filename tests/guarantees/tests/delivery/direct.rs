@@ -354,3 +354,18 @@ async fn a_message_for_a_stored_handler_is_refused_before_any_handler_runs() {
     );
     assert_eq!(sandbox.ledger_total().await, 0);
 }
+
+/// Otherwise a replay, which follows the source's rule, would not find the id that the call found.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_names_a_source_reads_the_id_only_where_that_source_does() {
+    let sandbox = Sqlite::fresh(4).await;
+    let source = MemoryBroker::new().queue("orders").id_header("x-id");
+    let builder = sqlite::builder(&sandbox.pool, Script::default()).source("orders", source);
+    let inbox = builder.build().await.unwrap();
+    let process = |envelope| inbox.process(ProcessRequest::new(envelope).source("orders"));
+
+    assert_eq!(process(order("m-1")).await, Ok(Outcome::DeadLettered));
+    let with_header = order("m-1").header("x-id", "x-1");
+    assert_eq!(process(with_header).await, Ok(Outcome::Processed));
+    sandbox.assert_stored_exactly(["x-1".to_owned()]).await;
+}
