@@ -1,5 +1,7 @@
 //! Each mistake produces one problem that names its value, and a correct configuration produces none.
 
+#![allow(clippy::unwrap_used)] // Any error should fail the test.
+
 use std::time::Duration;
 
 use inbox_core::{

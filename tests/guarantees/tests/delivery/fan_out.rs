@@ -14,6 +14,7 @@ use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler,
 };
+use sqlx::Sqlite;
 
 /// Which handler got which message, in order.
 #[derive(Clone, Default)]
@@ -360,4 +361,36 @@ on_each_database! {
         assert_eq!(sandbox.claims_total().await, 80 + 36);
         running.stop().await;
     }
+}
+
+#[inbox_handler(consumer = "locks", on = "UserLocked")]
+async fn locked(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[inbox_handler(consumer = "locks", on = "UserUnlocked")]
+async fn unlocked(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_of_rare_and_similar_types_starts_and_keeps_no_other_payloads() {
+    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+    let builder = Inbox::builder(sandbox.pool.clone())
+        .source("eu", broker.queue("eu"))
+        .register(sqlite::charge_eu::handler())
+        .register(locked::handler())
+        .register(unlocked::handler())
+        .state(Seen::default());
+    let running = Running::start(builder.build().await.unwrap());
+    for number in 0..20 {
+        broker.publish("eu", order(&format!("m-{number}")));
+    }
+    all_acked(&broker).await;
+    running.stop().await;
+
+    assert_eq!(sandbox.claims_total().await, 20);
+    let stored = "SELECT count(*) FROM inbox_messages";
+    assert_eq!(Sqlite::number(&sandbox.pool, stored).await, 0);
+    assert!(sandbox.dead_letters().await.is_empty());
 }
