@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_only_reads_and_writes_rows_leaves_the_session_clean() {
+    async fn plain_reads_and_writes_leave_the_session_clean() {
         let mut tx = tx().await;
         for text in [
             "CREATE TABLE accounts (id TEXT, balance INTEGER)",
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_may_outlive_the_transaction_marks_it_dirty_whatever_way_it_goes() {
+    async fn statements_that_may_outlive_the_transaction_mark_the_session_dirty() {
         for text in [
             "PRAGMA foreign_keys",
             "pragma foreign_keys",
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_runs_on_the_connection_itself_marks_it_dirty() {
+    async fn using_the_raw_connection_marks_the_session_dirty() {
         let mut tx = tx().await;
         sqlx::query("SELECT 1").execute(&mut tx).await.unwrap();
         assert!(!tx.take_dirty());

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_handler_has_set_stays() {
+    fn values_set_by_the_handler_are_not_overwritten() {
         let cause = Envelope::new("")
             .correlation_id("c")
             .header("traceparent", "theirs");
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_some_broker_cannot_carry_is_not_passed_on() {
+    fn values_that_some_broker_cannot_carry_are_not_inherited() {
         for odd in ["a\nb", " a", &"a".repeat(256)] {
             let cause = Envelope::new("")
                 .correlation_id(odd)

@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_names_work_and_dangerous_ones_are_refused() {
+    fn odd_names_work_and_dangerous_ones_are_rejected() {
         for name in ["order", "In Box", "inbox", "größe"] {
             assert!(Tables::default().processed(name).check().is_ok(), "{name}");
         }
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_of_one_name_are_refused() {
+    fn duplicate_table_names_are_rejected() {
         let problems = Tables::default()
             .processed("Inbox_Attempts")
             .check()

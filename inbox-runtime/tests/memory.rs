@@ -177,7 +177,7 @@ async fn a_nack_waits_for_its_delay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_delay_ends_at_the_longest_that_the_broker_grants() {
+async fn a_delay_is_capped_at_the_broker_maximum() {
     let broker = broker_with(&["a"]);
     let source = broker
         .queue(QUEUE)
@@ -362,7 +362,7 @@ async fn a_broken_connection_ends_the_assignment_and_revokes_its_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopped_assignment_still_settles_what_it_took() {
+async fn a_stopped_assignment_still_settles_received_deliveries() {
     let broker = broker_with(&["a", "b"]);
     let mut assignment = open(&broker.queue(QUEUE), 2).await;
     let delivery = next(&mut assignment).await;
@@ -376,7 +376,7 @@ async fn a_stopped_assignment_still_settles_what_it_took() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn settling_a_delivery_twice_is_seen() {
+async fn settling_a_delivery_twice_is_detected() {
     let broker = broker_with(&["a", "b"]);
     let mut assignment = open(&broker.queue(QUEUE), 1).await;
     let delivery = next(&mut assignment).await;

@@ -127,7 +127,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn clippy_finds_nothing_in_what_the_attribute_adds() {
+    fn clippy_finds_nothing_in_the_generated_code() {
         for edition in EDITIONS {
             let with = clippy("with", HANDLERS, edition);
             let without = clippy("without", &without_attribute(HANDLERS), edition);
@@ -140,7 +140,7 @@ mod slow {
     }
 
     #[test]
-    fn clippy_looks_at_the_bodies_of_handlers() {
+    fn clippy_checks_handler_bodies() {
         let line = |text: &str| {
             let line = HANDLERS.lines().position(|line| line.contains(text));
             line.map(|line| line as u64 + 1)

@@ -37,7 +37,7 @@ const FOLDERS: [&str; 5] = ["attr", "signature", "types", "body", "register"];
 ///
 /// All cases are `compile_fail` and form one set, so that trybuild checks them in a single run of cargo.
 #[test]
-fn each_mistake_gets_its_answer() {
+fn each_mistake_gets_its_expected_diagnostic() {
     let cases = trybuild::TestCases::new();
     for folder in FOLDERS {
         cases.compile_fail(format!("{folder}/*.rs"));

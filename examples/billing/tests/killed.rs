@@ -93,7 +93,7 @@ async fn every_order_is_charged_once(broker: &str) {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_printed_with_its_remedy() {
+async fn configuration_errors_are_printed_with_their_fix() {
     let sandbox = Postgres::fresh(2).await;
     let cases: [(&[&str], &str, &str); 4] = [
         (&["produce", "5", "--broker", "pulsar"], "", "--broker nats"),

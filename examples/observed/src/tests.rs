@@ -72,7 +72,7 @@ async fn third_time(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError>
 }
 
 #[tokio::test]
-async fn a_trace_goes_on_through_parking_replay_and_the_outbox() {
+async fn a_trace_continues_through_parking_replay_and_the_outbox() {
     static SPANS: Mutex<Vec<SpanData>> = Mutex::new(Vec::new());
     // Collect only this order's spans. The subscriber is global, because SQLite's threads also enter the spans.
     let subscriber = traces::subscriber(|span| {
@@ -134,7 +134,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn prometheus_takes_the_metrics_fires_an_alert_and_answers_the_dashboard() {
+    async fn prometheus_scrapes_the_metrics_fires_an_alert_and_serves_the_dashboard_queries() {
         let (folder, broker, client) = (
             tempfile::tempdir().unwrap(),
             MemoryBroker::new(),

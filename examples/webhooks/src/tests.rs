@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 use super::*;
 
 #[tokio::test]
-async fn the_curl_line_of_the_readme_sent_twice_books_once() -> Result<(), BoxError> {
+async fn the_readme_curl_command_sent_twice_takes_effect_once() -> Result<(), BoxError> {
     let readme = include_str!("../../../README.md");
     let rest = &readme[readme.find("\ncurl ").unwrap()..];
     let (line, _) = rest.split_once("\n```").unwrap();

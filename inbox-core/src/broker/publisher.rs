@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn each_of_many_messages_has_its_own_answer() {
+    fn each_message_in_a_batch_has_its_own_publish_result() {
         let envelopes: Vec<_> = (0..70).map(|n| Envelope::new("x".repeat(n % 3))).collect();
         let results = RefusesEmpty.publish_all("orders", &envelopes);
         let results = results.now_or_never().unwrap();

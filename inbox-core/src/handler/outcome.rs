@@ -113,7 +113,7 @@ mod tests {
     struct Wrapper(#[source] HandlerError);
 
     #[test]
-    fn a_decoder_of_ones_own_quotes_no_json_either() {
+    fn json_errors_from_a_custom_decoder_do_not_quote_the_payload() {
         let error = DecodeError::new(serde_json::from_str::<u8>("4111").unwrap_err());
         assert!(!format!("{error} {error:?}").contains("4111"), "{error}");
     }

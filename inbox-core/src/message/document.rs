@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn another_text_is_no_document() {
+    fn other_text_does_not_parse_as_a_document() {
         for text in ["", "{", "[]", "{}", r#"{"headers":[["a",1]]}"#] {
             assert!(Envelope::from_document(text, "").is_err(), "{text}");
         }
@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_stored_is_what_is_read(
+        fn a_stored_document_round_trips(
             texts in proptest::collection::vec(proptest::option::of(".*"), 5),
             micros in proptest::option::of(0_u64..4_000_000_000_000_000),
             headers in proptest::collection::vec((".*", proptest::collection::vec(any::<u8>(), 0..20)), 0..5),

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_time_is_none_and_a_bad_one_names_its_place() {
+    fn a_missing_time_is_none_and_an_invalid_one_reports_its_location() {
         use NotBefore::{Header, Payload};
         let envelope = Envelope::new(r#"{"due": 1798077600, "never": null, "soon": true}"#)
             .header("X-Due", "2026-12-24T02:00:00Z")

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_refused_not_repaired() {
+    fn invalid_ids_are_rejected_not_repaired() {
         assert_eq!(MessageId::new(""), Err(InvalidMessageId::Empty));
         assert_eq!(MessageId::new("   "), Err(InvalidMessageId::Blank));
         assert_eq!(MessageId::new("a\0b"), Err(InvalidMessageId::Nul));

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_of_another_algorithm_contradict_nothing() {
+    fn hashes_from_different_algorithms_never_conflict() {
         let hash = PayloadHash::of(b"a");
         assert!(!hash.differs_from(None));
         assert!(!hash.differs_from(Some(hash.as_bytes())));

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_value_is_that_of_the_whole_document() {
+    fn a_pointer_finds_the_same_value_as_a_full_parse() {
         let documents = [
             r#"{"a":{"b":["x",{"c":"deep"},7]},"a/b":"slash","m~n":"tilde","":"empty","é":-3}"#,
             r#"[["in"],"1",2.5,true,null,18446744073709551615]"#,
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_that_breaks_off_has_no_value() {
+    fn a_truncated_document_has_no_value() {
         for broken in [
             r#"{"a":"x""#,
             r#"{"a":"x"} y"#,

@@ -94,7 +94,7 @@ fn an_event_has_one_id_and_one_type_in_every_binding_and_mode() {
 }
 
 #[test]
-fn an_id_holds_all_that_tells_its_message_from_others() {
+fn an_id_includes_every_part_that_identifies_its_message() {
     for (envelope, expected) in [
         (with(&[("ce_source", "a:b"), ("ce_id", "c")]), "3:a:b:c"),
         (with(&[("ce_source", "a"), ("ce_id", "b:c")]), "1:a:b:c"),
@@ -115,7 +115,7 @@ fn an_id_holds_all_that_tells_its_message_from_others() {
 }
 
 #[test]
-fn an_id_that_is_partial_or_ambiguous_is_refused() {
+fn an_id_that_is_partial_or_ambiguous_is_rejected() {
     let from_a_shop = |name, id| with(&[("ce_source", "/shop"), (name, id)]);
     for (envelope, says) in [
         (with(&[("ce_id", "1")]), "`source` and `id` together"),
@@ -210,7 +210,7 @@ fn decoder_id_and_ordering_key_see_the_same_body_in_every_wrapping() {
 }
 
 #[test]
-fn a_pointer_to_the_id_of_a_structured_event_has_one_meaning_or_is_refused() {
+fn a_pointer_to_the_id_of_a_structured_event_has_one_meaning_or_is_rejected() {
     let envelope = event(r#""subject":"s","data":{"id":1,"data":{"id":2},"database":3}"#);
     let at = |pointer| id(&envelope, IdFrom::Payload(pointer), None);
     for (pointer, expected) in [
@@ -230,7 +230,7 @@ fn a_pointer_to_the_id_of_a_structured_event_has_one_meaning_or_is_refused() {
 }
 
 #[test]
-fn a_content_encoding_that_is_no_compression_changes_nothing() {
+fn a_content_encoding_other_than_compression_is_ignored() {
     let text = b"caf\xe9".as_slice();
     for envelope in [
         encoded("ascii", text),
@@ -265,7 +265,7 @@ fn a_message_without_a_body_is_none() {
 }
 
 #[test]
-fn what_cannot_be_read_is_called_by_its_name() {
+fn the_error_for_an_unreadable_body_names_the_cause() {
     let utf_16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
     let typed = |media_type| with(&[("content-type", media_type)]);
     for (envelope, says) in [

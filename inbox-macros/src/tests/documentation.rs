@@ -5,7 +5,7 @@ use crate::parse::options::OPTIONS;
 use std::path::Path;
 
 #[test]
-fn the_table_of_options_is_the_parsers() {
+fn the_documented_options_match_the_parser() {
     let mut rows = Vec::new();
     for option in OPTIONS {
         rows.push(format!("| `{}` | {}", option.example, option.default));
@@ -27,7 +27,7 @@ fn the_table_of_options_is_the_parsers() {
 }
 
 #[test]
-fn the_error_that_is_shown_is_the_macros() {
+fn the_documented_error_matches_the_macro_output() {
     let found = diagnostics(
         "#[inbox_handler(consumer = \"billing\")] async fn charge(order: OrderPlaced) -> Result<(), E> { Ok(()) }",
     );

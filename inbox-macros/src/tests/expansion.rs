@@ -168,7 +168,7 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Billing
 }
 
 #[test]
-fn a_method_gets_nothing_beside_it() {
+fn a_method_generates_no_extra_items() {
     assert_snapshot(
         "method",
         r#"
@@ -249,7 +249,7 @@ fn a_wrong_option_changes_only_itself() {
 /// Removes, doubles and truncates at every token of a complex definition. The macro must always return, with the item
 /// first.
 #[test]
-fn no_damage_makes_it_panic() {
+fn malformed_input_never_makes_the_macro_panic() {
     let source = r#"
 #[inbox_handler(consumer = "billing", on = ["A", "B"], id = "header:x", timeout = "2m", max_attempts = 3,
     retry(first = "1s", max_delay = "5m"), order_by = "payload:/a", batch(max = 5, linger = "5ms"),

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_of_one_time_that_are_kept_add_up() {
+    fn kept_rows_with_the_same_timestamp_are_summed() {
         let first = PurgePosition::after(None, "1".to_owned(), 3);
         let second = PurgePosition::after(Some(&first), "1".to_owned(), 2);
         assert_eq!(second.kept, 5);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retention_within_the_redelivery_window_is_refused_with_both_values() {
+    fn a_retention_within_the_redelivery_window_is_rejected_with_both_values() {
         let days = |days: u64| Duration::from_secs(days * 24 * 60 * 60);
         let found = |retention: Duration, window: Option<Duration>| {
             let mut capabilities = Capabilities::new().redelivery_setting("max_age");
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_that_outlasts_the_brokers_patience_is_refused_with_both_values() {
+    fn a_handler_timeout_beyond_the_ack_deadline_is_rejected_with_both_values() {
         let window = Duration::from_secs(20);
         let capabilities = Capabilities::new()
             .settle_window(window)
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_broker_finds_is_reported_with_the_sources_name() {
+    fn broker_problems_are_reported_with_the_source_name() {
         let info = BrokerInfo::new(Capabilities::new()).problems(["no ack policy".to_owned()]);
         assert_eq!(
             checks(Duration::MAX).problems(&info),

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_outage_is_an_error_each_minute_from_the_second_on() {
+    async fn an_outage_logs_an_error_every_minute_starting_with_the_second() {
         let (mut reader, writer) = io::pipe().unwrap();
         let log = tracing_subscriber::fmt().with_writer(Arc::new(writer));
         let logging =

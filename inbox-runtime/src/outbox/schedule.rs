@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_look_forgets_what_is_due_before_the_next_poll() {
+    fn polling_keeps_due_times_that_precede_the_next_regular_poll() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut schedule = Schedule::new(60 * second, start);
         schedule.note_due(start + 5 * second);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn looks_after_a_write_come_ever_less_often_until_they_are_polls() {
+    fn polls_after_a_write_back_off_to_the_poll_interval() {
         let start = Instant::now();
         let mut schedule = Schedule::new(Duration::from_millis(20), start);
         schedule.note_poll(start);

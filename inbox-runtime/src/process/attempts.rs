@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_goes_on_for_a_day() {
+    fn the_default_retries_for_a_day() {
         let mut last = failed(1, Duration::ZERO);
         while !Attempts::ForADay.are_exhausted(last) {
             last = failed(last.attempts + 1, last.since_first + last.delay);
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_clock_that_jumps_nor_early_retries_end_the_day() {
+    fn clock_jumps_and_early_retries_do_not_shorten_the_retry_period() {
         for (attempts, hours) in [(20, 480), (5000, 1)] {
             assert!(
                 !Attempts::ForADay.are_exhausted(failed(attempts, Duration::from_hours(hours)))

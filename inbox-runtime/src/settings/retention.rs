@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_that_cannot_be_meant_are_named() {
+    fn implausible_sizes_are_reported() {
         let policy = PurgePolicy::default();
         assert!(policy.problems().is_empty());
         for (policy, word) in [
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_many_processes_do_not_come_together() {
+    fn purges_of_many_processes_are_spread_out() {
         let policy = PurgePolicy::default();
         for _ in 0..200 {
             let (first, next) = (policy.first_wait(), policy.next_wait());

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_handler_does_not_say_is_the_builders() {
+    fn unset_handler_options_default_to_the_builder_settings() {
         let policy = RetryPolicy::default()
             .first_delay(Duration::from_secs(2))
             .max_conflict_runs(7);

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_machine_that_stood_still_costs_a_second() {
+    async fn a_machine_stall_uses_only_one_second_of_the_limit() {
         let mut time_limit = TimeLimit::new(Duration::from_secs(3));
         tokio::time::advance(Duration::from_secs(1_000)).await;
         assert!(time_limit.has_time_left());
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_comes_in_time_is_answered_and_nothing_is_waited_for_longer() {
+    async fn wait_for_returns_a_timely_result_and_times_out_otherwise() {
         let begun = Instant::now();
         let soon = tokio::time::sleep(Duration::from_millis(2_500));
         let time_limit = TimeLimit::new(Duration::from_secs(3));

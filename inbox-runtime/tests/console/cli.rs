@@ -123,7 +123,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn size_and_purge_go_by_the_longest_retention_that_inboxes_have_stored() {
+    async fn size_and_purge_use_the_longest_retention_that_inboxes_have_stored() {
         let scene = Scene::<Db>::new().await;
         let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
         scene.running.stop().await;
@@ -162,7 +162,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn check_names_what_is_missing_and_both_ways_to_migrate_make_it() {
+    async fn check_reports_missing_tables_and_both_migration_methods_create_them() {
         let sandbox = Db::fresh(2).await;
         let url = &url_of(&sandbox);
         Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
@@ -214,7 +214,7 @@ async fn a_mistake_is_named_without_the_password() {
 }
 
 #[tokio::test]
-async fn the_dashboard_only_reads_and_only_for_this_machine() {
+async fn the_dashboard_is_read_only_and_local_only() {
     let sandbox = Postgres::fresh(1).await;
     let mut dashboard = command(&sandbox.url, "dashboard --port 0")
         .stderr(Stdio::piped())

@@ -143,7 +143,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_person_finds_the_failure_reads_it_replays_it_and_sees_it_processed() {
+    async fn an_operator_finds_reads_and_replays_a_failure_and_sees_it_processed() {
         let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
         let url = serve(&scene.sandbox.pool).await;
         look_at_every_view(
@@ -219,7 +219,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn of_200_000_dead_letters_a_page_reads_and_counts_only_some() {
+    async fn the_dashboard_reads_and_counts_only_part_of_200_000_dead_letters() {
         let sandbox = Postgres::fresh(2).await;
         let fill = "INSERT INTO inbox_dead_letters (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload) \
                     SELECT int4send(n), 'orders', 'billing', 'm-' || n, 'rejected', 'no', 1, '{}', '' FROM generate_series(1, 200000) n";

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bar_ends_at_its_ratio_and_every_place_is_inside() {
+    fn a_bar_ends_at_its_ratio_and_all_coordinates_are_in_bounds() {
         let exactly = |ratio| Spread {
             least: ratio,
             median: ratio,

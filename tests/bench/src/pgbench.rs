@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_the_one_without_connecting() {
+    fn the_rate_excludes_connection_time() {
         let old = "tps = 85.1 (including connections establishing)\ntps = 296.4 (excluding connections establishing)\n";
         let new = "number of failed transactions: 0 (0.000%)\ninitial connection time = 2.3 ms\n\
                    tps = 1296.425 (without initial connection time)\n";

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_an_even_number_lies_between() {
+    fn the_median_of_an_even_count_lies_between_the_middle_values() {
         let spread = Spread::of([4.0, 1.0, 2.0, 3.0].into_iter());
         assert_eq!((spread.least, spread.median, spread.most), (1.0, 2.5, 4.0));
     }

@@ -7,72 +7,72 @@ macro_rules! __conformance_cases {
     ([$($then:tt)+] $($arguments:tt)*) => {
         $($then)+! { [$($arguments)*]
             quick {
-                Unchanged what_is_published_arrives_unchanged
+                Unchanged published_messages_arrive_unchanged
                     "The payload, headers, type and id arrive unchanged.";
-                Unsettled what_was_not_settled_comes_again
+                Unsettled unsettled_messages_are_redelivered
                     "Only an ack removes a message. The next assignment receives the unsettled messages.";
-                AnyOrder acks_in_any_order_settle_what_they_name
+                AnyOrder acks_in_any_order_settle_only_their_own_deliveries
                     "Single and batched acks, in any order, settle only their own deliveries.";
                 SettledOnce a_delivery_is_settled_once
                     "Settling a token twice, or a token that was never issued, affects no other delivery.";
-                StaleTokens tokens_of_an_ended_assignment_settle_nothing_in_the_next
+                StaleTokens stale_tokens_settle_nothing_in_the_next_assignment
                     "The tokens of an ended assignment settle nothing in the next one.";
-                Nacked what_is_handed_back_comes_again
+                Nacked a_nacked_message_is_redelivered
                     "A nacked message is redelivered.";
-                Delayed what_is_handed_back_with_a_delay_comes_again_after_it
+                Delayed a_message_nacked_with_a_delay_is_redelivered_after_the_delay
                     "A message that is nacked with a delay is redelivered after it, without blocking others.";
                 Counted deliveries_are_counted
                     "The broker's count of earlier deliveries starts at 0 and increases with each delivery.";
-                Prefetch no_more_than_the_prefetch_is_unsettled
+                Prefetch unsettled_deliveries_never_exceed_the_prefetch
                     "An assignment delivers up to its prefetch, and then one more message per settled delivery.";
-                DroppedWaits a_dropped_wait_for_a_delivery_loses_none
+                DroppedWaits waiting_for_a_delivery_is_cancel_safe
                     "`Deliveries::next` is cancel safe.";
-                Stopped what_was_taken_before_a_stop_can_still_be_settled
+                Stopped deliveries_received_before_a_stop_can_still_be_settled
                     "`Deliveries::stop` ends new deliveries, but earlier ones can still be settled.";
-                AckAfterCommit an_ack_comes_after_the_commit
+                AckAfterCommit a_message_is_acked_after_its_commit
                     "Each message is settled once, after its commit.";
-                LostAck a_lost_ack_bills_once
+                LostAck a_message_takes_effect_once_when_its_ack_is_lost
                     "An ack that is lost with its connection causes a redelivery, which is skipped as a duplicate.";
-                Killed a_process_killed_at_each_fail_point_bills_once
+                Killed a_message_takes_effect_once_when_the_process_is_killed_at_each_fail_point
                     "Each message takes effect once when a process is killed with SIGKILL at each fail point.";
-                Retried a_failed_message_is_tried_again_while_others_pass
+                Retried a_failed_message_is_retried_without_blocking_others
                     "A failed message is retried after a delay, while later messages complete.";
-                Poison poison_among_good_messages_becomes_a_dead_letter
+                Poison poison_messages_are_dead_lettered_and_others_are_processed
                     "Messages that always fail are dead-lettered and acked, and the others are processed.";
-                BackPressure a_busy_inbox_takes_no_more_than_its_prefetch
+                BackPressure a_busy_inbox_receives_no_more_than_its_prefetch
                     "An inbox with slow handlers receives no more messages than its prefetch.";
-                GracefulShutdown a_shutdown_with_grace_finishes_what_runs
+                GracefulShutdown a_graceful_shutdown_finishes_running_handlers
                     "A graceful shutdown finishes and acks running handlers, and nacks the other messages.";
-                ImmediateShutdown a_shutdown_without_grace_loses_nothing
+                ImmediateShutdown a_shutdown_with_a_zero_timeout_loses_no_message
                     "A shutdown with a zero timeout rolls back running handlers and loses no message.";
-                Cut acks_for_a_cut_connection_are_void
+                Cut a_message_takes_effect_once_when_the_connection_breaks
                     "A message takes effect once when the connection breaks while its handler runs.";
-                FanOut every_consumer_bills_once
+                FanOut a_message_takes_effect_once_for_each_consumer
                     "A delivery for two consumers, one of which fails at first, is acked once both have finished.";
-                OddIds odd_ids_are_kept_apart_and_missing_ones_bill_nothing
+                OddIds ids_are_compared_as_bytes_and_messages_without_one_are_not_processed
                     "Ids are compared as bytes. A message without one is dead-lettered, or rejected if its sender \
                      waits.";
             }
             slow {
-                Lease what_is_in_flight_is_kept_beyond_its_lease
+                Lease leases_of_unsettled_deliveries_are_extended
                     "The adapter extends the leases of unsettled deliveries until their assignment is dropped.";
-                SuddenEnd a_sudden_end_at_each_fail_point_bills_once
+                SuddenEnd a_message_takes_effect_once_despite_a_sudden_end_at_each_fail_point
                     "Each message takes effect once when the inbox's tasks are dropped at each fail point.";
                 Processes processes_share_a_queue_while_one_dies
                     "Two processes share a queue. One is killed, and another one joins.";
                 FourProcesses four_processes_share_a_queue_while_one_dies
                     "Four processes share a queue while one is replaced, and each handles part of the load.";
-                Window what_takes_longer_than_the_settle_window_bills_once
+                Window a_message_takes_effect_once_when_its_delivery_is_revoked
                     "A message takes effect once when the broker revokes its delivery while the handler runs.";
-                Restart after_a_restart_of_the_broker_the_inbox_goes_on
+                Restart the_inbox_recovers_after_a_broker_restart
                     "The inbox recovers after the broker is stopped and restarted.";
-                Crash after_a_crash_of_the_broker_the_inbox_goes_on
+                Crash the_inbox_recovers_after_a_broker_crash
                     "The inbox recovers after the broker is killed and restarted.";
-                Paused a_source_is_opened_again_after_a_pause
+                Paused a_source_is_reopened_after_a_pause
                     "Pausing a consumer stops its source, and resuming it opens the same source again.";
                 TwoInboxes two_inboxes_share_a_queue
                     "Two inboxes consume one queue that contains duplicates.";
-                TenThousand ten_thousand_messages_with_duplicates_bill_each_once
+                TenThousand ten_thousand_messages_with_duplicates_each_take_effect_once
                     "Each message takes effect once in a backlog of 10,000, of which 30% are duplicates.";
             }
         }

@@ -298,7 +298,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
-    async fn a_message_takes_no_more_allocations_than_it_took() {
+    async fn allocations_per_message_do_not_regress() {
         let sandbox: Sandbox<Postgres> = Postgres::fresh(2).await;
         let pool = &sandbox.pool;
         let by_hand = for_each("by-hand", |messages| by_hand(pool, messages)).await;

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_that_repeats_a_run_is_one_that_makes_it() {
+    fn the_printed_command_line_reproduces_the_run() {
         let both = options("--seed 7 --seconds 9 --no-killers --rate 5").unwrap();
         let repeat = both.repeat(Engine::Sqlite);
         let repeated = options(repeat.trim_start_matches("tests/soak/run")).unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_options_are_refused_with_what_there_is() {
+    fn invalid_options_are_rejected_with_the_available_ones() {
         for (line, says) in [
             ("--seconds 1", "from 2"),
             ("--seed", "needs a value"),

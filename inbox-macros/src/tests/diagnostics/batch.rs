@@ -246,7 +246,7 @@ fn the_size_and_the_linger_of_a_batch_are_bounded() {
 }
 
 #[test]
-fn an_own_transaction_is_true_or_false() {
+fn the_own_transaction_option_must_be_a_boolean() {
     for (value, found, help) in [
         ("\"true\"", "found a string", "true"),
         ("\"no\"", "found a string", "false"),

@@ -160,7 +160,7 @@ fn a_function_has_one_handler_attribute() {
 }
 
 #[test]
-fn what_is_no_rust_is_the_compilers() {
+fn syntax_errors_are_left_to_the_compiler() {
     for parameters in [
         "m: ",
         "m: M, tx: ",

@@ -18,7 +18,7 @@ fn the_macro_and_the_core_reject_the_same_names() {
 }
 
 #[test]
-fn broker_side_values_are_no_id() {
+fn broker_assigned_values_are_rejected_as_ids() {
     let refused = |name: &str, why: &str| format!("`{name}` cannot identify a message: {why}");
     let per_delivery =
         "the broker assigns a new one on every delivery, so no duplicate would be found";
@@ -193,7 +193,7 @@ fn an_id_has_one_of_four_forms() {
 }
 
 #[test]
-fn an_id_that_is_no_literal_is_shown_as_one() {
+fn an_unquoted_id_gets_a_string_literal_suggestion() {
     for (value, help) in [
         ("message_id", r#"write `id = "message_id"`"#),
         ("IdFrom::CloudEvents", r#"write `id = "cloudevents"`"#),

@@ -268,7 +268,7 @@ fn an_option_is_given_once_and_separated_by_a_comma() {
 }
 
 #[test]
-fn words_for_the_order_the_batch_and_the_own_transaction() {
+fn synonyms_for_ordering_batch_and_transaction_options_get_suggestions() {
     for (words, help) in [
         (
             "ordered_by order partition_by partition_key group_by ordering_key affinity shard_by orderBy",
@@ -327,7 +327,7 @@ fn words_for_the_order_the_batch_and_the_own_transaction() {
 }
 
 #[test]
-fn words_for_the_retries() {
+fn synonyms_for_retry_options_get_suggestions() {
     for (words, help) in [
         (
             "retries max_retries maxRetries tries",

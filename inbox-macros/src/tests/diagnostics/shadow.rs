@@ -3,7 +3,7 @@
 use crate::tests::support::diagnostics;
 
 #[test]
-fn a_name_is_refused_only_where_it_hides_something() {
+fn a_name_is_rejected_only_if_it_shadows_something() {
     let (path, ty) = (Some("hide the crate or module"), Some("hide the type"));
     for (name, message, body, says) in [
         ("serde", "serde::de::IgnoredAny", "", path),

@@ -3,7 +3,7 @@
 use crate::tests::support::assert_further_options;
 
 #[test]
-fn a_wrong_value_comes_with_the_one_that_was_meant() {
+fn an_invalid_value_gets_a_suggestion() {
     let places =
         r#"specify where to read the due time: `"header:NAME"` or `"payload:/json/pointer"`"#;
     for (option, headline, help) in [

@@ -62,7 +62,7 @@ mod tests {
 
     /// Berlin skips the hour from 02:00 on March 29, 2026, and repeats it on October 25. Both happen at 01:00 UTC.
     #[test]
-    fn a_time_of_day_ticks_once_and_an_interval_goes_on_when_clocks_are_changed() {
+    fn daily_schedules_tick_once_and_intervals_continue_across_dst_changes() {
         let (spring, autumn) = ("2026-03-29T00:00:00.5Z", "2026-10-25T00:00:00.5Z");
         for (expression, start, expected) in [
             ("30 2 * * *", spring, ["01:00:00Z", "00:30:00Z"]),

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_published_is_read_again() {
+    fn a_published_record_round_trips() {
         let published = Envelope::new("{}")
             .id("m-1")
             .message_type("OrderPlaced")
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_null_body_and_a_null_header_are_told_from_empty_ones() {
+    fn null_bodies_and_headers_are_distinguished_from_empty_ones() {
         let nothing: Option<&[u8]> = None;
         let headers = OwnedHeaders::new().insert(Header {
             key: ID,
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_are_found_in_any_case() {
+    fn property_lookup_is_case_insensitive() {
         let sent = Envelope::new("")
             .header("Content-Type", "application/cloudevents+json")
             .header("MESSAGE-TYPE", "T");
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_id_is_no_property() {
+    fn an_ambiguous_id_does_not_become_a_property() {
         let twice = |a: &str, b: &str| {
             let headers = [a, b].iter().fold(OwnedHeaders::new(), |headers, value| {
                 headers.insert(Header {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_no_text_stay_apart() {
+    fn binary_keys_stay_distinct() {
         assert_eq!(key(b"acc-1"), "acc-1");
         assert_eq!(key(&[0xff, 0]), "\u{fffd}ff00");
         assert_eq!(key(b"a\0"), "\u{fffd}6100");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_contradicts_a_property_is_refused() {
+    fn a_header_that_contradicts_a_property_is_rejected() {
         let envelope = Envelope::new("").id("m-1").header(ID, "m-2");
         let problem = headers(&envelope).unwrap_err();
         assert!(problem.contains(ID), "{problem}");

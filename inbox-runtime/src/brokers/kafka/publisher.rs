@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn settings_that_lose_or_double_messages_are_refused() {
+    async fn settings_that_lose_or_duplicate_messages_are_rejected() {
         for (name, value) in [
             ("enable.idempotence", "false"),
             ("acks", "1"),

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_without_retention_and_a_compacted_one_keep_their_records_for_ever() {
+    fn a_topic_without_retention_and_a_compacted_one_keep_their_records_forever() {
         for entries in [
             &[("retention.ms", "-1"), ("cleanup.policy", "delete")],
             &[("retention.ms", "1000"), ("cleanup.policy", "compact")],

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_wants_encryption_is_an_error_and_no_panic() {
+    async fn a_server_that_requires_tls_causes_an_error_not_a_panic() {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let broker = Nats::new(format!("nats://{}", listener.local_addr().unwrap()));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_domains_are_refused() {
+    fn odd_domains_are_rejected() {
         for (domain, right) in [("hub", true), ("", false), ("a.b", false), ("a b", false)] {
             let broker = Nats::new("nats://h").domain(domain);
             assert_eq!(broker.problems().is_empty(), right, "{domain}");

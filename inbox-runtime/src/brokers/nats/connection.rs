@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_read_by_what_it_says() {
+    fn api_responses_are_parsed_as_values_or_errors() {
         assert_eq!(read(b"{\"seq\":7}").unwrap()["seq"], 7);
         let missing =
             br#"{"error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;

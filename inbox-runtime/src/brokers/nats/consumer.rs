@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_declared_goes_with_what_it_makes() {
+    fn a_consumer_created_from_a_declaration_matches_it() {
         let all = ConsumerDeclaration::new()
             .filter("a")
             .deliver_from(DeliverFrom::Sequence(7))
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_that_lose_messages_are_refused_by_the_setting() {
+    fn consumers_that_lose_messages_are_rejected_with_the_setting_name() {
         for (more, says) in [
             (json!({"ack_policy": "all"}), "`ack_policy` all"),
             (json!({"ack_policy": "none"}), "`ack_policy` none"),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_may_forget_its_place_unless_that_loses_messages() {
+    fn a_consumer_may_lose_its_position_unless_that_loses_messages() {
         for (setting, value) in [
             ("inactive_threshold", json!(5)),
             ("mem_storage", json!(true)),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn how_long_a_message_can_come_again_is_the_streams_to_say() {
+    fn the_stream_determines_the_redelivery_window() {
         let window = |stream: Value, stated| {
             let found = ConsumerInfo::new(stream, ConsumerDeclaration::new().config("billing"), 0);
             found
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn the_servers_limits_are_those_of_the_source() {
+    fn the_source_reports_the_server_limits() {
         let own = Capabilities::new().max_delay(DAY);
         let unlimited =
             found(&ConsumerDeclaration::new(), &json!({})).refine(own.clone(), false, None);

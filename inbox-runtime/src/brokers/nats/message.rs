@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn several_different_values_are_no_property() {
+    fn conflicting_header_values_do_not_become_a_property() {
         let twice = received(&[(MESSAGE_ID, "m-1"), (MESSAGE_ID, "m-2")]);
         assert_eq!(twice.id, None);
         assert_eq!(twice.headers.get_all(MESSAGE_ID).count(), 2);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_subject_is_the_type_of_what_has_no_other() {
+    fn the_message_type_defaults_to_the_subject() {
         let type_of = |headers: &[(&str, &str)]| {
             let envelope = received(headers);
             envelope.type_name().map(|name| name.into_owned())
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_published_is_read_back_as_it_was() {
+    fn a_published_message_round_trips() {
         let sent = Envelope::new("{}")
             .id("m-1")
             .message_type("T")
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nats_cannot_carry_is_refused_before_it_is_sent() {
+    fn messages_that_nats_cannot_carry_are_rejected_before_sending() {
         for (envelope, says) in [
             (
                 Envelope::new("").header("x", &b"\xff"[..]),

@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_says_what_jetstream_can_do() {
+    fn a_source_reports_jetstream_capabilities() {
         let capabilities = source().capabilities();
         assert_eq!(capabilities.max_delay, Some(Duration::from_secs(60)));
         assert!(capabilities.counts_nacks);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_settings_are_named_with_their_remedy() {
+    fn invalid_settings_are_reported_with_their_fix() {
         let broker = Nats::new("nats://localhost");
         for (source, says) in [
             (broker.consumer("", "billing"), "JetStream stream"),

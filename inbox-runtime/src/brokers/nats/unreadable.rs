@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_client_stumbles_over_is_told_from_what_it_reads() {
+    fn headers_that_the_client_cannot_parse_are_detected() {
         for (headers, readable) in [
             (&b""[..], true),
             (b"NATS/1.0\r\n\r\n", true),

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_heartbeats_are_refused() {
+    fn odd_heartbeats_are_rejected() {
         for (interval, right) in [
             (Duration::ZERO, false),
             (Duration::from_millis(1500), false),

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_a_queue_gave_up_was_delivered_before() {
+    fn a_message_dead_lettered_by_a_queue_counts_as_redelivered() {
         let died_of = |reasons: &[&str]| {
             let deaths = reasons.iter().map(|reason| {
                 let mut death = FieldTable::default();
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_makes_no_sense_is_none() {
+    fn an_invalid_delivery_count_is_none() {
         let count = |value: AMQPValue, counts| {
             let mut headers = FieldTable::default();
             headers.insert("x-delivery-count".into(), value);
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_amqp_cannot_carry_is_refused_before_it_is_sent() {
+    fn messages_that_amqp_cannot_carry_are_rejected_before_sending() {
         for (envelope, says) in [
             (Envelope::new("").id("a".repeat(256)), "message id"),
             (Envelope::new("").message_type("a".repeat(256)), "type"),

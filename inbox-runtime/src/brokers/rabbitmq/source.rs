@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_taken_to_drop_messages_unless_it_is_known_not_to() {
+    fn a_queue_is_assumed_to_drop_messages_unless_known_not_to() {
         let quorum = || Declaration::new(QueueKind::Quorum);
         for (source, limit) in [
             (source(), 20),
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_says_what_rabbitmq_can_do() {
+    fn a_source_reports_rabbitmq_capabilities() {
         let capabilities = source().capabilities();
         assert_eq!(capabilities.max_delay, None);
         assert!(capabilities.counts_nacks);
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_settings_are_named_with_their_remedy() {
+    fn invalid_settings_are_reported_with_their_fix() {
         let classic = || Declaration::new(QueueKind::Classic);
         let quorum = || Declaration::new(QueueKind::Quorum);
         for (source, says) in [
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delivery_limit_below_the_attempts_is_refused_with_both_values() {
+    fn a_delivery_limit_below_the_attempts_is_rejected_with_both_values() {
         let limits = ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
         let declared = |limit: u32| {
             let queue = Declaration::new(QueueKind::Quorum).dead_letter_exchange("dead");

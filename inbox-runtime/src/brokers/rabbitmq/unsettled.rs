@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_flight_ends_the_frame_of_many() {
+    fn a_multiple_ack_stops_before_an_in_flight_delivery() {
         let mut unsettled = delivered(6);
         let planned = unsettled.settle(&acks([101, 102, 104, 105]));
         assert_eq!(frames(&planned), [ack_up_to(2), ack(4), ack(5)]);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_of_many_goes_over_what_was_settled_before_and_never_ends_there() {
+    fn a_multiple_ack_spans_settled_tags_but_never_ends_on_one() {
         let mut unsettled = delivered(6);
         assert_eq!(
             frames(&unsettled.settle(&acks([102, 104]))),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_back_goes_first() {
+    fn nacks_are_sent_before_acks() {
         let mut unsettled = delivered(3);
         let planned = unsettled.settle(&call(&[
             (101, Disposition::Ack),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_void_token_sends_nothing() {
+    fn a_revoked_token_sends_nothing() {
         let mut unsettled = delivered(2);
         assert_eq!(unsettled.settle(&acks([7, 103])), []);
         let planned = unsettled.settle(&call(&[
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn in_whatever_order_work_ends_only_that_is_settled_and_in_the_end_all_of_it() {
+    fn exactly_the_finished_deliveries_are_settled_in_any_completion_order() {
         for seed in 0..2_000 {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut unsettled = Unsettled::default();

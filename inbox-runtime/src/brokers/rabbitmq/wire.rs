@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_harmless_passes_as_it_is() {
+    fn harmless_frames_pass_through_unchanged() {
         let headers = table("grüße".as_bytes(), &nested(40));
         let ordinary = [
             frame(1, b"a method"),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_that_is_not_text_becomes_one_that_is_refused() {
+    fn a_non_utf8_id_is_replaced_with_an_invalid_id() {
         let properties = [short(b"te\xffxt"), short(b"\xff\xfe1"), short(b"ty\xffpe")].concat();
         let sanitized = [short(b"te?xt"), short(b"\0\0\0"), short(b"ty?pe")].concat();
         let flags = 1 << 15 | 1 << 7 | 1 << 5;
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn names_become_text_and_depths_become_bytes() {
+    fn invalid_names_become_text_and_deeply_nested_values_become_bytes() {
         let consumed = frame(2, &header(1 << 13, &table(b"\xff", &nested(5_000))));
         let sanitized = through(&consumed, 1000);
         assert_eq!(sanitized.len(), consumed.len());
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
+    fn arbitrary_bytes_never_cause_a_panic() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..20_000 {
             let length = random.usize(0..80);

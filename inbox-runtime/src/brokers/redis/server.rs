@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_servers_are_refused_and_eviction_is_warned_of() {
+    fn old_servers_are_rejected_and_eviction_is_warned_of() {
         for (version, limit, policy, found) in [
             ("7.0.15", 9, "noeviction", (false, false)),
             ("10.0.0", 9, "volatile-lru", (false, false)),

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_sns_wrapped_is_unwrapped_and_its_ids_count_only_on_request() {
+    fn only_sns_envelopes_are_unwrapped_and_their_ids_are_opt_in() {
         let wrapped = r#"{"Type":"Notification","MessageId":"made-by-sns","TopicArn":"arn","Message":"{\"a\": 1}",
             "MessageAttributes":{"b":{"Type":"Binary","Value":"/w=="}}}"#;
         let by_default = ReadOptions::default();

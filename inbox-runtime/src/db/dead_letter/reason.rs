@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_are_known_by_their_words() {
+    fn reasons_are_parsed_from_their_names() {
         for reason in DeadLetterReason::ALL.iter().copied() {
             assert_eq!(reason.as_str().parse(), Ok(reason));
         }

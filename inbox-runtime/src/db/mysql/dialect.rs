@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_tells_the_product() {
+    fn the_version_string_identifies_the_product() {
         let mariadb = Flavor::of_version("10.11.19-MariaDB-0+deb12u1");
         assert_eq!(mariadb.to_string(), "MariaDB 10.11");
         assert!(mariadb.is_supported());

@@ -125,7 +125,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn what_a_message_says_reaches_a_text_as_data_and_changes_nothing_else(
+        fn message_values_are_escaped_as_sql_literals(
             values in prop::collection::vec(prop::option::weighted(0.8, TEXT), 1..4),
         ) {
             let one = text(values[0].as_deref()).to_string();

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_goes_to_the_lane_that_has_fewest_and_never_beyond_its_limit() {
+    fn a_worker_picks_the_lane_with_the_fewest_workers_within_its_limit() {
         let queue = Queue::new(4, [2, 2]);
         for item in ["a", "b", "c", "d", "A", "B"] {
             queue.push(item);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_back_keeps_its_place_under_its_key() {
+    fn a_requeued_job_keeps_its_position_within_its_key() {
         let queue = Queue::new(2, [2]);
         for item in ["a1", "a2", "a3"] {
             queue.push(item);

@@ -62,7 +62,7 @@ async fn survives_a_rotation(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rabbitmq_goes_on_with_a_new_password() {
+async fn rabbitmq_reconnects_with_a_new_password() {
     let queue = TestQueue::new(QueueKind::Classic).await;
     let proxy = FaultProxy::to(queue.server()).await;
     let user = unique("user");
@@ -84,7 +84,7 @@ async fn rabbitmq_goes_on_with_a_new_password() {
 }
 
 #[tokio::test]
-async fn nats_goes_on_with_a_new_address_and_logs_no_password() {
+async fn nats_reconnects_with_a_new_address_and_logs_no_password() {
     let (log, _guard) = EventLog::of_thread();
     let stream = TestStream::new(json!({})).await;
     let proxy = FaultProxy::to(stream.server()).await;
@@ -110,7 +110,7 @@ async fn nats_goes_on_with_a_new_address_and_logs_no_password() {
 }
 
 #[tokio::test]
-async fn redis_goes_on_with_a_new_password_and_logs_none() {
+async fn redis_reconnects_with_a_new_password_and_does_not_log_it() {
     let (log, _guard) = EventLog::of_thread();
     let (stream, user) = (redis::TestStream::new().await, unique("user"));
     let set_password = async |password| {
@@ -201,7 +201,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn kafka_names_a_wrong_password_and_goes_on_with_a_new_one() {
+    async fn kafka_reports_a_wrong_password_and_reconnects_with_a_new_one() {
         let mut server = OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", wanting("hunter2"));
         let brokers = server.url("KAFKA_BROKERS");
         let vault = Vault::new(Endpoint::new(&brokers).user("inbox", "hunter2"));

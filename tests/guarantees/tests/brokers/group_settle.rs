@@ -141,7 +141,7 @@ async fn a_hundred_acks_in_one_call_are_one_frame() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_in_flight_is_not_acked_with_what_came_after_it() {
+async fn an_in_flight_delivery_is_not_acked_with_later_ones() {
     let mut scene = Scene::with(20).await;
     let others: Vec<usize> = (1..=20).filter(|n| *n != 9).collect();
     let singly = (10..=20).map(SettleFrame::Ack);
@@ -209,7 +209,7 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
 
 /// The broker checks every frame: one that is out of order has an unknown tag, which closes the channel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-async fn calls_at_the_same_time_ack_what_they_were_asked_to_and_nothing_else() {
+async fn concurrent_calls_ack_only_their_own_deliveries() {
     const MESSAGES: usize = 2_000;
     const WORKERS: usize = 8;
     let mut scene = Scene::with(MESSAGES).await;

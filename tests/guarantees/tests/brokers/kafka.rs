@@ -96,7 +96,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn null_and_undecodable_records_are_dead_lettered_and_nothing_of_them_comes_again() {
+    async fn null_and_undecodable_records_are_dead_lettered_and_not_redelivered() {
         let sandbox = Db::fresh(5).await;
         let topic = TestTopic::new(1).await;
         let good = br#"{"account":"acc-1","amount":100}"#;
@@ -142,7 +142,7 @@ on_each_database! {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn of_three_processes_in_a_group_one_is_killed_and_each_message_is_processed_once() {
+        async fn each_message_is_processed_once_when_one_of_three_processes_in_a_group_is_killed() {
             const MESSAGES: usize = 120;
             let sandbox = Db::fresh(5).await;
             let topic = TestTopic::new(4).await;
@@ -201,7 +201,7 @@ async fn sandbox() -> Sandbox<Postgres> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_done_behind_a_record_in_flight_is_committed_with_it_and_not_before() {
+async fn finished_records_are_not_committed_before_an_earlier_in_flight_record() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     let scene = Scene::new();
@@ -233,7 +233,7 @@ async fn what_is_done_behind_a_record_in_flight_is_committed_with_it_and_not_bef
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shutdown_without_grace_commits_what_is_done_and_the_rest_comes_again() {
+async fn a_zero_timeout_shutdown_commits_finished_records_and_the_rest_are_redelivered() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     let scene = Scene::new();
@@ -271,7 +271,7 @@ async fn a_shutdown_without_grace_commits_what_is_done_and_the_rest_comes_again(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_a_new_assignment_a_record_costs_no_transaction_besides_its_own() {
+async fn a_record_needs_no_extra_transaction_on_a_new_assignment() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(2).await;
     let direct: PgConnectOptions = sandbox.url.parse().unwrap();
@@ -364,7 +364,7 @@ async fn a_handler_slower_than_the_poll_interval_keeps_its_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_that_moves_away_is_committed_first_and_nothing_of_it_comes_again() {
+async fn a_revoked_partition_is_committed_first_and_nothing_is_redelivered() {
     for strategy in ["cooperative-sticky", "range"] {
         let sandbox = sandbox().await;
         let topic = TestTopic::new(2).await;
@@ -471,7 +471,7 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_is_set_back_finds_duplicates_alone() {
+async fn a_rewound_group_finds_only_duplicates() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(2).await;
     let large = vec![b' '; 900_000];
@@ -497,7 +497,7 @@ async fn a_group_that_is_set_back_finds_duplicates_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
+async fn a_deleted_and_recreated_topic_is_read_from_the_beginning() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     // By default, the client assumes for 30 seconds that a missing topic is still being created.
@@ -531,7 +531,7 @@ async fn a_topic_that_is_deleted_and_made_again_is_read_from_its_beginning() {
 
 /// The client continues at its old offset, which does not exist in the new topic.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_that_is_made_again_before_anybody_misses_it_is_read_from_its_beginning() {
+async fn a_topic_recreated_unnoticed_is_read_from_the_beginning() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
@@ -551,7 +551,7 @@ async fn a_topic_that_is_made_again_before_anybody_misses_it_is_read_from_its_be
 
 /// Transaction markers and aborted records also use up offsets.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_transactions_leave_in_the_log_is_no_lag() {
+async fn transaction_markers_and_aborted_records_do_not_count_as_lag() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(2).await;
     let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
@@ -594,7 +594,7 @@ async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
 
 /// The broker compresses records that are published uncompressed.
 #[tokio::test(flavor = "multi_thread")]
-async fn compressed_records_are_read_or_it_is_reported_what_is_missing() {
+async fn compressed_records_are_read_or_the_missing_codec_is_reported() {
     let sandbox = sandbox().await;
     let brokers = environment("KAFKA_BROKERS");
     for codec in ["gzip", "snappy", "lz4", "zstd"] {
@@ -642,7 +642,7 @@ async fn partitions_that_are_added_while_it_runs_are_read_from_their_beginning()
 
 /// Covers offsets that an operator or another program committed for the group.
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_was_committed_by_others_is_where_the_group_goes_on() {
+async fn the_group_resumes_from_externally_committed_offsets() {
     let sandbox = sandbox().await;
     let topic = TestTopic::new(1).await;
     let mut published = 0;
@@ -675,7 +675,7 @@ async fn whatever_was_committed_by_others_is_where_the_group_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_that_the_broker_refuses_is_sent_again() {
+async fn a_commit_that_the_broker_rejects_is_sent_again() {
     let cluster = MockCluster::new(1).unwrap();
     let name = unique("topic");
     cluster.create_topic(&name, 1, 1).unwrap();
@@ -761,7 +761,7 @@ async fn a_partition_can_keep_the_order_of_all_its_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_handed_back_is_read_again_before_anything_behind_it_is_committed() {
+async fn a_nacked_record_is_redelivered_before_later_offsets_are_committed() {
     let topic = TestTopic::new(1).await;
     publish(&topic, 0..3).await;
     let prefetch = NonZeroUsize::new(3).unwrap();
@@ -802,7 +802,7 @@ async fn what_is_handed_back_is_read_again_before_anything_behind_it_is_committe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retention_shorter_than_the_topics_is_refused_with_both_values() {
+async fn a_retention_shorter_than_the_topics_is_rejected_with_both_values() {
     let sandbox = sandbox().await;
     let day = Duration::from_secs(24 * 60 * 60);
     let kept = (30 * day).as_millis().to_string();
@@ -832,7 +832,7 @@ async fn a_retention_shorter_than_the_topics_is_refused_with_both_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_opened_is_reported_with_its_remedy() {
+async fn a_source_that_cannot_be_opened_is_reported_with_a_fix() {
     let brokers = environment("KAFKA_BROKERS");
     let topic = TestTopic::new(1).await;
     for (source, says) in [
@@ -861,7 +861,7 @@ async fn what_cannot_be_opened_is_reported_with_its_remedy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_published_arrives_and_what_cannot_be_is_reported() {
+async fn published_records_arrive_and_publish_failures_are_reported() {
     let topic = TestTopic::on(
         &environment("KAFKA_BROKERS"),
         1,
@@ -932,8 +932,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn while_the_database_is_away_nothing_is_committed_and_afterwards_all_is_processed_once()
-    {
+    async fn a_database_outage_commits_no_offsets_and_each_record_is_later_processed_once() {
         let server = OwnServer::start("postgres");
         let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
         let sandbox = Sandbox::on_server(&admin, &app, 5).await;
@@ -968,7 +967,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_record_that_kills_its_process_becomes_a_dead_letter_and_its_neighbours_do_not() {
+    async fn a_record_that_kills_its_process_becomes_a_dead_letter_and_its_neighbors_do_not() {
         const INNOCENTS: i64 = 40;
         let sandbox = sandbox().await;
         let topic = TestTopic::new(1).await;
@@ -1015,7 +1014,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_member_taken_for_dead_commits_nothing_when_it_wakes_up() {
+    async fn a_member_presumed_dead_commits_nothing_when_it_resumes() {
         let sandbox = sandbox().await;
         let topic = TestTopic::new(1).await;
         let orders = Orders {
@@ -1054,7 +1053,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_broker_that_crashes_and_comes_back_costs_no_message() {
+    async fn a_broker_crash_and_restart_loses_no_message() {
         let server = OwnServer::start("kafka");
         let sandbox = sandbox().await;
         let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 2, &[]).await;
@@ -1089,7 +1088,7 @@ mod slow {
 
     /// Members join, leave, die and hang while records arrive. Three in ten records are sent twice.
     #[tokio::test(flavor = "multi_thread")]
-    async fn whoever_joins_leaves_or_dies_under_load_each_message_is_billed_once() {
+    async fn each_message_takes_effect_once_while_members_join_leave_and_die_under_load() {
         let sandbox = sandbox().await;
         let topic = TestTopic::new(4).await;
         let is_over = AtomicBool::new(false);
@@ -1155,7 +1154,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_broker_that_keeps_no_metadata_costs_no_message() {
+    async fn a_broker_that_keeps_no_metadata_loses_no_message() {
         let server =
             OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", "offset.metadata.max.bytes=20");
         let sandbox = sandbox().await;

@@ -109,7 +109,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_whose_ack_was_lost_comes_again_and_is_a_duplicate() {
+    async fn a_message_whose_ack_was_lost_is_redelivered_as_a_duplicate() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
         let proxy = Arc::new(FaultProxy::to(stream.server()).await);
@@ -137,7 +137,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn deliveries_of_a_cut_connection_are_dropped_and_come_again() {
+    async fn deliveries_on_a_broken_connection_are_dropped_and_redelivered() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(2 * SECOND)).await;
         let proxy = FaultProxy::to(stream.server()).await;
@@ -173,7 +173,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_in_flight_or_waits_for_a_worker_is_extended_and_comes_once() {
+    async fn in_flight_and_queued_messages_are_extended_and_delivered_once() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
         let scene = Scene::new();
@@ -200,7 +200,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_not_extended_comes_again_and_is_processed_once() {
+    async fn an_unextended_message_is_redelivered_and_processed_once() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(2 * SECOND)).await;
         let scene = Scene::new();
@@ -223,7 +223,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn failures_go_back_after_their_delays_while_others_go_on() {
+    async fn failed_messages_are_redelivered_after_their_delays_while_others_continue() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
         let scene = Scene::new();
@@ -337,7 +337,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_shutdown_finishes_what_runs_and_hands_the_rest_back() {
+    async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
         let sandbox = Db::fresh(5).await;
         // A message that is not nacked will not be redelivered during this test.
         let stream = TestStream::new(ack_wait(Duration::from_secs(600))).await;
@@ -388,7 +388,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_cannot_be_handled_is_dead_lettered_with_its_bytes_and_does_not_come_again() {
+    async fn an_unprocessable_message_is_dead_lettered_with_its_bytes_and_not_redelivered() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(json!({})).await;
         let scene = Scene::new();
@@ -433,7 +433,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn where_deliveries_are_limited_none_is_spent_on_a_retry() {
+    async fn retries_do_not_count_toward_a_delivery_limit() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(json!({ "max_deliver": 5, "ack_wait": nanoseconds(SECOND) })).await;
         let scene = Scene::new();
@@ -457,7 +457,7 @@ fn of(sandbox: &Sandbox<Postgres>, scene: &Scene) -> InboxBuilder<Postgres> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting() {
+async fn an_incompatible_broker_setting_is_rejected_by_name() {
     let sandbox = Postgres::fresh(6).await;
     let url = environment("NATS_URL");
     let forever = json!({ "max_age": 0 });
@@ -535,7 +535,7 @@ async fn what_the_broker_is_not_set_up_for_is_refused_by_the_name_of_the_setting
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_missing_is_reported_by_the_monitor_until_it_is_there() {
+async fn the_monitor_reports_missing_resources_until_they_exist() {
     let sandbox = Postgres::fresh(6).await;
     let url = environment("NATS_URL");
     let (_, server) = url.rsplit_once('@').unwrap();
@@ -659,7 +659,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
 
 /// The server accepts any bytes in headers. Some of them make the client drop its connection on every delivery.
 #[tokio::test(flavor = "multi_thread")]
-async fn headers_that_the_client_cannot_read_cost_it_a_connection_and_nobody_a_message() {
+async fn unreadable_headers_drop_the_connection_but_lose_no_message() {
     const BODY: &[u8] = br#"{"account":"acc-1","amount":100}"#;
     let sandbox = Postgres::fresh(5).await;
     let scene = Scene::new();
@@ -695,7 +695,7 @@ async fn headers_that_the_client_cannot_read_cost_it_a_connection_and_nobody_a_m
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_is_deleted_is_missed_at_once() {
+async fn a_deleted_consumer_is_detected_immediately() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::new(json!({})).await;
     let scene = Scene::new();
@@ -722,7 +722,7 @@ async fn a_consumer_that_is_deleted_is_missed_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_that_are_changed_under_work_are_noticed() {
+async fn settings_changed_while_running_are_detected() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::new(ack_wait(SECOND)).await;
     let inbox = of(&sandbox, &Scene::new())
@@ -750,7 +750,7 @@ async fn settings_that_are_changed_under_work_are_noticed() {
 
 /// An ack identifies a message by its sequence number, which belongs to a different message in the new stream.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_old_stream_had_in_flight_acks_nothing_of_the_new_one() {
+async fn acks_for_an_old_stream_do_not_affect_its_replacement() {
     let stream = TestStream::new(ack_wait(SECOND)).await;
     let open = async || stream.source().open(NonZeroUsize::MIN).await.unwrap();
     stream.publish(order("old")).await;
@@ -800,7 +800,7 @@ async fn a_permission_that_is_missing_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn several_inboxes_share_one_consumer_and_what_one_leaves_another_takes() {
+async fn several_inboxes_share_one_consumer_and_take_over_each_others_messages() {
     let sandbox = Postgres::fresh(20).await;
     let stream = TestStream::new(ack_wait(2 * SECOND)).await;
     let scene = Scene::new();
@@ -850,7 +850,7 @@ async fn several_inboxes_share_one_consumer_and_what_one_leaves_another_takes() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_broker_tells_how_long_and_how_large_its_messages_are() {
+async fn the_broker_reports_its_retention_and_maximum_message_size() {
     let url = environment("NATS_URL");
     let day = Duration::from_secs(24 * 60 * 60);
     let stream = json!({ "max_age": nanoseconds(3 * day), "max_msg_size": 2000 });
@@ -957,7 +957,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_crash_of_the_broker_the_inbox_goes_on_by_itself() {
+    async fn the_inbox_recovers_automatically_after_a_broker_crash() {
         for is_crash in [true, false] {
             let server = OwnServer::start("nats");
             let url = server.url("NATS_URL");

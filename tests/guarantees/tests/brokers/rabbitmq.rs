@@ -63,7 +63,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn deliveries_of_a_connection_that_the_server_closed_are_dropped_and_come_again() {
+    async fn deliveries_on_a_connection_closed_by_the_server_are_dropped_and_redelivered() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let scene = Scene::new();
@@ -131,7 +131,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn failures_are_delayed_unacked_and_tried_again_after_their_delays_while_others_go_on() {
+    async fn failed_messages_stay_unacked_and_are_retried_after_their_delays_while_others_continue() {
         for kind in [QueueKind::Quorum, QueueKind::Classic] {
             let sandbox = Db::fresh(5).await;
             let queue = TestQueue::new(kind).await;
@@ -226,7 +226,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_shutdown_finishes_what_runs_and_hands_the_rest_back() {
+    async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
         for kind in [QueueKind::Quorum, QueueKind::Classic] {
             let sandbox = Db::fresh(5).await;
             let queue = TestQueue::new(kind).await;
@@ -264,7 +264,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_cannot_be_handled_is_dead_lettered_with_its_bytes_and_does_not_come_again() {
+    async fn an_unprocessable_message_is_dead_lettered_with_its_bytes_and_not_redelivered() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let scene = Scene::new();
@@ -345,7 +345,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_the_queue_is_not_set_up_for_is_refused_by_the_name_of_the_setting() {
+    async fn an_incompatible_queue_setting_is_rejected_by_name() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let too_few = TestQueue::declaration(QueueKind::Quorum)
@@ -508,7 +508,7 @@ mod slow {
 
     /// All three databases share one broker, because it is slow to start.
     #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_restart_of_the_broker_the_inbox_goes_on_by_itself() {
+    async fn the_inbox_recovers_automatically_after_a_broker_restart() {
         let server = OwnServer::start("rabbitmq");
         let url = server.url("AMQP_URL");
         let restart = Barrier::new(4);

@@ -563,7 +563,7 @@ async fn never_more_than_the_prefetch_is_unsettled() {
 }
 
 #[tokio::test]
-async fn a_quorum_queue_counts_and_a_classic_one_only_flags() {
+async fn a_quorum_queue_counts_redeliveries_and_a_classic_queue_only_flags_them() {
     let server = Server::connect().await;
     for (kind, counts) in [
         (QueueKind::Quorum, [Some(0), Some(1), Some(2)]),
@@ -591,7 +591,7 @@ async fn a_quorum_queue_counts_and_a_classic_one_only_flags() {
 }
 
 #[tokio::test]
-async fn a_batch_is_answered_in_order() {
+async fn batch_results_are_returned_in_order() {
     let server = Server::connect().await;
     let queue = unique("batch");
     let source = broker()
@@ -715,7 +715,7 @@ async fn a_token_of_a_killed_connection_settles_nothing_anywhere() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_queue_is_an_error_and_not_an_end() {
+async fn a_deleted_queue_is_an_error_not_the_end_of_the_stream() {
     let server = Server::connect().await;
     let queue = unique("deleted");
     let source = broker()
@@ -733,7 +733,7 @@ async fn the_end_of_a_queue_is_an_error_and_not_an_end() {
 }
 
 #[tokio::test]
-async fn a_stopped_source_settles_what_it_took_and_returns_the_rest() {
+async fn a_stopped_source_settles_received_deliveries_and_requeues_the_rest() {
     let server = Server::connect().await;
     let queue = unique("stopped");
     let source = broker()
@@ -788,7 +788,7 @@ async fn no_delivery_is_lost_with_a_dropped_future() {
 }
 
 #[tokio::test]
-async fn a_missing_queue_or_exchange_is_named_with_its_remedy() {
+async fn a_missing_queue_or_exchange_is_reported_with_a_fix() {
     let server = Server::connect().await;
     let queue = unique("missing");
     let error = refused(&broker().queue(&queue)).await;
@@ -821,7 +821,7 @@ async fn a_missing_queue_or_exchange_is_named_with_its_remedy() {
 }
 
 #[tokio::test]
-async fn a_bound_queue_gets_what_its_exchange_gets() {
+async fn a_bound_queue_receives_messages_from_its_exchange() {
     let server = Server::connect().await;
     let queue = unique("bound");
     let declaration = short_lived(QueueKind::Quorum)
@@ -907,7 +907,7 @@ async fn wrong_credentials_name_the_setting_and_no_password() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_answer_is_given_up() {
+async fn connecting_to_an_unresponsive_server_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let url = format!("amqp://127.0.0.1:{port}/%2f?connection_timeout=300");
@@ -1026,7 +1026,7 @@ async fn a_publisher_outlives_more_missing_exchanges_than_a_connection_has_chann
 }
 
 #[tokio::test]
-async fn a_message_that_the_server_refuses_is_not_published() {
+async fn a_message_that_the_server_rejects_is_not_published() {
     let server = Server::connect().await;
     let queue = unique("full");
     let declaration = short_lived(QueueKind::Classic)

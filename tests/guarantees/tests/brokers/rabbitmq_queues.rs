@@ -79,7 +79,7 @@ async fn assert_billed_once(queue: &TestQueue, source: RabbitMqSource) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_existing_queue_that_would_lose_messages_is_refused_and_left_as_it_is() {
+async fn an_existing_queue_that_would_lose_messages_is_rejected_and_left_as_it_is() {
     let sandbox = Sqlite::fresh(3).await;
     let stream = made(unique("q"), false, &[("x-queue-type", text("stream"))]).await;
     let fleeting = made(unique("q"), true, &[]).await;
@@ -123,7 +123,7 @@ async fn a_producer_can_declare_the_queue_that_the_source_has_made() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_prefetched_outlives_a_process_that_always_dies_of_its_first_message() {
+async fn prefetched_messages_survive_a_process_that_always_crashes_on_its_first_message() {
     let queue = TestQueue::new(QueueKind::Quorum).await;
     let mut ids = Vec::from_iter((0..16).map(|n| format!("m-{n}")));
     for id in &ids {
@@ -192,7 +192,7 @@ async fn a_queue_can_be_made_without_a_delivery_limit() {
 
 /// The guide promises this. Without a delivery limit, the server requeues messages at the end.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_shutdown_hands_back_stays_first_in_a_queue_with_a_delivery_limit() {
+async fn messages_nacked_at_shutdown_stay_first_in_a_queue_with_a_delivery_limit() {
     let limit = [("x-delivery-limit", AMQPValue::LongInt(i32::MAX))];
     let queue = TestQueue::on(&environment("AMQP_URL"), QueueKind::Quorum, &limit).await;
     for id in ["m-1", "m-2"] {
@@ -211,7 +211,7 @@ async fn what_a_shutdown_hands_back_stays_first_in_a_queue_with_a_delivery_limit
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hand_backs_do_not_use_up_the_limit_of_an_existing_queue() {
+async fn nacks_do_not_use_up_the_delivery_limit_of_an_existing_queue() {
     let kind = ("x-queue-type", text("quorum"));
     // This name is so long that the server truncates its error messages.
     let plain = made(unique(&"q".repeat(180)), false, std::slice::from_ref(&kind)).await;
@@ -280,7 +280,7 @@ async fn a_queue_that_cannot_be_checked_gets_one_warning() {
 }
 
 #[tokio::test]
-async fn a_message_that_cannot_be_copied_is_delivered_and_the_danger_is_told() {
+async fn a_message_that_cannot_be_copied_is_delivered_with_a_warning() {
     let (log, _guard) = EventLog::of_thread();
     let queue = TestQueue::new(QueueKind::Quorum).await;
     let source = restricted(&queue, "").await;

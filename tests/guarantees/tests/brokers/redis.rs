@@ -66,7 +66,7 @@ impl Wire {
 }
 
 #[tokio::test]
-async fn trimmed_pending_entries_are_reported_and_the_others_billed() {
+async fn trimmed_pending_entries_are_reported_and_the_others_are_processed() {
     for (owner, lease) in [("me", LONG), ("dead", SHORT)] {
         let (log, _guard) = EventLog::of_thread();
         let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
@@ -102,7 +102,7 @@ async fn an_entry_that_is_trimmed_in_flight_is_reported_and_still_processed() {
 }
 
 #[tokio::test]
-async fn a_lost_stream_or_group_is_made_anew_and_nothing_is_skipped() {
+async fn a_lost_stream_or_group_is_recreated_and_nothing_is_skipped() {
     let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
     let (running, _) = start(&sandbox, stream.source()).await;
     stream.publish(&["m-1"]).await;
@@ -125,7 +125,7 @@ async fn a_lost_stream_or_group_is_made_anew_and_nothing_is_skipped() {
 }
 
 #[tokio::test]
-async fn a_stream_that_cannot_be_made_is_tried_with_a_back_off() {
+async fn creating_a_stream_is_retried_with_backoff() {
     let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
     let (wire, tap) = Wire::to(&stream).await;
     let (running, monitor) = start(&sandbox, stream.source_at(tap.address())).await;
@@ -143,7 +143,7 @@ async fn a_stream_that_cannot_be_made_is_tried_with_a_back_off() {
 }
 
 #[tokio::test]
-async fn no_group_is_made_that_would_read_what_the_inbox_has_forgotten() {
+async fn no_group_is_created_that_would_read_entries_older_than_the_retention() {
     let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
     stream.run("XADD $key 1600000000000-0 message-id old").await;
     assert!(billing(&sandbox, stream.source()).build().await.is_ok());
@@ -154,7 +154,7 @@ async fn no_group_is_made_that_would_read_what_the_inbox_has_forgotten() {
 }
 
 #[tokio::test]
-async fn an_ack_passes_a_blocking_read_and_a_quiet_stream_is_no_error() {
+async fn a_blocking_read_does_not_delay_acks_and_an_idle_stream_is_not_an_error() {
     const READ: &str = "\n>\r";
     const NOTHING_CAME: &str = "*-1\r";
     let stream = TestStream::new().await;
@@ -190,7 +190,7 @@ async fn an_ack_passes_a_blocking_read_and_a_quiet_stream_is_no_error() {
 }
 
 #[tokio::test]
-async fn what_is_pending_under_its_name_comes_first_even_if_a_namesake_lives() {
+async fn own_pending_entries_come_first_even_if_a_live_consumer_has_the_same_name() {
     let stream = TestStream::new().await;
     stream.publish(&["m-1", "m-2", "m-3"]).await;
     let mut namesake = open(stream.source().lease(LONG), 2).await;
@@ -215,7 +215,7 @@ async fn what_is_pending_under_its_name_comes_first_even_if_a_namesake_lives() {
 }
 
 #[tokio::test]
-async fn what_is_in_flight_is_not_delivered_again_when_its_lease_is_over() {
+async fn an_in_flight_entry_is_not_redelivered_when_its_lease_expires() {
     let stream = TestStream::new().await;
     stream.publish(&["m-1"]).await;
     let mut assignment = open(stream.source().lease(LONG), 3).await;
@@ -238,7 +238,7 @@ async fn what_is_in_flight_is_not_delivered_again_when_its_lease_is_over() {
 }
 
 #[tokio::test]
-async fn neither_renewal_nor_hand_back_takes_what_another_has_claimed() {
+async fn renewals_and_nacks_do_not_take_entries_claimed_by_another_consumer() {
     let stream = TestStream::new().await;
     let (wire, tap) = Wire::to(&stream).await;
     stream.publish(&["m-1"]).await;
@@ -255,7 +255,7 @@ async fn neither_renewal_nor_hand_back_takes_what_another_has_claimed() {
 }
 
 #[tokio::test]
-async fn what_a_stop_leaves_untaken_does_not_wait_for_its_lease() {
+async fn entries_still_buffered_at_a_stop_are_redelivered_before_their_lease_expires() {
     let stream = TestStream::new().await;
     stream.publish(&["m-1", "m-2"]).await;
     let mut leaving = open(stream.source().lease(LONG), 2).await;
@@ -293,7 +293,7 @@ async fn idle_consumers_are_deleted_unless_something_is_pending_for_them() {
 }
 
 #[tokio::test]
-async fn each_message_of_a_batch_has_its_answer() {
+async fn each_message_of_a_batch_gets_its_own_result() {
     let stream = TestStream::new().await;
     let batch = [order("m-1"), order("m-2")];
     let confirmed = async |url: &str| {
@@ -347,7 +347,7 @@ mod slow {
     }
 
     #[tokio::test]
-    async fn a_full_server_refuses_new_entries_and_is_still_consumed() {
+    async fn a_full_server_rejects_new_entries_and_is_still_consumed() {
         let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
         let stream = TestStream::on(server.url("REDIS_URL")).await;
         stream.publish(&["m-1"]).await;

@@ -114,7 +114,7 @@ async fn bill_all(queue: &TestQueue, source: impl Source) -> Sandbox<Sqlite> {
 }
 
 #[tokio::test]
-async fn single_acks_are_deleted_in_tens_and_only_a_stop_waits_for_that() {
+async fn single_acks_are_deleted_in_batches_of_ten_and_only_a_stop_waits_for_them() {
     let meddler = Meddler::start(async |call: Call| pretend(&call)).await;
     let (mut opened, mut acks) = take(pretended(&meddler, "orders"), 23, Disposition::Ack).await;
     let last = acks.split_off(22);
@@ -127,7 +127,7 @@ async fn single_acks_are_deleted_in_tens_and_only_a_stop_waits_for_that() {
 }
 
 #[tokio::test]
-async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
+async fn nacks_are_sent_in_batches_of_ten_with_a_result_each() {
     let meddler =
         Meddler::start(
             async |call: Call| match call.body["Entries"].as_array().map(Vec::len) {
@@ -147,7 +147,7 @@ async fn hand_backs_go_in_tens_and_each_has_its_own_answer() {
 }
 
 #[tokio::test]
-async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_for_ever() {
+async fn only_the_failed_entry_of_a_delete_is_tried_again_and_not_forever() {
     let meddler = Meddler::start(async |call: Call| match &*call.action {
         DELETE => fail_first_entry(call, "InternalError"),
         _ => pretend(&call),
@@ -192,7 +192,7 @@ async fn the_open_polls_of_a_stopped_source_do_not_pass_messages_to_each_other()
 }
 
 #[tokio::test]
-async fn what_is_in_flight_when_a_poll_fails_is_hidden_only_for_the_wait() {
+async fn messages_in_flight_when_a_poll_fails_are_hidden_only_for_the_wait_time() {
     let meddler = Meddler::start(async |call: Call| match (&*call.action, call.earlier) {
         (RECEIVE, 1..) => json!({ "__type": "OverLimit" }),
         _ => pretend(&call),
@@ -220,7 +220,7 @@ async fn a_delete_without_permission_ends_the_assignment() {
 }
 
 #[tokio::test]
-async fn an_extension_without_an_answer_does_not_hold_up_the_next() {
+async fn an_extension_without_a_response_does_not_delay_the_next() {
     let meddler = Meddler::start(async |call: Call| match &*call.action {
         HIDE => std::future::pending().await,
         _ => pretend(&call),
@@ -252,7 +252,7 @@ async fn each_poll_of_a_fifo_queue_has_its_own_attempt_id() {
 
 /// The emulator rejects stale receipts, and batches with duplicate ids.
 #[tokio::test]
-async fn a_message_that_came_again_is_deleted_by_its_latest_receipt() {
+async fn a_redelivered_message_is_deleted_by_its_latest_receipt() {
     let queue = queue_with(1, ("VisibilityTimeout", "1")).await;
     let (mut opened, mut acks) =
         take(queue.source().without_extension(), 3, Disposition::Ack).await;
@@ -263,7 +263,7 @@ async fn a_message_that_came_again_is_deleted_by_its_latest_receipt() {
 }
 
 #[tokio::test]
-async fn what_was_not_deleted_is_a_duplicate_whatever_the_answer_was() {
+async fn an_undeleted_message_is_a_duplicate_regardless_of_the_delete_response() {
     let queue = queue_with(1, ("VisibilityTimeout", "2")).await;
     let meddler = Meddler::start(async |call: Call| match (&*call.action, call.earlier) {
         (DELETE, 0) => pretend(&call),
@@ -318,7 +318,7 @@ async fn the_timeout_of_the_queue_is_extended_while_a_handler_runs() {
 }
 
 #[tokio::test]
-async fn the_time_outs_of_the_client_do_not_cut_a_long_poll_short() {
+async fn the_timeouts_of_the_client_do_not_cut_a_long_poll_short() {
     let (queue, meddler) = (queue_with(0, NEVER).await, onlooker().await);
     let short = Duration::from_millis(100);
     let limits = TimeoutConfig::builder()
@@ -339,7 +339,7 @@ async fn the_time_outs_of_the_client_do_not_cut_a_long_poll_short() {
 }
 
 #[tokio::test]
-async fn what_a_poll_brings_after_the_stop_goes_back_at_once() {
+async fn messages_received_after_the_stop_are_nacked_immediately() {
     let queue = queue_with(1, SOON).await;
     let (received, stopped) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
     let signals = (Arc::clone(&received), Arc::clone(&stopped));
@@ -371,7 +371,7 @@ async fn what_a_poll_brings_after_the_stop_goes_back_at_once() {
 }
 
 #[tokio::test]
-async fn a_message_that_sns_delivers_raw_and_wrapped_is_billed_once() {
+async fn a_message_that_sns_delivers_raw_and_wrapped_takes_effect_once() {
     let sns = async |form: String| {
         let headers = [("content-type", "application/x-www-form-urlencoded")];
         let response = http::Client::default()
@@ -487,7 +487,7 @@ async fn the_window_is_the_retention_of_the_queue_and_of_its_dead_letter_queue()
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_queue_is_told_at_the_start() {
+async fn queue_problems_are_reported_at_startup() {
     let dead = TestQueue::new(&[("MessageRetentionPeriod", "1209600"), SOON]).await;
     let redrive = json!({ "deadLetterTargetArn": dead.arn, "maxReceiveCount": "4" }).to_string();
     let queue = TestQueue::new(&[("VisibilityTimeout", "0"), ("RedrivePolicy", &redrive)]).await;
@@ -558,7 +558,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
-    async fn a_poll_without_an_answer_ends_and_its_messages_are_billed_once() {
+    async fn a_poll_without_a_response_times_out_and_its_messages_take_effect_once() {
         let with = async |retries| {
             let queue = queue_with(3, SOON).await;
             let meddler = Meddler::start(async |call: Call| {

@@ -35,7 +35,7 @@ async fn assert_shared<S: Source>(one: S, other: S, what: Option<&str>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_one_source_may_use_is_refused_for_two() {
+async fn two_sources_cannot_share_an_exclusive_resource() {
     let cluster = Kafka::new(environment("KAFKA_BROKERS"));
     let plain = |topic, group| cluster.topic(topic).group(group);
     let fixed = |topic, group| plain(topic, group).set("group.instance.id", "pod-1");
@@ -99,7 +99,7 @@ async fn a_member_whose_instance_id_is_taken_stays_out_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_waits_far_behind_a_slow_record_while_others_go_on() {
+async fn a_partition_pauses_far_past_a_slow_record_while_others_continue() {
     const WINDOW: usize = 10_000;
     let topic = TestTopic::new(2).await;
     let filler = order("filler");
@@ -129,7 +129,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn markers_of_removed_messages_are_passed_over() {
+    async fn markers_of_removed_messages_are_skipped() {
         let sandbox = Sqlite::fresh(3).await;
         let marking = json!({
             "allow_msg_ttl": true,

@@ -176,7 +176,7 @@ async fn status_on(mut stream: TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_request_that_failed_is_billed_once_by_its_repeats() {
+async fn a_failed_request_takes_effect_once_when_it_is_retried() {
     let (site, sandbox) = Site::new().await;
     for (status, rows) in [(503, 0), (200, 1), (200, 1)] {
         assert_eq!(site.post("eu/unlucky", "inline", ORDER).await, status);
@@ -189,7 +189,7 @@ async fn a_request_that_failed_is_billed_once_by_its_repeats() {
 }
 
 #[tokio::test]
-async fn no_copy_is_answered_with_success_before_the_commit() {
+async fn no_copy_gets_a_success_response_before_the_commit() {
     let (site, sandbox) = Site::new().await;
     let gate = site.clerk.gate.lock().await;
     let post = || site.post("us/1", "inline", ORDER);
@@ -205,7 +205,7 @@ async fn no_copy_is_answered_with_success_before_the_commit() {
 }
 
 #[tokio::test]
-async fn a_stored_request_is_answered_without_waiting_for_its_handler() {
+async fn a_stored_request_gets_a_response_without_waiting_for_its_handler() {
     let (site, sandbox) = Site::new().await;
     let gate = site.clerk.gate.lock().await;
     for _ in 0..2 {
@@ -240,7 +240,7 @@ async fn a_message_that_is_early_waits_without_its_sender_seeing_an_error() {
 }
 
 #[tokio::test]
-async fn what_no_handler_can_take_is_a_dead_letter_and_a_success() {
+async fn an_unprocessable_request_is_dead_lettered_and_gets_a_success_response() {
     let (site, sandbox) = Site::new().await;
     assert_eq!(site.post("eu/1", "ping", ORDER).await, 200);
     assert_eq!(site.post("eu/2", "inline", NO_ORDER).await, 200);
@@ -252,7 +252,7 @@ async fn what_no_handler_can_take_is_a_dead_letter_and_a_success() {
 }
 
 #[tokio::test]
-async fn a_refusal_writes_nothing_and_logs_nothing_secret() {
+async fn a_rejected_request_writes_nothing_and_logs_no_secret() {
     let (log, _guard) = EventLog::of_thread();
     let (site, sandbox) = Site::new().await;
     for event in ["inline", "stored"] {
@@ -286,7 +286,7 @@ async fn a_refusal_writes_nothing_and_logs_nothing_secret() {
 }
 
 #[tokio::test]
-async fn during_an_outage_senders_are_told_to_come_again() {
+async fn senders_are_told_to_retry_during_an_outage() {
     let sandbox = Postgres::fresh(2).await;
     let (proxy, options) = Postgres::proxy_to(&sandbox).await;
     let site = Site::on(PgPool::connect_lazy_with(options)).await;

@@ -109,7 +109,7 @@ on_each_database! {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_runtime_dropped_at_any_moment_leaves_its_pool_clean_and_no_half_work() {
+        async fn a_runtime_dropped_at_any_moment_leaves_a_clean_pool_and_no_partial_work() {
             const ROUNDS: u64 = 100;
             let ways = [Way::Alone, Way::Shared, Way::Batches];
             let mut random = fastrand::Rng::with_seed(7);

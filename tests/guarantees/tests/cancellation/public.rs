@@ -45,7 +45,7 @@ on_each_database! {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_dropped_look_at_dead_letters_leaves_the_pool_clean() {
+        async fn a_dropped_dead_letter_query_leaves_the_pool_clean() {
             let sandbox = Db::fresh(3).await;
             let (pool, _tap) = Db::unhurried(&sandbox).await;
             let letters = Admin::open(pool.clone(), &Tables::default()).await.unwrap().dead_letters();

@@ -26,7 +26,7 @@ mod slow {
 }
 
 #[test]
-fn the_page_about_the_adapters_lists_every_case() {
+fn the_adapter_documentation_lists_every_case() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/adapters.md");
     let page = std::fs::read_to_string(page).unwrap();
     for case in inbox_conformance::Case::ALL {

@@ -157,6 +157,6 @@ suite!(JetStream<true>);
 
 /// The only case that differs when leases are not extended.
 #[test]
-fn what_takes_longer_than_an_unextended_lease_bills_once() {
+fn a_message_that_outlasts_an_unextended_lease_takes_effect_once() {
     conformance::test::<JetStream<false>>(Case::Window, module_path!());
 }

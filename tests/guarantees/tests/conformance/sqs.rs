@@ -108,7 +108,7 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
 suite!(Standard);
 
 #[test]
-fn what_takes_longer_than_an_unextended_visibility_bills_once() {
+fn a_message_that_outlasts_an_unextended_visibility_timeout_takes_effect_once() {
     conformance::test::<Unextended>(Case::Window, module_path!());
 }
 
@@ -126,12 +126,12 @@ mod slow_fifo {
     use super::*;
 
     on_fifo! {
-        what_was_not_settled_comes_again: Unsettled,
-        what_is_handed_back_comes_again: Nacked,
-        a_lost_ack_bills_once: LostAck,
-        a_failed_message_is_tried_again: Retried,
+        unsettled_messages_are_redelivered: Unsettled,
+        a_nacked_message_is_redelivered: Nacked,
+        a_message_takes_effect_once_when_its_ack_is_lost: LostAck,
+        a_failed_message_is_retried: Retried,
         poison_becomes_a_dead_letter: Poison,
-        a_shutdown_without_grace_loses_nothing: ImmediateShutdown,
-        odd_ids_are_kept_apart: OddIds,
+        a_shutdown_with_a_zero_timeout_loses_no_message: ImmediateShutdown,
+        unusual_ids_stay_distinct: OddIds,
     }
 }

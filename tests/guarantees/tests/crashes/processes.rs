@@ -56,7 +56,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn of_eight_copies_in_two_processes_one_is_processed_and_all_are_acked() {
+    async fn one_of_eight_copies_in_two_processes_is_processed_and_all_are_acked() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let said = two_processes_with_eight_copies(&orders(&sandbox, &queue), &queue).await;

@@ -83,7 +83,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn running_handlers_finish_within_the_grace_and_the_prefetched_go_back() {
+    async fn running_handlers_finish_within_the_shutdown_timeout_and_prefetched_messages_are_nacked() {
         // Messages that share a transaction run in sequence.
         let takes = Duration::from_millis(if is_shared() { 150 } else { 700 });
         let (sandbox, broker, stopped, slowness, _) = stopped_with(takes, Duration::from_secs(30)).await;
@@ -103,7 +103,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn handlers_that_outlast_the_grace_are_cut_off_and_leave_nothing() {
+    async fn handlers_that_exceed_the_shutdown_timeout_are_rolled_back() {
         let grace = Duration::from_secs(1);
         let (sandbox, broker, stopped, slowness, took) = stopped_with(Duration::from_secs(60), grace).await;
         let running_at_once = workers::<Db>(3);
@@ -125,7 +125,7 @@ on_each_database! {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn dropping_run_until_anywhere_leaves_no_open_transaction_and_no_half_work() {
+        async fn dropping_run_until_anywhere_leaves_no_open_transaction_and_no_partial_work() {
             let sandbox = Db::fresh(10).await;
             let broker = MemoryBroker::new();
             let rounds: u64 = 200;
@@ -200,7 +200,7 @@ mod statements_on_mysql {
 
     /// The server keeps running the statement of a disconnected client, and keeps its locks.
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_statement_of_a_handler_that_was_cut_off_has_ended_when_the_process_does() {
+    async fn the_statement_of_a_canceled_handler_ends_before_the_process_exits() {
         let sandbox = MySql::fresh(6).await;
         let url = sandbox.url.clone();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();

@@ -31,7 +31,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_kills_its_process_becomes_a_dead_letter_and_its_neighbours_do_not() {
+    async fn a_message_that_kills_its_process_becomes_a_dead_letter_and_its_neighbors_do_not() {
         for kind in [QueueKind::Classic, QueueKind::Quorum] {
             let sandbox = Db::fresh(8).await;
             let queue = TestQueue::new(kind).await;
@@ -75,7 +75,7 @@ on_each_database! {
 
     /// A deploy with a graceful shutdown costs no attempt.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_start_that_a_shutdown_cuts_off_is_not_counted() {
+    async fn an_attempt_interrupted_by_shutdown_is_not_counted() {
         let sandbox = Db::fresh(8).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         queue.publish(order("m-1")).await;

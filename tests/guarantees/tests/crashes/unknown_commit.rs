@@ -78,7 +78,7 @@ fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
 
 /// Asserts that the claim was found without a redelivery. With acks after a flush, the message takes a second pass as a
 /// duplicate, because the session that found the claim cannot flush a lost session's commit.
-fn assert_acked_at_once(broker: &MemoryBroker, monitor: &Monitor) {
+fn assert_acked_immediately(broker: &MemoryBroker, monitor: &Monitor) {
     let settled = broker.settled();
     let verdicts: Vec<_> = settled.iter().map(|settled| settled.disposition).collect();
     assert_eq!(verdicts, [Disposition::Ack], "{settled:?}");
@@ -151,7 +151,7 @@ on_each_server! {
 
         all_acked(&broker).await;
         assert_eq!(proxy.struck(), 1);
-        assert_acked_at_once(&broker, &monitor);
+        assert_acked_immediately(&broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -178,7 +178,7 @@ on_each_server! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_without_an_answer_ends_as_unknown_and_is_found_committed() {
+    async fn a_commit_without_a_response_is_in_doubt_and_then_found_committed() {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
         let (broker, entered) = (MemoryBroker::new(), Entered::default());
@@ -196,7 +196,7 @@ on_each_server! {
             "settled although COMMIT has no response"
         );
         all_acked(&broker).await;
-        assert_acked_at_once(&broker, &monitor);
+        assert_acked_immediately(&broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -229,7 +229,7 @@ on_each_server! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_whose_commit_has_no_answer_is_kept_once_and_then_acked() {
+    async fn a_dead_letter_whose_commit_gets_no_response_is_stored_once_and_then_acked() {
         for strike in [AtCommit::CutBefore, AtCommit::CutAfter] {
             let sandbox = Db::fresh(3).await;
             let (proxy, pool) = through_a_proxy(&sandbox).await;
@@ -251,7 +251,7 @@ on_each_server! {
 
 /// Applies only to MySQL. PostgreSQL sends the commit and the next claim in one round trip.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_that_hangs_behind_a_commit_is_no_failure_of_the_committed_message_on_mysql() {
+async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
     let sandbox = MySql::fresh(3).await;
     let (proxy, pool) = through_a_proxy(&sandbox).await;
     let (broker, entered) = (MemoryBroker::new(), Entered::default());

@@ -220,7 +220,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_waits_comes_in_order_in_as_few_calls_as_its_limit_allows() {
+    async fn waiting_messages_arrive_in_order_in_as_few_batches_as_the_limit_allows() {
         let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), many(), |b| b).await;
         all_acked(&ledger.broker).await;
         ledger.harmed_nobody_but(&[]).await;
@@ -250,7 +250,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_cannot_be_decoded_is_taken_out_before_the_handler_and_harms_nobody() {
+    async fn an_undecodable_message_is_removed_from_the_batch_without_affecting_others() {
         let broken = [3_usize, 4, 40];
         let messages = (0..MANY).map(|number| match broken.contains(&number) {
             true => Envelope::new("{").id(id(number)).message_type("OrderPlaced"),
@@ -299,27 +299,27 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_fails_is_found_in_halves_and_harms_nobody() {
+    async fn a_failing_message_is_isolated_by_bisection_without_affecting_others() {
         is_found(Does::Fail, "attempts_exhausted").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_is_rejected_is_found_in_halves_and_harms_nobody() {
+    async fn a_rejected_message_is_isolated_by_bisection_without_affecting_others() {
         is_found(Does::Reject, "rejected").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_panics_is_found_in_halves_and_harms_nobody() {
+    async fn a_panicking_message_is_isolated_by_bisection_without_affecting_others() {
         is_found(Does::Panic, "attempts_exhausted").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_hangs_is_found_in_halves_and_harms_nobody() {
+    async fn a_hanging_message_is_isolated_by_bisection_without_affecting_others() {
         is_found(Does::Hang, "attempts_exhausted").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_rolls_back_for_all_is_found_in_halves_and_harms_nobody() {
+    async fn a_message_that_rolls_back_the_batch_is_isolated_by_bisection_without_affecting_others() {
         if Db::REFUSES_ROLLBACK {
             let calls = Calls::with("m-40", Does::RollBack);
             let ledger = Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
@@ -332,7 +332,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_commits_for_all_is_reported_or_refused_and_nothing_is_lost() {
+    async fn a_handler_that_commits_the_batch_is_reported_or_rejected_and_nothing_is_lost() {
         match <Db as Ending>::COMMIT {
             Commit::Refused => is_found(Does::Commit, "attempts_exhausted").await,
             Commit::Ignored => {
@@ -376,7 +376,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_shutdown_hands_back_a_batch_that_lingers() {
+    async fn shutdown_nacks_a_lingering_batch() {
         let ledger = Ledger::<Db>::with(post_slowly::handler(), Calls::default(), [order("m-1")], |b| b).await;
         eventually("it is taken", || async {
             ledger.broker.queue_state("orders").outstanding == 1
@@ -497,7 +497,7 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_postgres() {
+async fn set_based_batches_on_shared_rows_lose_and_duplicate_nothing_on_postgres() {
     sets_lose_and_double_nothing(post_as_a_set::handler()).await;
 }
 
@@ -505,12 +505,12 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_mysql() {
+    async fn set_based_batches_on_shared_rows_lose_and_duplicate_nothing_on_mysql() {
         sets_lose_and_double_nothing(post_as_lists_on_mysql::handler()).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn workers_with_sets_of_shared_rows_lose_and_double_nothing_on_sqlite() {
+    async fn set_based_batches_on_shared_rows_lose_and_duplicate_nothing_on_sqlite() {
         sets_lose_and_double_nothing(post_as_lists_on_sqlite::handler()).await;
     }
 }

@@ -114,7 +114,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn another_payload_under_a_processed_id_is_kept_where_that_is_asked_for() {
+    async fn a_different_payload_with_a_processed_id_is_dead_lettered_if_configured() {
         for dispatch in Dispatch::ALL {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
@@ -139,7 +139,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn out_of_the_box_another_payload_is_a_duplicate() {
+    async fn a_different_payload_is_a_duplicate_by_default() {
         for dispatch in Dispatch::ALL {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
@@ -173,7 +173,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_kept_collision_blocks_nothing_and_is_open_again_when_it_comes_again() {
+    async fn a_dead_lettered_collision_blocks_nothing_and_reopens_on_redelivery() {
         let sandbox = Db::fresh(10).await;
         let register = || (Dispatch::Alone, charge::handler());
         deliver(&sandbox, register(), true, [order("m-1")]).await;

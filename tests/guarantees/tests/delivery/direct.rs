@@ -344,7 +344,7 @@ async fn archive(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError>
 }
 
 #[tokio::test]
-async fn a_message_for_a_stored_handler_is_refused_before_any_handler_runs() {
+async fn a_message_for_a_stored_handler_is_rejected_before_any_handler_runs() {
     let sandbox = Sqlite::fresh(6).await;
     let builder = sqlite::builder(&sandbox.pool, Script::default()).register(archive::handler());
     let refused = builder.build().await.unwrap().process(order("m-1")).await;

@@ -56,7 +56,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn of_eight_concurrent_copies_one_is_processed_and_eight_are_acked() {
+    async fn one_of_eight_concurrent_copies_is_processed_and_all_are_acked() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();

@@ -218,7 +218,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn beside_a_dead_consumer_the_other_is_retried_without_handing_the_delivery_back() {
+    async fn one_consumer_is_retried_without_a_nack_when_the_other_has_dead_lettered() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let (healed, rejections) = (Healed::default(), Rejections::default());
@@ -287,7 +287,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_without_an_id_is_dead_for_the_consumer_that_needs_one_alone() {
+    async fn a_message_without_an_id_is_dead_lettered_only_for_the_consumer_that_needs_one() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let seen = Seen::default();
@@ -326,7 +326,7 @@ on_each_database! {
     /// The next messages must not be claimed between two consumers, or the second consumer would need another
     /// connection.
     #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_panic_of_the_path_one_connection_is_still_enough() {
+    async fn one_connection_is_still_enough_after_a_pipeline_panic() {
         let sandbox = Db::fresh(2).await;
         let broker = MemoryBroker::new();
         let panics = AtomicBool::new(true);

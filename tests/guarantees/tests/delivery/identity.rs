@@ -102,7 +102,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_id_of_the_longest_length_is_processed_and_longer_ones_are_refused_not_cut() {
+    async fn an_id_of_maximum_length_is_processed_and_longer_ones_are_rejected_not_truncated() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
@@ -238,7 +238,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_tables_refuse_an_empty_or_null_id_from_anybody() {
+    async fn the_tables_reject_an_empty_or_null_id_from_any_writer() {
         let sandbox = Db::fresh(10).await;
         for id in ["NULL", "''"] {
             let sql = format!(
@@ -372,7 +372,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn outside_calls_carry_one_key_over_attempts_and_restarts_and_another_per_consumer() {
+    async fn external_calls_keep_one_key_per_consumer_across_attempts_and_restarts() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let calls = Calls::default();
@@ -485,7 +485,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_the_database_says_is_judged_by_its_code_in_any_language_on_postgres() {
+    async fn database_errors_are_classified_by_code_in_any_language_on_postgres() {
         let mut sandbox = Postgres::fresh(10).await;
         sandbox.set("lc_messages", "de_DE.UTF-8").await;
         let error = sqlx::query("SELECT 1/0").execute(&sandbox.pool).await;
@@ -511,7 +511,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_the_database_says_is_judged_by_its_code_in_any_language_on_mysql() {
+    async fn database_errors_are_classified_by_code_in_any_language_on_mysql() {
         let mut sandbox = MySql::fresh(1).await;
         let options = Clone::clone(&*sandbox.pool.connect_options());
         sandbox.pool = MySqlPoolOptions::new()

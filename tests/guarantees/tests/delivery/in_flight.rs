@@ -57,7 +57,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn when_the_first_copy_fails_it_is_handed_back_and_exactly_one_other_is_processed() {
+    async fn when_the_first_copy_fails_it_is_nacked_and_exactly_one_other_is_processed() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
@@ -148,7 +148,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn copies_in_the_hands_of_two_inboxes_are_processed_once() {
+    async fn copies_in_flight_in_two_inboxes_are_processed_once() {
         // Like two processes, two inboxes do not know each other's messages in flight. Only the claim deduplicates.
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();

@@ -4,8 +4,6 @@
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 #[cfg(feature = "servers")]
-mod answers;
-#[cfg(feature = "servers")]
 mod batches;
 #[cfg(feature = "servers")]
 mod collisions;
@@ -18,11 +16,13 @@ mod identity;
 #[cfg(feature = "servers")]
 mod in_flight;
 #[cfg(feature = "servers")]
-mod neighbours;
+mod neighbors;
 #[cfg(feature = "servers")]
 mod ordering;
 #[cfg(feature = "servers")]
 mod producers;
+#[cfg(feature = "servers")]
+mod responses;
 #[cfg(feature = "servers")]
 mod shared_transactions;
 #[cfg(feature = "servers")]

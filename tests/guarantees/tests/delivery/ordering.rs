@@ -179,7 +179,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn messages_with_one_key_are_never_in_work_at_once_and_keep_their_order() {
+    async fn messages_with_the_same_key_never_run_concurrently_and_keep_their_order() {
         let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| builder).await;
         // Adjacent messages share a key, so that all workers compete for it. On SQLite, this tests only the order.
         for key in KEYS {
@@ -222,7 +222,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_key_whose_message_failed_goes_on_and_the_message_follows_later() {
+    async fn a_key_continues_past_a_failed_message_which_is_retried_later() {
         // Long enough for all other messages to finish before the last run.
         let retry = RetryPolicy::default().first_delay(Duration::from_millis(600));
         let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| builder.retry(retry)).await;
@@ -267,7 +267,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_shutdown_hands_back_what_waits_behind_its_own_key() {
+    async fn shutdown_nacks_messages_queued_behind_their_ordering_key() {
         let shop = Shop::<Db>::with(charge::handler(), &["slow"], |builder| builder).await;
         for number in 0..30 {
             shop.broker.publish("orders", keyed("slow", number));

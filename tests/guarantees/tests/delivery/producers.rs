@@ -183,7 +183,7 @@ async fn a_message_is_the_same_after_park_dead_letter_and_replay() {
 }
 
 #[tokio::test]
-async fn neither_the_log_nor_a_failure_nor_debug_shows_what_a_message_holds() {
+async fn logs_errors_and_debug_output_do_not_show_message_contents() {
     let (log, _guard) = EventLog::of_thread();
     let message = placed(r#"{"account":"acc-1","amount":"hush"}"#)
         .id("m-1")

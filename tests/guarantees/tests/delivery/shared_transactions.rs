@@ -214,7 +214,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_fails_costs_its_neighbours_nothing() {
+    async fn a_failing_message_does_not_affect_the_rest_of_its_group() {
         for step in [
             Step::Fail("out of stock"),
             Step::Panic("index out of bounds"),
@@ -229,7 +229,7 @@ on_each_database! {
 
     /// An earlier message in the same transaction was rolled back to its savepoint.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_rolls_back_for_all_is_found_out_among_savepoints() {
+    async fn a_handler_that_rolls_back_the_group_is_identified_when_savepoints_are_used() {
         let script = Script::default()
             .once("m-20", [Step::Fail("not yet")])
             .once("m-58", [Step::Fail("not yet")])
@@ -278,7 +278,7 @@ on_each_database! {
 
     /// A panic in the pipeline costs the message no attempt, but must not hit the rest of its group twice.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_makes_the_path_panic_does_that_to_its_neighbours_once() {
+    async fn a_pipeline_panic_affects_the_rest_of_the_group_only_once() {
         let sandbox = Db::fresh(4).await;
         let panics = Mutex::new(2_u32);
         let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
@@ -309,7 +309,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_is_rejected_costs_its_neighbours_nothing() {
+    async fn a_rejected_message_does_not_affect_the_rest_of_its_group() {
         let crowd = Crowd::of(rejects::handler(), Script::default(), 16).await;
         crowd.deliver(1).await;
         crowd.harmed_nobody(&["rejected"]).await;
@@ -326,7 +326,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_undecodable_message_costs_its_neighbours_nothing() {
+    async fn an_undecodable_message_does_not_affect_the_rest_of_its_group() {
         let crowd = Crowd::of(charge::handler(), Script::default(), 16).await;
         for number in 0..MANY {
             let message = if number == 60 {
@@ -342,7 +342,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_rolls_back_for_all_is_found_out_alone() {
+    async fn a_handler_that_rolls_back_the_group_is_identified_by_running_it_alone() {
         let crowd = crowd(Script::default().always("m-60", [swallow("ROLLBACK")])).await;
         crowd.harmed_nobody(rolled_back::<Db>()).await;
         crowd.stage.stop().await;
@@ -350,7 +350,7 @@ on_each_database! {
 
     /// The handler deletes its own claim and one other. The rest of the group must not commit without them.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_removes_some_of_the_claims_is_found_out_alone() {
+    async fn a_handler_that_deletes_some_claims_is_identified_by_running_it_alone() {
         let removal = "DELETE FROM inbox_processed_messages WHERE message_id IN ('m-60', 'm-61')";
         let crowd = crowd(Script::default().always("m-60", [run(removal)])).await;
         crowd.harmed_nobody(&["attempts_exhausted"]).await;
@@ -371,7 +371,7 @@ on_each_database! {
 
         /// The first failure reruns the group one by one. Failures soon afterward roll back only to a savepoint.
         #[tokio::test(flavor = "multi_thread")]
-        async fn failures_soon_after_another_run_no_neighbour_again() {
+        async fn failures_soon_after_the_first_do_not_rerun_the_group() {
             for step in [Step::Fail("out of stock"), Step::Panic("index out of bounds"), run("SELEKT")] {
                 let failing: Vec<String> = (20..MANY).step_by(7).map(id).collect();
                 let script = failing.iter().fold(Script::default(), |script, id| script.always(id, [step.clone()]));
@@ -443,7 +443,7 @@ mod on_sqlite {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_that_is_refused_holds_nobody_up() {
+    async fn a_rejected_commit_does_not_block_other_messages() {
         refused_commit(super::sqlite::charge::handler()).await;
     }
 }
@@ -454,7 +454,7 @@ mod on_mysql {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_would_commit_for_all_is_refused_and_the_transaction_goes_on() {
+    async fn a_statement_that_would_commit_the_group_is_rejected_and_the_transaction_continues() {
         for text in [
             "COMMIT",
             "START TRANSACTION",
@@ -474,14 +474,14 @@ mod on_postgres {
     use sqlx::Postgres;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_swallowed_error_is_found_out_alone() {
+    async fn a_swallowed_error_is_identified_by_running_the_message_alone() {
         let crowd = crowd(Script::default().always("m-60", [swallow("SELECT 1/0")])).await;
         crowd.harmed_nobody(&["attempts_exhausted"]).await;
         crowd.stage.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_messages_do_not_say_is_null_whatever_null_means_in_an_array() {
+    async fn missing_message_fields_are_null_regardless_of_array_nulls() {
         let mut sandbox = Postgres::fresh(4).await;
         sandbox.set("array_nulls", "off").await;
         let crowd = Crowd::on(sandbox, charge::handler(), Script::default(), |builder| {
@@ -497,7 +497,7 @@ mod on_postgres {
 
     /// Messages that were rolled back before the COMMIT have no claim, and are retried. The others are reported.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_among_savepoints_is_reported_and_nobody_is_lost() {
+    async fn a_handler_commit_between_savepoints_is_reported_and_no_message_is_lost() {
         for steps in [
             vec![run("COMMIT")],
             vec![run("COMMIT AND CHAIN")],
@@ -511,7 +511,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_swallowed_error_is_found_out_among_savepoints() {
+    async fn a_swallowed_error_is_identified_when_savepoints_are_used() {
         let script = Script::default()
             .once("m-20", [Step::Fail("not yet")])
             .always("m-60", [swallow("SELECT 1/0")]);
@@ -521,13 +521,13 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_that_is_refused_holds_nobody_up() {
+    async fn a_rejected_commit_does_not_block_other_messages() {
         refused_commit(super::postgres::charge::handler()).await;
     }
 
     /// A handler's COMMIT cannot be undone, and may include only part of the group's work.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_reported_and_nobody_is_lost() {
+    async fn a_handler_commit_of_the_group_is_reported_and_no_message_is_lost() {
         for steps in [
             vec![run("COMMIT")],
             vec![run("COMMIT AND CHAIN")],
@@ -541,7 +541,7 @@ mod on_postgres {
 
     /// Without dead letters, the redeliveries would look like duplicates, although m-2 and m-3 never ran.
     #[tokio::test]
-    async fn what_a_handler_commits_for_all_during_a_shutdown_is_reported() {
+    async fn a_handler_commit_of_the_group_during_shutdown_is_reported() {
         let steps = [run("COMMIT"), Step::Sleep(Duration::from_secs(5))];
         let script = Script::default().always("m-1", steps);
         let sandbox = Postgres::fresh(4).await;
@@ -563,7 +563,7 @@ mod on_postgres {
     /// The connection closes immediately, but the transaction continues until the server notices. On PostgreSQL 13, the
     /// inbox cancels it before its COMMIT instead.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_after_its_time_is_reported_and_nobody_is_lost() {
+    async fn a_handler_commit_after_its_timeout_is_reported_and_no_message_is_lost() {
         // The server checks the connection every 500 ms. No check falls between the timeout and the COMMIT.
         let steps = [
             Step::Sleep(Duration::from_millis(250)),
@@ -585,7 +585,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_handler_commits_for_all_is_reported_although_it_cannot_be_at_once() {
+    async fn a_handler_commit_of_the_group_is_reported_even_if_reporting_fails_at_first() {
         let crowd = Crowd::of(super::postgres::charge::handler(), commits_for_all(), 16).await;
         refuse_dead_letters(&crowd.sandbox, 40).await;
         crowd.deliver(1).await;

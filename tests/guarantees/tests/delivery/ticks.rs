@@ -35,7 +35,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn two_instances_book_each_tick_once_in_either_mode() {
+    async fn two_instances_process_each_tick_once_in_either_mode() {
         let db = Db::fresh(2).await;
         let broker = MemoryBroker::new();
         let mut instances = Vec::new();
@@ -67,7 +67,7 @@ on_each_database! {
     }
 
     #[tokio::test]
-    async fn a_catch_up_beyond_the_retention_is_refused_with_the_other_mistakes() {
+    async fn a_catch_up_beyond_the_retention_is_rejected_with_the_other_mistakes() {
         let db = Db::fresh(8).await;
         let cron = Cron::new("settle", "nightly").time_zone("Berlin").catch_up(Duration::from_hours(30 * 24));
         let built = Inbox::builder(db.pool.clone()).source("clock", cron).register(inline::handler()).build().await;

@@ -41,7 +41,7 @@ async fn assert_classes<Db: TestDatabase + ScriptDatabase>(
 }
 
 #[tokio::test]
-async fn a_failure_names_no_line_of_the_source_of_postgres() {
+async fn a_failure_does_not_include_a_postgres_source_line() {
     let sandbox = Postgres::fresh(1).await;
     let failed = sqlx::raw_sql("TABLE nowhere").execute(&sandbox.pool).await;
     let text = inbox_runtime::testing::storage::FailureText::of_error(&failed.unwrap_err());
@@ -49,7 +49,7 @@ async fn a_failure_names_no_line_of_the_source_of_postgres() {
 }
 
 #[tokio::test]
-async fn errors_are_sorted_by_whose_fault_they_are_on_postgres() {
+async fn errors_are_classified_by_cause_on_postgres() {
     let tables = "CREATE SEQUENCE two MAXVALUE 2; CREATE TABLE parted (n int) PARTITION BY RANGE (n); \
         CREATE TABLE guarded (n int); ALTER TABLE guarded ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;";
     let own = [
@@ -79,7 +79,7 @@ async fn errors_are_sorted_by_whose_fault_they_are_on_postgres() {
 }
 
 #[tokio::test]
-async fn errors_are_sorted_by_whose_fault_they_are_on_mysql() {
+async fn errors_are_classified_by_cause_on_mysql() {
     let own = [
         ("INSERT INTO accounts VALUES ('acc-3')", Schema),
         ("INSERT INTO accounts (id) VALUES ('acc-3')", Schema),
@@ -94,7 +94,7 @@ async fn errors_are_sorted_by_whose_fault_they_are_on_mysql() {
 }
 
 #[tokio::test]
-async fn errors_are_sorted_by_whose_fault_they_are_on_sqlite() {
+async fn errors_are_classified_by_cause_on_sqlite() {
     let own = [
         ("INSERT INTO accounts VALUES ('acc-3')", Schema),
         ("SELECT json('{')", Other),
@@ -110,7 +110,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_fault_that_lasts_for_one_message_is_shown_and_tried_ever_less_often() {
+    async fn a_persistent_fault_for_one_message_is_reported_and_retried_with_backoff() {
         let sandbox = Db::fresh(4).await;
         Db::run(&sandbox.pool, &format!(
             r#"INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, stored_at)
@@ -143,7 +143,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_schema_change_costs_no_attempt_whatever_the_handler_makes_of_the_error() {
+    async fn a_schema_change_costs_no_attempt_however_the_handler_wraps_the_error() {
         let sandbox = Db::fresh(2).await;
         let pool = sandbox.another_pool(2).await;
         let stage = Stage::start(&pool, Script::default(), charge::handler(), |builder| builder).await;
@@ -205,7 +205,7 @@ async fn charge_thrice(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_start_that_was_counted_without_an_answer_is_no_crash_on_mysql() {
+async fn a_start_recorded_without_a_response_does_not_count_as_a_crash_on_mysql() {
     let sandbox = MySql::fresh(2).await;
     let (proxy, options) = MySql::proxy_to(&sandbox).await;
     let pool = PoolOptions::new().connect_lazy_with(options);

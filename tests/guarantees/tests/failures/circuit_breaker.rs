@@ -193,7 +193,7 @@ async fn ship(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<
 }
 
 #[tokio::test]
-async fn what_a_wrong_id_has_refused_is_replayed_for_its_consumer_alone() {
+async fn messages_rejected_by_a_wrong_id_rule_are_replayed_only_for_their_consumer() {
     let shop = Shop::with_orders(2).await;
     let (_, running) = shop.deploy(other_id::handler()).await;
     all_acked(&shop.broker).await;

@@ -113,7 +113,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_early_exit_settles_its_delivery_for_good() {
+    async fn every_early_exit_settles_its_delivery_permanently() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
@@ -187,7 +187,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn other_bytes_under_one_id_are_an_entry_of_their_own() {
+    async fn a_different_payload_with_the_same_id_gets_its_own_entry() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(charge::handler());
@@ -203,7 +203,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn another_message_under_the_id_of_an_open_dead_letter_is_kept_beside_it_and_not_run() {
+    async fn a_different_message_with_the_id_of_an_open_dead_letter_is_stored_separately_and_not_run() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
@@ -225,7 +225,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn duplicate_beats_the_limit_of_attempts() {
+    async fn the_duplicate_check_takes_precedence_over_the_attempt_limit() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
@@ -373,7 +373,7 @@ on_each_database! {
 
     /// A copy can be processed between the rollback and the insert of the dead letter.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_another_process_processed_while_it_failed_here_is_no_dead_letter() {
+    async fn a_failed_message_that_another_process_processed_is_not_dead_lettered() {
         let sandbox = Db::fresh(10).await;
         Db::run(&sandbox.pool, &<Db as Copying>::with_the_count_of_a_failure()).await;
         let broker = MemoryBroker::new();

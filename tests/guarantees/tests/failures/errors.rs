@@ -45,7 +45,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_panics_is_counted_and_its_worker_goes_on() {
+    async fn a_handler_panic_counts_as_an_attempt_and_the_worker_continues() {
         let (sandbox, stage) = stage(Script::default().once("m-1", [Step::Panic("boom")])).await;
         stage.publish("m-1");
         stage.deliver("m-2").await;
@@ -59,7 +59,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_failing_message_waits_as_its_handler_says_and_holds_nobody_up() {
+    async fn a_failing_message_waits_for_its_retry_delay_without_blocking_others() {
         let sandbox = Db::fresh(4).await;
         let script = Script::default().always("m-1", [Step::Fail("always")]);
         // The builder's delays are much shorter than the handler's.
@@ -94,7 +94,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_missing_claim_table_counts_nothing_and_its_return_is_noticed() {
+    async fn a_missing_claim_table_costs_no_attempt_and_processing_resumes_once_it_exists() {
         let (sandbox, stage) = stage(Script::default()).await;
         stage.deliver("m-0").await;
         Db::run(&sandbox.pool, "ALTER TABLE inbox_processed_messages RENAME TO gone").await;
@@ -112,7 +112,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_copy_that_is_held_elsewhere_counts_nothing_and_is_settled_by_its_end() {
+    async fn a_copy_claimed_elsewhere_costs_no_attempt_and_is_settled_when_the_claim_ends() {
         for committed in [false, true] {
             let sandbox = Db::fresh(4).await;
             let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
@@ -166,7 +166,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn many_messages_in_a_row_that_fail_stop_the_dead_letters_until_one_succeeds() {
+    async fn many_consecutive_failures_suspend_dead_lettering_until_a_message_succeeds() {
         let mut script = Script::default();
         let ids: Vec<String> = (0..28).map(|n| format!("bad-{n}")).collect();
         for id in &ids {
@@ -219,14 +219,12 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_its_handler_gave_up_waiting_for_parks_the_message_with_an_alert_on_postgres()
- {
+async fn a_statement_abandoned_by_its_handler_parks_the_message_with_an_alert_on_postgres() {
     abandoned(postgres::charge::handler(), "SELECT pg_sleep(60)").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_its_handler_gave_up_waiting_for_parks_the_message_with_an_alert_on_mysql()
-{
+async fn a_statement_abandoned_by_its_handler_parks_the_message_with_an_alert_on_mysql() {
     abandoned(mysql::charge::handler(), "SELECT SLEEP(60)").await;
 }
 
@@ -235,12 +233,12 @@ mod deferred_constraints {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_that_one_refuses_is_counted_and_ends_as_a_dead_letter_on_postgres() {
+    async fn a_commit_rejected_by_a_deferred_constraint_is_counted_and_dead_lettered_on_postgres() {
         refused(postgres::charge::handler()).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_that_one_refuses_is_counted_and_ends_as_a_dead_letter_on_sqlite() {
+    async fn a_commit_rejected_by_a_deferred_constraint_is_counted_and_dead_lettered_on_sqlite() {
         refused(sqlite::charge::handler()).await;
     }
 
@@ -351,12 +349,12 @@ mod privileges {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn missing_ones_count_nothing_and_their_return_is_noticed_on_postgres() {
+    async fn missing_privileges_cost_no_attempt_and_processing_resumes_once_granted_on_postgres() {
         are_missed(postgres::charge::handler).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn missing_ones_count_nothing_and_their_return_is_noticed_on_mysql() {
+    async fn missing_privileges_cost_no_attempt_and_processing_resumes_once_granted_on_mysql() {
         are_missed(mysql::charge::handler).await;
     }
 }
@@ -460,13 +458,13 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_conflict_in_every_run_is_handed_back_after_the_bound_and_holds_nobody_up() {
+    async fn a_persistent_conflict_is_nacked_after_the_retry_limit_without_blocking_others() {
         let script = Script::default().always("m-1", [run(raise("40001"))]);
         conflicts_in_every_run(Postgres::fresh(4).await, charge::handler(), script, |b| b).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_lock_timeout_of_the_claim_is_not_the_handlers() {
+    async fn the_lock_timeout_of_the_claim_does_not_apply_to_the_handler() {
         let look = || [run("SHOW lock_timeout")];
         let nowait = [
             run("SET LOCAL lock_timeout = '50ms'"),
@@ -491,7 +489,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_backend_that_an_administrator_ends_is_an_outage_and_counts_nothing() {
+    async fn a_backend_terminated_by_an_administrator_is_an_outage_and_costs_no_attempt() {
         let end = [run("SELECT pg_terminate_backend(pg_backend_pid())")];
         let (sandbox, stage) = stage(Script::default().always("m-1", end)).await;
         stage.publish("m-1");
@@ -508,7 +506,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_connection_that_the_message_itself_loses_parks_it_with_an_alert() {
+    async fn a_message_that_breaks_its_own_connection_is_parked_with_an_alert() {
         let idle = [
             run("SET LOCAL idle_in_transaction_session_timeout = '100ms'"),
             Step::Sleep(Duration::from_millis(500)),
@@ -577,13 +575,13 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_conflict_in_every_run_is_handed_back_after_the_bound_and_holds_nobody_up() {
+    async fn a_persistent_conflict_is_nacked_after_the_retry_limit_without_blocking_others() {
         let script = Script::default().always("m-1", [run(signal(1213))]);
         conflicts_in_every_run(MySql::fresh(4).await, charge::handler(), script, |b| b).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_outage_that_the_server_reports_counts_nothing() {
+    async fn an_outage_that_the_server_reports_costs_no_attempt() {
         // Too many connections, shutdown, disk full.
         let script = Script::default().first(
             "m-1",
@@ -601,7 +599,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_lock_timeout_of_the_claim_is_not_the_handlers() {
+    async fn the_lock_timeout_of_the_claim_does_not_apply_to_the_handler() {
         let look = || [run("SELECT @@innodb_lock_wait_timeout")];
         let nowait = [
             run("SET SESSION innodb_lock_wait_timeout = 1"),
@@ -658,7 +656,7 @@ mod on_mysql {
 
     /// When the claim's holder rolls back, all waiting sessions get a shared lock, and all but one then deadlock.
     #[tokio::test(flavor = "multi_thread")]
-    async fn of_copies_that_wait_for_a_claim_that_is_rolled_back_one_is_processed() {
+    async fn one_waiting_copy_is_processed_when_the_claim_is_rolled_back() {
         let sandbox = MySql::fresh(9).await;
         let mut holder = sandbox.pool.begin().await.unwrap();
         holder
@@ -763,7 +761,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_conflict_in_every_run_is_handed_back_after_the_bound_and_holds_nobody_up() {
+    async fn a_persistent_conflict_is_nacked_after_the_retry_limit_without_blocking_others() {
         let sandbox = Sqlite::fresh(4).await;
         let other = sqlite_pool(sandbox.url.as_ref(), 1).await;
         conflicts_in_every_run(
@@ -799,7 +797,7 @@ mod on_sqlite {
 
     /// Without a write-ahead log, readers block a writer's COMMIT.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_reader_that_keeps_commit_from_the_file_counts_nothing() {
+    async fn a_reader_that_blocks_the_commit_costs_no_attempt() {
         let sandbox = Sqlite::fresh(1).await;
         sandbox.pool.close().await;
         let options = SqliteConnectOptions::clone(&sandbox.pool.connect_options())
@@ -867,7 +865,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_statement_that_its_handler_gave_up_waiting_for_is_a_failure_that_counts_on_sqlite() {
+    async fn a_statement_abandoned_by_its_handler_counts_as_a_failure_on_sqlite() {
         let never_ends = "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers) \
                           SELECT count(*) FROM numbers";
         abandoned(sqlite::charge::handler(), never_ends).await;

@@ -113,7 +113,7 @@ on_each_database! {
 
     /// With `dead_letter_collisions`, a different payload with a parked message's id must not be dropped silently.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_collision_with_a_parked_message_is_kept_where_that_is_asked_for() {
+    async fn a_collision_with_a_parked_message_is_dead_lettered_if_configured() {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
@@ -141,7 +141,7 @@ on_each_database! {
     /// A parked message is dead-lettered if its consumer no longer handles its type. Like any dead letter, it then
     /// blocks its id, which matters for copies from the broker, replays and discards.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_of_what_waited_in_vain_blocks_its_id() {
+    async fn a_parked_message_dead_lettered_for_lack_of_a_handler_blocks_its_id() {
         let sandbox = Db::fresh(6).await;
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
@@ -293,7 +293,7 @@ on_each_database! {
 
     /// Messages that an open circuit breaker held back must be retried once the handler is fixed.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_waited_for_a_broken_handler_is_tried_when_it_is_repaired() {
+    async fn messages_held_by_an_open_breaker_are_retried_once_the_handler_is_fixed() {
         const ALL: usize = 12;
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
@@ -330,7 +330,7 @@ on_each_database! {
 
     /// The delay overflows the time types of the database or the process.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_delay_that_nobody_can_count_waits_all_the_same() {
+    async fn a_delay_that_overflows_still_delays_the_message() {
         let waits = async |id: &str, is_parked: bool| {
             let sandbox = Db::fresh(6).await;
             let broker = MemoryBroker::new();
@@ -346,7 +346,7 @@ on_each_database! {
             let running = Running::start(inbox);
             broker.publish("orders", order(id));
             broker.publish("orders", order("m-2"));
-            eventually("the neighbour", || async { sandbox.ledger_rows("m-2").await == 1 }).await;
+            eventually("the neighbor", || async { sandbox.ledger_rows("m-2").await == 1 }).await;
             tokio::time::sleep(Duration::from_secs(4)).await;
             running.stop().await;
             let dead = sandbox.dead_letter_texts().await;
@@ -369,7 +369,7 @@ on_each_database! {
 
     /// An outage of another database counts as the handler's failure, so its messages cannot fill the prefetch forever.
     #[tokio::test(flavor = "multi_thread")]
-    async fn messages_that_need_another_database_block_nobody_while_it_is_away() {
+    async fn messages_that_need_an_unavailable_second_database_do_not_block_others() {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let script = Script::default();
@@ -384,7 +384,7 @@ on_each_database! {
         }
         let (done, runs, counted) = (sandbox.ledger_rows("good").await, script.runs("bad-0"), sandbox.attempts("bad-0").await);
         running.stop().await;
-        assert_eq!(done, 1, "the neighbour waits; bad-0 was run {runs} times, {counted} counted");
+        assert_eq!(done, 1, "the neighbor waits; bad-0 was run {runs} times, {counted} counted");
     }
 
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
@@ -443,13 +443,13 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_entry_that_is_kept_beside_a_discarded_one_blocks_the_id() {
+    async fn a_remaining_entry_still_blocks_the_id_when_another_is_discarded() {
         keeps_beside(charge_once::handler()).await;
     }
 
     /// A statement that always exceeds a resource limit is the message's fault, not the server's.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_asks_too_much_of_the_database_is_counted() {
+    async fn exceeding_a_database_resource_limit_counts_as_an_attempt() {
         let sandbox = Db::fresh(6).await;
         let script = Script::default().always("m-1", [run(Db::ASKS_TOO_MUCH)]);
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
@@ -470,7 +470,7 @@ on_each_database! {
 
     /// A failure to park a message does not count as another attempt.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_cannot_be_parked_at_once_is_not_run_until_it_is_dead() {
+    async fn a_failure_to_park_a_message_does_not_use_up_its_attempts() {
         let sandbox = Db::fresh(6).await;
         Db::run(&sandbox.pool, Db::REFUSE_PARKING).await;
         let broker = MemoryBroker::new();
@@ -501,7 +501,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_database_that_is_away_is_not_healthy_because_the_intake_has_no_room() {
+    async fn an_unavailable_database_is_not_reported_healthy_when_the_intake_is_full() {
         let database = OwnDatabase::<Db>::behind_a_proxy(6).await;
         let broker = MemoryBroker::new();
         let script = Script::default().first(
@@ -546,7 +546,7 @@ on_each_database! {
     /// A copy of a replayed message is processed first. The replay is then a duplicate, not a dead letter, even on an
     /// instance whose consumer does not handle its type.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_was_processed_is_no_dead_letter_where_its_consumer_has_another_handler() {
+    async fn a_processed_message_is_not_dead_lettered_by_an_instance_with_a_different_handler() {
         let sandbox = Db::fresh(6).await;
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
@@ -591,7 +591,7 @@ on_each_database! {
 
         /// A message is never both dead-lettered and claimed, and in the end each message is processed once.
         #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-        async fn dead_and_processed_exclude_each_other_in_chaos() {
+        async fn a_message_is_never_both_dead_lettered_and_processed_under_random_faults() {
             const MANY: usize = 60;
             let sandbox = Db::fresh(12).await;
             let broker = MemoryBroker::new();
@@ -697,7 +697,7 @@ mod on_mysql {
     use sqlx::mysql::MySqlPoolOptions;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_start_whose_end_was_noted_without_an_answer_does_not_stop_the_message() {
+    async fn a_start_cleared_without_a_response_does_not_block_the_message() {
         let sandbox = MySql::fresh(6).await;
         let (proxy, options) = MySql::proxy_to(&sandbox).await;
         let proxy = Arc::new(proxy);
@@ -771,7 +771,7 @@ macro_rules! elsewhere {
 elsewhere!(sqlx::Postgres);
 elsewhere!(sqlx::MySql);
 
-async fn neighbours_go_on<H: Handler>(handler: H)
+async fn neighbors_go_on<H: Handler>(handler: H)
 where
     H::Db: Elsewhere + ScriptDatabase,
 {
@@ -815,13 +815,13 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_that_is_waited_for_alone_holds_nobody_up_on_postgres() {
-    neighbours_go_on(postgres::charge::handler()).await;
+async fn waiting_for_one_claim_does_not_block_other_messages_on_postgres() {
+    neighbors_go_on(postgres::charge::handler()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_that_is_waited_for_alone_holds_nobody_up_on_mysql() {
-    neighbours_go_on(mysql::charge::handler()).await;
+async fn waiting_for_one_claim_does_not_block_other_messages_on_mysql() {
+    neighbors_go_on(mysql::charge::handler()).await;
 }
 
 /// A replay fails permanently while an operator discards its dead letter. The reopened entry must survive, or the

@@ -8,10 +8,10 @@ mod blame;
 mod circuit_breaker;
 mod dead_letters;
 #[cfg(feature = "servers")]
+mod dependencies;
+#[cfg(feature = "servers")]
 mod errors;
 #[cfg(feature = "servers")]
 mod failure_policy;
 #[cfg(feature = "servers")]
 mod parking;
-#[cfg(feature = "servers")]
-mod partners;

@@ -170,7 +170,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn failing_messages_back_off_and_are_in_nobodys_way() {
+    async fn failing_messages_back_off_without_blocking_others() {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let mut script = Script::default();
@@ -253,7 +253,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_parked_message_outlives_its_process_and_is_another_ones() {
+    async fn a_parked_message_outlives_its_process_and_is_retried_by_another() {
         let sandbox = Db::fresh(8).await;
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
@@ -326,7 +326,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_is_leased_at_the_moment_of_a_stop_is_given_back_even_if_that_fails_at_first() {
+    async fn a_message_leased_during_shutdown_is_released_even_if_that_fails_at_first() {
         let (sandbox, script) = with_one_that_waits().await;
         Db::run(&sandbox.pool, <Db as Refusing>::REFUSE).await;
         let goes_on = Arc::new(AtomicBool::new(false));
@@ -353,7 +353,7 @@ on_each_database! {
 
     /// Simulates a row that was edited by hand.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_row_that_cannot_be_read_becomes_a_dead_letter_and_stops_nobody() {
+    async fn an_unreadable_row_is_dead_lettered_without_blocking_others() {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let script = Script::default()

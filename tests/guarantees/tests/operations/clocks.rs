@@ -223,7 +223,7 @@ fn forms(seconds: i64) -> [String; 4] {
 }
 
 #[tokio::test]
-async fn on_sqlite_a_row_expires_by_the_time_that_its_text_means() {
+async fn on_sqlite_expiry_compares_timestamps_by_value_not_as_text() {
     let sandbox = Sqlite::fresh(4).await;
     let unreadable = ["''", "'01/02/2020'", "unixepoch() * 1000"].map(String::from);
     let kept = [&forms(300 - RETENTION)[..], &unreadable].concat();
@@ -247,7 +247,7 @@ async fn on_sqlite_a_row_expires_by_the_time_that_its_text_means() {
 }
 
 #[tokio::test]
-async fn on_sqlite_a_message_is_due_by_the_time_that_its_text_means() {
+async fn on_sqlite_due_times_are_compared_by_value_not_as_text() {
     let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
     let ids = ["late-0", "late-1", "late-2", "late-3", "late-due"];
     park(&sandbox, &broker, &ids).await;

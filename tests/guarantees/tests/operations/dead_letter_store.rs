@@ -133,7 +133,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_list_goes_page_by_page_through_what_is_asked_for() {
+    async fn a_list_paginates_through_the_matching_entries() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let mut all = Vec::new();
@@ -317,7 +317,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn of_replays_at_once_one_queues_the_message() {
+    async fn only_one_of_several_concurrent_replays_queues_the_message() {
         let sandbox = Db::fresh(10).await;
         let keeper = Keeper::new(&sandbox).await;
         for round in 0..5 {
@@ -354,7 +354,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_replay_waits_for_a_copy_in_work_and_answers_by_what_became_of_it() {
+    async fn a_replay_waits_for_an_in_flight_copy_and_returns_its_outcome() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let begin = if Db::NAME == "SQLite" { "BEGIN IMMEDIATE" } else { "BEGIN" };
@@ -374,7 +374,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_stored_message_that_is_done_waits_again_and_one_in_work_is_left() {
+    async fn a_replay_requeues_a_done_stored_message_and_leaves_an_in_flight_one() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         for (id, status) in [("m-1", "done"), ("m-2", "processing"), ("m-3", "pending")] {
@@ -444,7 +444,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_left_its_claim_is_replayed_by_force_alone() {
+    async fn a_dead_letter_whose_claim_remains_requires_a_forced_replay() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
@@ -483,7 +483,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_no_consumer_took_is_queued_for_whoever_takes_it_now() {
+    async fn a_dead_letter_without_a_consumer_is_replayed_to_the_current_consumers() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
@@ -502,7 +502,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn of_two_open_entries_under_one_id_a_person_chooses_one() {
+    async fn an_operator_chooses_between_two_open_entries_with_the_same_id() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
@@ -551,7 +551,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_discarded_message_is_gone_and_a_new_one_when_it_comes_again() {
+    async fn a_discarded_message_is_deleted_and_treated_as_new_on_redelivery() {
         let sandbox = Db::fresh(10).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
@@ -595,7 +595,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_replay_of_all_goes_page_by_page_and_reports_what_it_refused() {
+    async fn a_bulk_replay_paginates_and_reports_rejected_entries() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
@@ -633,7 +633,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn missing_and_older_tables_are_refused_by_name() {
+    async fn missing_and_older_tables_are_rejected_by_name() {
         let sandbox = Db::fresh(5).await;
         let names = Tables::default().processed("claims");
         let error = Admin::open(sandbox.pool.clone(), &names).await.unwrap_err();
@@ -647,7 +647,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn nobody_acts_without_a_name() {
+    async fn every_action_requires_an_operator_name() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
@@ -771,7 +771,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn replays_and_discards_beside_running_inboxes_lose_nothing_and_do_nothing_twice() {
+    async fn replays_and_discards_with_running_inboxes_lose_and_duplicate_nothing() {
         let sandbox = Db::fresh(20).await;
         let broker = MemoryBroker::new();
         let keeper = Keeper::new(&sandbox).await;

@@ -184,7 +184,7 @@ async fn mails(
 }
 
 #[tokio::test]
-async fn an_effect_past_the_transaction_is_found_by_a_crash() {
+async fn a_crash_reveals_an_effect_outside_the_transaction() {
     let (sandbox, calls) = (sqlx::Postgres::fresh(2).await, Calls::default());
     let sent = async || i64::try_from(calls.lock().unwrap().len()).unwrap();
     let found = panic_of(check_all(&sandbox, mails::handler, &calls, sent)).await;
@@ -210,7 +210,7 @@ async fn unmigrated(_: OrderPlaced, tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result
 }
 
 #[tokio::test]
-async fn a_source_is_asked_for_and_a_missing_table_is_named() {
+async fn a_missing_source_and_a_missing_table_are_reported() {
     let sandbox = sqlx::Postgres::fresh(2).await;
     let inbox = TestInbox::start(&sandbox.pool, |inbox| {
         inbox

@@ -266,7 +266,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_retention_shorter_than_a_redelivery_window_is_refused_with_both_values() {
+    async fn a_retention_shorter_than_a_redelivery_window_is_rejected_with_both_values() {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let knows = Capabilities::new().redelivery_window(14 * DAY);
@@ -291,7 +291,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn odd_values_are_refused_with_a_message() {
+    async fn odd_values_are_rejected_with_a_message() {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let builder = || {
@@ -363,7 +363,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn claims_that_something_open_needs_are_kept_and_do_not_stop_the_purge() {
+    async fn claims_needed_by_open_entries_are_kept_and_do_not_stop_the_purge() {
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
         // These are the oldest claims. They share one timestamp and fill more than three batches.
@@ -415,7 +415,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn old_failures_are_forgotten_when_nothing_open_needs_them() {
+    async fn old_failures_are_purged_unless_an_open_entry_needs_them() {
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
         for n in 0..25 {
@@ -492,7 +492,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn two_runtimes_purge_what_one_would() {
+    async fn two_runtimes_purge_the_same_rows_as_one() {
         let sandbox = Db::fresh(6).await;
         Db::run(&sandbox.pool, Db::WATCH).await;
         claims(&sandbox.pool, "old", 2000, "3000000 - n").await;
@@ -521,7 +521,7 @@ on_each_database! {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_purge_removes_so_many_rows_in_a_transaction_while_messages_go_on() {
+        async fn a_purge_deletes_in_bounded_batches_while_processing_continues() {
             let sandbox = Db::fresh(6).await;
             Db::run(&sandbox.pool, Db::WATCH).await;
             claims(&sandbox.pool, "old", Db::MANY + 500, "2592000 - n * 0.001").await;
@@ -562,7 +562,7 @@ on_each_database! {
         }
 
         #[tokio::test]
-        async fn a_purge_that_fails_backs_off_and_other_work_goes_on() {
+        async fn a_purge_that_fails_backs_off_and_other_work_continues() {
             let (log, _guard) = EventLog::of_thread();
             let sandbox = Db::fresh(6).await;
             let text = unique("no_deletes");
@@ -604,7 +604,7 @@ on_each_database! {
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn where_the_pool_never_has_a_connection_to_spare_a_purge_takes_its_turn() {
+        async fn a_purge_gets_a_connection_even_if_the_pool_is_always_busy() {
             let sandbox = Db::fresh(4).await;
             let pool = sandbox.another_pool(4).await;
             claims(&sandbox.pool, "old", 100, "3000000").await;
@@ -638,7 +638,7 @@ on_each_database! {
 
         /// A batch that is still running at the shutdown timeout is rolled back, and its connection is closed.
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_batch_that_is_cut_off_is_taken_back() {
+        async fn a_purge_batch_interrupted_by_shutdown_is_rolled_back() {
             let sandbox = Db::fresh(6).await;
             let pool = &sandbox.pool;
             Db::run(pool, Db::DAWDLE).await;

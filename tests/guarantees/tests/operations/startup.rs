@@ -109,7 +109,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_the_broker_alone_knows_is_asked_for_at_the_start_and_again_when_the_source_opens() {
+    async fn broker_info_is_inspected_at_startup_and_again_when_the_source_opens() {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let source = Asked::new(broker.queue("orders"));
@@ -191,7 +191,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_problem_is_reported_at_once_with_its_place_and_value() {
+    async fn all_problems_are_reported_together_with_their_location_and_value() {
         let sandbox = Db::fresh(3).await;
         Db::run(&sandbox.pool, "DROP TABLE inbox_attempts").await;
         Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was").await;
@@ -260,7 +260,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_empty_inbox_says_what_is_missing() {
+    async fn an_empty_inbox_reports_its_missing_configuration() {
         let sandbox = Db::fresh(10).await;
         let refused = Inbox::builder(sandbox.pool.clone()).build().await.unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
@@ -283,7 +283,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn names_that_no_dead_letter_could_store_are_refused() {
+    async fn names_that_no_dead_letter_could_store_are_rejected() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
@@ -320,7 +320,7 @@ on_each_database! {
 
     /// A message that is too large to store would break its session on every delivery.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_source_of_messages_that_no_dead_letter_could_hold_is_refused_with_both_sizes() {
+    async fn a_source_whose_messages_are_too_large_to_dead_letter_is_rejected_with_both_sizes() {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let build = |bytes| {
@@ -337,7 +337,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn migrations_are_idempotent_and_run_from_several_processes_at_once() {
+    async fn migrations_are_idempotent_and_run_from_several_processes_concurrently() {
         let sandbox = Db::fresh(10).await;
         migrate(&sandbox.pool).await.unwrap();
         Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
@@ -357,7 +357,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn our_migrations_live_beside_the_applications_own() {
+    async fn inbox_migrations_coexist_with_application_migrations() {
         let sandbox = Db::fresh(10).await;
         // The application's migrations use the same version number, and run both before and after the inbox's.
         let application = |version, sql: &'static str| {
@@ -416,7 +416,7 @@ mod postgres_only {
     use sqlx::postgres::PgPoolOptions;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_pool_that_speaks_another_encoding_than_the_driver_is_refused() {
+    async fn a_pool_with_a_different_encoding_than_the_driver_is_rejected() {
         let sandbox = Postgres::fresh(5).await;
         let pool = PgPoolOptions::new()
             .max_connections(3)
@@ -454,7 +454,7 @@ mod sqlite_only {
     };
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_database_in_memory_is_refused_with_the_remedy() {
+    async fn an_in_memory_database_is_rejected_with_a_fix() {
         for address in [
             "sqlite::memory:",
             "sqlite://",
@@ -502,7 +502,7 @@ mod sqlite_only {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn settings_with_which_no_message_can_be_undone_or_none_begins_are_refused() {
+    async fn settings_that_prevent_rolling_back_or_beginning_a_transaction_are_rejected() {
         let sandbox = Sqlite::fresh(1).await;
         let file = Path::new(&sandbox.url);
         let off = pool(file.with_extension("off"), |options| {
@@ -556,7 +556,7 @@ mod mysql_only {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_table_without_transactions_is_refused_with_the_remedy() {
+    async fn a_non_transactional_table_is_rejected_with_a_fix() {
         let sandbox = MySql::fresh(5).await;
         MySql::run(&sandbox.pool, "ALTER TABLE inbox_attempts ENGINE = MyISAM").await;
         let refused = refusal(&sandbox.pool).await;
@@ -564,7 +564,7 @@ mod mysql_only {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_table_of_claims_that_cannot_tell_whose_they_are_is_refused() {
+    async fn a_claim_table_that_cannot_identify_the_claim_owner_is_rejected() {
         let sandbox = MySql::fresh(5).await;
         let older = "ALTER TABLE inbox_processed_messages DROP COLUMN claim_nonce";
         MySql::run(&sandbox.pool, older).await;
@@ -574,7 +574,7 @@ mod mysql_only {
 
     /// The pool applies these settings, so its other users see them too.
     #[tokio::test(flavor = "multi_thread")]
-    async fn sessions_on_which_messages_would_wait_in_vain_are_refused_with_the_remedy() {
+    async fn session_settings_that_would_stall_messages_are_rejected_with_a_fix() {
         let sandbox = MySql::fresh(5).await;
         for (setting, words) in [
             ("SET autocommit = 0", ["autocommit", "turn it on"]),

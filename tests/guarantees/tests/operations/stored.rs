@@ -109,7 +109,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_resumed_head_runs_before_those_that_wait_or_stops_them_again() {
+    async fn a_resumed_head_runs_before_waiting_messages_or_blocks_them_again() {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().first("b", [FAIL.into(), FAIL.into(), vec![]])).await;
         let mut letter = 0;
@@ -157,7 +157,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_was_refused_on_receipt_is_stored_by_the_replay_of_its_dead_letter() {
+    async fn a_message_rejected_on_receipt_is_stored_when_its_dead_letter_is_replayed() {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default()).await;
         // This payload can be decoded, but has no ordering key.
@@ -187,7 +187,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn discarding_another_message_under_the_id_of_a_head_leaves_its_aggregate_stopped() {
+    async fn discarding_another_message_with_the_id_of_a_head_leaves_its_ordering_key_blocked() {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().once("a", FAIL)).await;
         assert_eq!(ledger(&sandbox).await, "");
@@ -244,7 +244,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_interrupted_replay_goes_on_where_it_was() {
+    async fn an_interrupted_replay_resumes_where_it_stopped() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, (0..1200).map(|n| n.to_string())).await;
         set(&sandbox, "700", "status = 'pending', done_at = NULL").await;
@@ -282,7 +282,7 @@ on_each_database! {
     }
 
     #[tokio::test]
-    async fn a_filter_takes_what_is_done_and_meets_all_its_conditions() {
+    async fn a_filter_selects_done_messages_that_meet_all_its_conditions() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["old", "mail", "paid", "dead", "plain"]).await;
         set(&sandbox, "old", &format!("received_at = {}", Db::in_seconds(-2 * DAY))).await;
@@ -334,7 +334,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dry_run_finds_what_would_fail_and_changes_nothing() {
+    async fn a_dry_run_finds_failing_messages_and_changes_nothing() {
         let sandbox = Db::fresh(8).await;
         let write = || swallow("UPDATE accounts SET balance = 7");
         let mut cases = vec![
@@ -383,7 +383,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dry_run_goes_on_after_a_time_out() {
+    async fn a_dry_run_continues_after_a_timeout() {
         let sandbox = Db::fresh(8).await;
         done(&sandbox, ["a", "b"]).await;
         let inbox = Inbox::builder(sandbox.pool.clone()).register(hang::handler()).build().await.unwrap();
@@ -393,7 +393,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn done_messages_go_after_their_own_time_and_open_ones_stay_with_their_claims() {
+    async fn done_messages_expire_by_their_own_retention_and_open_ones_keep_their_claims() {
         let sandbox = Db::fresh(8).await;
         done(&sandbox, ["dead", "stopped", "waiting", "young", "old"]).await;
         let ago = |days: i64| Db::in_seconds(-days * DAY);

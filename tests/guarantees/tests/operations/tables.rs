@@ -80,7 +80,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn names_that_cannot_be_used_are_refused_before_any_statement() {
+    async fn names_that_cannot_be_used_are_rejected_before_any_statement() {
         // No server listens there, so sending a statement would cause a different error.
         let nowhere: Pool<Db> = unreachable_pool::<Db>();
         let bad = ["x\"; DROP TABLE y; --", "", " ", &"a".repeat(200), "a;b", "a\0b", "a'b", "a\\b"];
@@ -111,7 +111,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_can_have_tables_of_the_default_names_of_its_own() {
+    async fn a_handler_can_use_the_default_table_names_for_its_own_tables() {
         let sandbox = Db::fresh(10).await;
         let tables = Tables::default().prefix("mine").processed("mine");
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
@@ -175,7 +175,7 @@ mod schemas {
 
     /// In MySQL, a schema is a separate database.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_database_beside_the_own_is_made_and_used() {
+    async fn a_separate_database_is_created_and_used() {
         let name = unique("my-app");
         let tables = Tables::default().schema(&name).processed("inbox");
         mysql::used(tables, |table| format!("`{name}`.`{table}`")).await;

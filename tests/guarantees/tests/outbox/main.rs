@@ -6,10 +6,10 @@
 mod post;
 mod scene;
 
+#[cfg(feature = "servers")]
+mod dead_letters;
 mod publishing;
 mod relay;
-#[cfg(feature = "servers")]
-mod setting_aside;
 #[cfg(feature = "servers")]
 mod steps;
 #[cfg(feature = "servers")]

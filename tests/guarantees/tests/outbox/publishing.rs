@@ -93,7 +93,7 @@ async fn together(_: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> sqlx::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_message_of_a_shared_transaction_is_the_cause_of_its_own_and_a_batch_of_none() {
+async fn a_causation_id_is_set_per_message_in_a_shared_transaction_but_not_in_a_batch() {
     let scene = Scene::<Sqlite>::new().await;
     for number in 1..=9 {
         scene.broker.publish("orders", order(&format!("m{number}")));
@@ -121,7 +121,7 @@ async fn to_nowhere(_: OrderPlaced, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_known_never_to_go_out_is_refused_when_it_is_written() {
+async fn an_unpublishable_message_is_rejected_when_it_is_written() {
     let scene = Scene::<Sqlite>::new().await;
     let mut tx = Tx::begin(&scene.sandbox.pool).await.unwrap();
     let no_json = HashMap::from([((1, 2), 3)]);

@@ -22,7 +22,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_relay_that_ends_between_confirm_and_record_leaves_the_message_to_the_next_with_its_id() {
+    async fn a_message_confirmed_but_not_recorded_is_resent_by_the_next_relay_with_the_same_id() {
         let scene = Scene::<Db>::new().await;
         scene.publish(&["a-1", "a-2"]).await;
         let hold = scene.post.hold();
@@ -40,7 +40,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_not_confirmed_stays_and_holds_its_key_and_no_other() {
+    async fn an_unconfirmed_message_stays_and_blocks_only_its_own_key() {
         join_all([Fault::Down, Fault::Refused, Fault::Unroutable, Fault::Panic].map(async |fault| {
             let scene = Scene::<Db>::new().await;
             scene.post.fail_these(&["a-2"], fault);
@@ -61,7 +61,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_destination_that_does_not_answer_holds_up_no_other_and_its_late_confirm_counts() {
+    async fn an_unresponsive_destination_blocks_no_other_and_its_late_confirm_counts() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-1"], Fault::Hanging);
         scene.publish(&["a-1", "a-2"]).await;
@@ -148,7 +148,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_purge_removes_what_was_sent_long_ago_and_nothing_else() {
+    async fn the_purge_removes_only_old_sent_messages() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["dead"], Fault::Invalid);
         scene.publish(&["old", "dead"]).await;
@@ -198,7 +198,7 @@ mod overlapping {
         slow: mysql;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_second_relay_does_not_send_what_the_first_has_in_hand_and_writers_do_not_wait() {
+        async fn a_second_relay_skips_messages_in_flight_in_the_first_and_writers_do_not_wait() {
             let scene = Scene::<Db>::new().await;
             let hold = scene.post.hold();
             scene.publish(&["a-1"]).await;
@@ -214,7 +214,7 @@ mod overlapping {
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_full_round_is_marked_while_it_is_sent_which_counts_only_if_all_is_confirmed() {
+        async fn a_full_round_is_marked_while_sending_and_committed_only_if_all_are_confirmed() {
             let scene = Scene::<Db>::new().await;
             let names = names(2100, 1);
             scene.publish(&names).await;
@@ -230,7 +230,7 @@ mod overlapping {
 
         /// The late row has a lower id than rows that were already sent or have failed.
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_transaction_that_commits_late_is_not_passed_over() {
+        async fn a_transaction_that_commits_late_is_not_skipped() {
             let scene = Scene::<Db>::new().await;
             let running = start(scene.relay()).await;
             let mut late = scene.sandbox.pool.begin().await.unwrap();
@@ -252,7 +252,7 @@ mod overlapping {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writers_on_sqlite_do_not_wait_for_the_broker_and_a_shutdown_sends_what_they_left() {
+async fn writers_on_sqlite_do_not_wait_for_the_broker_and_shutdown_sends_their_messages() {
     let scene = Scene::<Sqlite>::new().await;
     let hold = scene.post.hold();
     scene.publish(&["a-1"]).await;
@@ -268,7 +268,7 @@ async fn writers_on_sqlite_do_not_wait_for_the_broker_and_a_shutdown_sends_what_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_goes_on_when_a_second_relay_on_sqlite_has_lined_up_what_the_first_has_sent() {
+async fn a_key_continues_when_a_second_relay_on_sqlite_queued_an_already_sent_message() {
     let scene = Scene::<Sqlite>::new().await;
     let hold = scene.post.hold();
     scene.publish(&["a-1"]).await;
@@ -287,7 +287,7 @@ async fn a_key_goes_on_when_a_second_relay_on_sqlite_has_lined_up_what_the_first
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_key_that_fills_a_round_makes_way() {
+async fn a_slow_key_that_fills_a_round_yields_to_other_keys() {
     let scene = Scene::<Sqlite>::new().await;
     scene
         .post
@@ -303,7 +303,7 @@ async fn a_slow_key_that_fills_a_round_makes_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_alone_leaves_the_messages_of_handlers_alone() {
+async fn a_standalone_relay_does_not_touch_messages_for_handlers() {
     let scene = Scene::<Sqlite>::new().await;
     let replayed = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \
                     VALUES ('', 'm-1', 'orders', '{\"headers\":[]}', x'', '2001-01-01T00:00:00.000Z')";
@@ -320,7 +320,7 @@ async fn a_relay_alone_leaves_the_messages_of_handlers_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_publisher_and_an_endless_retention_are_refused_at_the_start() {
+async fn a_second_publisher_and_an_endless_retention_are_rejected_at_the_start() {
     let scene = Scene::<Sqlite>::new().await;
     let twice = scene
         .relay()

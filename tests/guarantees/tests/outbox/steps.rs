@@ -104,7 +104,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_call_is_repeated_under_its_key_until_it_answers_and_never_after() {
+    async fn a_call_is_retried_with_the_same_key_until_it_returns_and_never_afterward() {
         let (scene, card) = with_card::<Db>().await;
         card.failures.store(1, SeqCst);
         process(&scene, &card, third_time_lucky::handler()).await;
@@ -163,7 +163,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_lease_of_a_dead_process_runs_out_and_the_first_answer_counts() {
+    async fn the_lease_of_a_dead_process_expires_and_the_first_result_wins() {
         let (scene, card) = with_card::<Db>().await;
         let (now, soon) = (Db::in_seconds(-1), Db::in_seconds(1));
         scene.run(&format!(
@@ -189,7 +189,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_answer_for_another_payload_under_the_id_is_a_collision() {
+    async fn a_step_result_for_a_different_payload_with_the_same_id_is_a_collision() {
         let (scene, card) = with_card::<Db>().await;
         process(&scene, &card, rejects_the_first::handler()).await;
         scene.run("DELETE FROM inbox_dead_letters").await;
@@ -203,7 +203,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn answers_go_with_the_retention_unless_a_dead_letter_needs_them() {
+    async fn step_results_expire_with_the_retention_unless_a_dead_letter_needs_them() {
         let (scene, card) = with_card::<Db>().await;
         scene.broker.publish("orders", inbox_runtime::Envelope::new("no JSON").id("dead"));
         process(&scene, &card, charge::handler()).await;
@@ -222,7 +222,7 @@ on_each_database! {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_is_stored_although_the_connection_was_lost_during_the_call() {
+async fn a_step_result_is_stored_even_if_the_connection_was_lost_during_the_call() {
     let (scene, card) = with_card::<Postgres>().await;
     let hold = card.hold();
     let running = start(inbox(&scene, &card, postgres::charge::handler())).await;
@@ -249,7 +249,7 @@ async fn download(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_the_database_cannot_hold_costs_an_attempt() {
+async fn a_step_result_that_the_database_cannot_store_costs_an_attempt() {
     let (scene, card) = with_card::<MySql>().await;
     let packet = MySql::number(
         &scene.sandbox.pool,
@@ -298,7 +298,7 @@ async fn variants(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_changed_program_and_a_misuse_are_told_and_nothing_is_called() {
+async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
     let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
     let cases = [
         (
@@ -355,7 +355,7 @@ async fn side_by_side(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_error_is_remembered_only_where_that_is_asked() {
+async fn a_step_error_is_stored_only_if_requested() {
     let (scene, card) = with_card::<Sqlite>().await;
     card.failures.store(3, SeqCst);
     process(&scene, &card, side_by_side::handler()).await;
@@ -373,7 +373,7 @@ async fn stored(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_of_a_stored_handler_keeps_nobody_from_storing_and_a_dry_run_makes_none() {
+async fn a_call_from_a_stored_handler_does_not_block_storing_and_a_dry_run_makes_no_call() {
     let (scene, card) = with_card::<Sqlite>().await;
     let hold = card.hold();
     let running = start(inbox(&scene, &card, stored::handler())).await;
@@ -407,7 +407,7 @@ async fn a_call_of_a_stored_handler_keeps_nobody_from_storing_and_a_dry_run_make
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shutdown_lets_a_call_answer_and_cuts_off_one_that_does_not() {
+async fn shutdown_waits_for_a_call_and_cancels_one_that_does_not_return() {
     for answers in [true, false] {
         let (scene, card) = with_card::<Sqlite>().await;
         let mut hold = Some(card.hold());
@@ -432,7 +432,7 @@ async fn a_shutdown_lets_a_call_answer_and_cuts_off_one_that_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_unit_test_calls_a_handler_with_steps_and_looks_at_its_transaction() {
+async fn a_unit_test_calls_a_handler_with_steps_and_inspects_its_transaction() {
     let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
     let (steps, afterwards) = Steps::for_test(Tx::begin(&scene.sandbox.pool).await.unwrap());
     let order = serde_json::from_slice(&order("").payload).unwrap();

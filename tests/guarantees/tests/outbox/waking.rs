@@ -26,7 +26,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_relay_needs_no_poll_for_what_its_own_process_commits() {
+    async fn a_relay_sends_messages_from_its_own_process_without_polling() {
         let scene = Scene::<Db>::new().await;
         let tables = own_outbox(&scene).await;
         let inbox = scene.inbox().register(charge::handler()).relay(scene.post.clone());

@@ -67,7 +67,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_paused_inline_consumer_returns_its_deliveries_and_stays_paused_after_a_restart() {
+    async fn a_paused_inline_consumer_nacks_its_deliveries_and_stays_paused_after_a_restart() {
         let scene = Scene::<Db>::new().await;
         let admin = scene.inbox(INLINE).build().await.unwrap().admin();
         scene.clerk.fail(|_| Some(HandlerError::new("a bad deploy")));

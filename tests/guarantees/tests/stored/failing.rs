@@ -10,7 +10,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_later_try_holds_neither_a_delivery_nor_a_lease() {
+    async fn a_scheduled_retry_holds_neither_a_delivery_nor_a_lease() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.fail(|run| (run.id == "updated").then(|| HandlerError::retry_after(HOUR, "not created yet")));
         let running = start(scene.inbox(STORED).concurrency(1)).await;
@@ -53,7 +53,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_corrupt_row_is_dead_with_a_reason_and_stops_not_even_its_aggregate() {
+    async fn a_corrupt_row_is_dead_lettered_with_a_reason_and_does_not_block_its_ordering_key() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(17, 3);
         scene.store(ORDERED, &ids).await;
@@ -106,7 +106,7 @@ mod locked {
         slow: mysql;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_row_that_another_session_holds_stops_no_other_aggregate() {
+        async fn a_row_locked_by_another_session_blocks_no_other_ordering_key() {
             let scene = Scene::<Db>::new().await;
             let ids = ids(25, 2);
             let locked = ["pending", "stale"].map(String::from);

@@ -14,7 +14,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_batch_is_filled_and_only_its_culprit_is_blamed() {
+    async fn a_batch_is_filled_and_only_the_failing_message_is_charged_an_attempt() {
         let scene = Scene::<Db>::new().await;
         let mut ids = ids(30, 1);
         scene.store(IN_BATCHES, &ids).await;
@@ -30,7 +30,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn messages_share_transactions_and_only_those_that_booked_are_done() {
+    async fn messages_share_transactions_and_only_successful_ones_are_marked_done() {
         let scene = Scene::<Db>::new().await;
         let mut ids = ids(20, 6);
         scene.store(STORED, &ids).await;
@@ -49,7 +49,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_batch_goes_on_without_the_message_whose_lease_was_stolen() {
+    async fn a_batch_continues_without_the_message_whose_lease_was_stolen() {
         let scene = Scene::<Db>::new().await;
         let mut ids = ids(10, 1);
         scene.store(IN_BATCHES, &ids).await;

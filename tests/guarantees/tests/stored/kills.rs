@@ -24,7 +24,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn another_process_goes_on_where_one_was_killed() {
+    async fn another_process_takes_over_from_a_killed_one() {
         let scene = Scene::<Db>::new().await;
         let queue = TestQueue::new(QueueKind::Classic).await;
         let mut ids = Vec::new();

@@ -56,7 +56,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_shutdown_gives_back_what_it_cuts_off_and_counts_nothing() {
+    async fn shutdown_releases_interrupted_messages_without_counting_an_attempt() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(6, 2);
         scene.store(ORDERED, &ids).await;
@@ -93,7 +93,7 @@ mod beside_a_handler {
 
     on_each_server! {
         #[tokio::test(flavor = "multi_thread")]
-        async fn whoever_lost_the_lease_leaves_no_effect_no_count_and_no_dead_letter() {
+        async fn a_worker_that_lost_its_lease_leaves_no_effect_attempt_or_dead_letter() {
             let scene = Scene::<Db>::new().await;
             scene.clerk.fail(|run| match run.id.as_str() {
                 "fails" => Some("not yet".into()),
@@ -115,7 +115,7 @@ mod beside_a_handler {
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_lease_that_ran_out_under_a_handler_ends_in_one_effect() {
+        async fn a_message_takes_effect_once_if_its_lease_expires_while_the_handler_runs() {
             let scene = Scene::<Db>::new().await;
             let hold = scene.clerk.hold(|_| true);
             let loser = start(scene.inbox(ORDERED)).await;

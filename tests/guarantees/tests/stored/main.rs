@@ -18,7 +18,7 @@ mod leases;
 #[cfg(feature = "servers")]
 mod modes;
 #[cfg(feature = "servers")]
-mod neighbours;
+mod neighbors;
 mod order;
 #[cfg(feature = "servers")]
 mod reaper;

@@ -14,7 +14,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_delivery_is_acked_once_when_one_consumer_has_stored_it_and_the_other_has_booked() {
+    async fn a_delivery_is_acked_once_when_one_consumer_has_stored_it_and_the_other_processed_it() {
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|run| run.consumer == "audit");
         let (running, monitor) = watch(scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT))).await;
@@ -32,7 +32,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_was_processed_in_either_mode_is_a_duplicate_in_both() {
+    async fn a_message_processed_in_either_mode_is_a_duplicate_in_both() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(1, 4);
         for (known, spec) in [INLINE, ORDERED, ORDERED, INLINE].into_iter().enumerate() {
@@ -46,7 +46,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn old_and_new_instances_side_by_side_book_each_message_once() {
+    async fn old_and_new_instances_running_together_process_each_message_once() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(12, 5);
         scene.clerk.fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
@@ -67,7 +67,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_is_inline_again_works_off_what_was_stored() {
+    async fn a_handler_switched_back_to_inline_drains_its_stored_messages() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(2, 4);
         scene.store(ORDERED, &ids).await;
@@ -80,7 +80,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_is_stored_now_works_off_what_was_parked() {
+    async fn a_handler_switched_to_stored_drains_its_parked_messages() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.fail(|_| Some(HandlerError::retry_after(600 * SECOND, "not yet")));
         let without_delays = scene.broker.queue("orders").with_capabilities(Capabilities::new());
@@ -122,7 +122,7 @@ mod with_an_inline_consumer {
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_copy_of_a_message_in_work_is_acked_without_waiting_for_it() {
+        async fn a_copy_of_an_in_flight_message_is_acked_without_waiting_for_it() {
             let scene = Scene::<Db>::new().await;
             let hold = scene.clerk.hold(|_| true);
             let running = start(scene.inbox(ORDERED).concurrency(1)).await;

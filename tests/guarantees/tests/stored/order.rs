@@ -14,7 +14,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_replayed_runs_before_a_newer_head_that_is_pending_or_stopped() {
+    async fn a_replayed_message_runs_before_a_newer_head_that_is_pending_or_blocked() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.reject("a-2");
         let running = start(scene.inbox(ORDERED)).await;
@@ -35,7 +35,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_head_stops_its_aggregate_for_its_consumer_alone() {
+    async fn a_dead_lettered_head_blocks_its_ordering_key_only_for_its_consumer() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.fail(|run| match (run.consumer, run.id.as_str()) {
             ("billing", "a-2") => Some(HandlerError::reject("not for us")),
@@ -59,7 +59,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_head_lets_its_aggregate_go_on_if_the_handler_says_so() {
+    async fn a_dead_lettered_head_does_not_block_its_ordering_key_if_so_configured() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.reject("a-2");
         let running = start(scene.inbox(ORDERED.on_dead_letter(OnDeadLetter::Continue))).await;
@@ -138,7 +138,7 @@ mod races {
         slow: mysql;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn an_aggregate_waits_for_its_slow_and_failing_head_and_another_does_not() {
+        async fn a_slow_and_failing_head_delays_only_its_own_ordering_key() {
             for spec in [ORDERED, ORDERED.batch(BatchLimits::new(10))] {
                 let scene = Scene::<Db>::new().await;
                 let hold = scene.clerk.hold(|run| run.id == "e-1");
@@ -178,7 +178,7 @@ mod races {
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_second_receipt_is_not_visible_before_the_first_of_its_aggregate() {
+        async fn a_second_receipt_is_not_visible_before_the_first_with_the_same_ordering_key() {
             let scene = Scene::<Db>::new().await;
             let lock = "UPDATE accounts SET balance = 1 WHERE id = 'acc-2'";
             scene.with_the_receipt_of("a-1", lock).await;

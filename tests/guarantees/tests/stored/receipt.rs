@@ -56,7 +56,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_waits_is_stored_by_one_insert() {
+    async fn waiting_messages_are_stored_by_one_insert() {
         let scene = Scene::<Db>::new().await;
         let (gate, ids) = (Gate::default(), ids(5, 8));
         let running = start(scene.inbox(ORDERED).prefetch(64).on_fail_point(gate.at(FailPoint::BeforeStore))).await;
@@ -71,7 +71,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn copies_that_two_processes_receive_at_once_are_stored_once() {
+    async fn copies_that_two_processes_receive_concurrently_are_stored_once() {
         for spec in [STORED, ORDERED] {
             let scene = Scene::<Db>::new().await;
             let ids = ids(10, 3);
@@ -137,7 +137,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_swallows_its_copies_but_no_other_payload() {
+    async fn a_dead_letter_deduplicates_its_copies_but_not_a_different_payload() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.reject("a-1");
         let running = start(scene.inbox(STORED)).await;
@@ -154,7 +154,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_the_database_refuses_holds_up_only_its_own_aggregate() {
+    async fn a_message_that_the_database_rejects_blocks_only_its_own_ordering_key() {
         let scene = Scene::<Db>::new().await;
         scene.with_the_receipt_of("a-2", "UPDATE accounts SET balance = NULL WHERE id = 'acc-2'").await;
         scene.publish(&["a-1", "b-1", "a-2", "b-2", "a-3", "b-3"]);

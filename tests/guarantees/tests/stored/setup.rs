@@ -25,7 +25,7 @@ fn behind_pgbouncer(scene: &Scene<Postgres>) -> InboxBuilder<Postgres> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_under_a_second_is_refused() {
+async fn a_lease_under_a_second_is_rejected() {
     let scene = Scene::<Sqlite>::new().await;
     let inbox = scene.inbox(STORED).lease(SECOND * 999 / 1000);
     assert_refused(inbox, &["lease", "999"]).await;
@@ -33,7 +33,7 @@ async fn a_lease_under_a_second_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listening_is_refused_on_mysql_and_sqlite_and_behind_a_pooler() {
+async fn listening_is_rejected_on_mysql_and_sqlite_and_behind_a_pooler() {
     let words = ["listen_notify", "PostgreSQL"];
     let scene = Scene::<MySql>::new().await;
     assert_refused(scene.inbox(STORED).listen_notify(), &words).await;
@@ -63,7 +63,7 @@ on_each_database! {
     slow: mysql, sqlite;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_pool_needs_three_connections_beside_the_workers_and_gets_them_back_clean() {
+    async fn the_pool_needs_three_more_connections_than_workers_and_gets_them_back_clean() {
         let scene = Scene::<Db>::new().await;
         let (ids, workers) = (ids(10, 3), workers::<Db>(2));
         let needed = u32::try_from(workers).unwrap() + 3;

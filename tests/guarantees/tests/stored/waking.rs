@@ -25,7 +25,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_waits_for_its_time_and_its_aggregate_with_it() {
+    async fn a_delayed_message_and_its_ordering_key_wait_until_it_is_due() {
         let scene = Scene::<Db>::new().await;
         let running = start(scene.inbox(ORDERED.not_before(DUE)).poll_interval(HOUR)).await;
         let (began, now) = (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
@@ -48,7 +48,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_time_that_is_none_is_a_dead_letter_that_names_the_header() {
+    async fn an_invalid_due_time_is_dead_lettered_with_the_header_name() {
         let scene = Scene::<Db>::new().await;
         let running = start(scene.inbox(STORED.not_before(DUE))).await;
         for (id, time) in [("a-1", &b"tomorrow"[..]), ("a-2", b"\xff\0"), ("a-3", b"99999999999999999999999")] {

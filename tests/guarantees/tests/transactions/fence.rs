@@ -267,7 +267,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_forgotten_savepoint_is_reported_and_nothing_behind_it_is_lost_in_silence() {
+    async fn a_forgotten_savepoint_is_reported_and_later_writes_are_not_silently_lost() {
         let script = Script::default().always("m-1", [run(LATE)]);
         let trial = Trial::of(Db::fresh(4).await, script, forgets::handler()).await;
         trial.refused(&["a savepoint was neither released nor rolled back"]).await;
@@ -361,14 +361,14 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn commit_and_chain_is_reported_and_what_follows_is_rolled_back() {
+    async fn commit_and_chain_is_reported_and_later_writes_are_rolled_back() {
         let trial = of([run("COMMIT AND CHAIN"), run(LATE)]).await;
         assert_eq!(trial.answers(), ["", ""]);
         trial.handler_committed(&[ENDED]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn rollback_and_chain_is_reported_and_what_follows_is_rolled_back() {
+    async fn rollback_and_chain_is_reported_and_later_writes_are_rolled_back() {
         let trial = of([run("ROLLBACK AND CHAIN"), run(LATE)]).await;
         trial.refused(&[ENDED]).await;
     }
@@ -412,7 +412,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_time_out_after_commit_does_not_hide_the_commit() {
+    async fn a_timeout_after_commit_does_not_hide_the_commit() {
         of([run("COMMIT"), Step::Sleep(Duration::from_secs(30))])
             .await
             .handler_committed(&["did not finish within 1s"])
@@ -431,7 +431,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_that_cannot_be_stored_at_once_does_not_hide_the_commit() {
+    async fn a_dead_letter_that_cannot_be_stored_immediately_does_not_hide_the_commit() {
         let sandbox = Postgres::fresh(4).await;
         let refuse = "CREATE SEQUENCE tries; \
             CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
@@ -476,7 +476,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn prepared_statements_that_a_handler_drops_cost_it_its_session_alone() {
+    async fn a_handler_that_drops_prepared_statements_only_loses_its_session() {
         of([run("DEALLOCATE ALL")])
             .await
             .parked(&["does not exist"])
@@ -484,7 +484,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn prepared_statements_that_a_handler_drops_harm_no_neighbour_in_its_batch() {
+    async fn prepared_statements_that_a_handler_drops_harm_no_neighbor_in_its_batch() {
         let script = Script::default().always("m-1", [run("DEALLOCATE ALL")]);
         let handler = InBatches(charge::handler());
         let trial = Trial::of(Postgres::fresh(4).await, script, handler).await;
@@ -514,7 +514,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_prepared_transaction_is_not_acked_while_its_end_is_open() {
+    async fn a_prepared_transaction_is_not_acked_while_it_is_unresolved() {
         let name = unique("prepared");
         let script = Script::default().once("m-1", [run(format!("PREPARE TRANSACTION '{name}'"))]);
         let trial = Trial::start(Postgres::fresh(4).await, script, charge::handler()).await;
@@ -570,7 +570,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_would_commit_is_refused_and_the_transaction_goes_on() {
+    async fn a_statement_that_would_commit_is_rejected_and_the_transaction_continues() {
         for statement in [
             "COMMIT",
             "START TRANSACTION",
@@ -592,7 +592,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_would_commit_leaves_nothing_behind_a_failure() {
+    async fn a_statement_that_would_commit_leaves_no_writes_if_the_handler_fails() {
         for statement in [
             "COMMIT",
             "CREATE TABLE other (id INT)",
@@ -604,12 +604,12 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_error_of_a_refused_commit_is_reported() {
+    async fn the_error_of_a_rejected_commit_is_reported() {
         of([run("COMMIT")]).await.refused(&["XAER_RMFAIL"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_time_out_is_counted_whatever_locks_the_handler_gave_up() {
+    async fn a_timeout_is_counted_even_if_the_handler_released_its_locks() {
         let steps = [run("DO RELEASE_ALL_LOCKS()"), run("DO SLEEP(60)")];
         of(steps).await.refused(&["did not finish within 1s"]).await;
     }
@@ -752,7 +752,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_temporary_table_of_the_claims_name_hides_no_missing_claim() {
+    async fn a_temporary_table_named_like_the_claim_table_does_not_hide_a_missing_claim() {
         let steps = [run("CREATE TEMPORARY TABLE inbox_processed_messages \
                  (message_id VARBINARY(255), consumer_name VARBINARY(255), claim_nonce BIGINT UNSIGNED)")];
         let trial = of(steps).await;
@@ -786,7 +786,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_commit_of_the_handler_is_refused() {
+    async fn a_commit_of_the_handler_is_rejected() {
         let trial = of([swallow("COMMIT")]).await;
         trial.assert_answered(&[BY_HOOK]);
         trial.refused(&[ENDED]).await;
@@ -800,7 +800,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_transaction_of_the_handlers_own_after_commit_is_refused() {
+    async fn a_transaction_of_the_handlers_own_after_commit_is_rejected() {
         let steps = [
             swallow("COMMIT"),
             swallow("BEGIN"),
@@ -813,7 +813,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_transaction_left_open_after_commit_is_refused() {
+    async fn a_transaction_left_open_after_commit_is_rejected() {
         of([swallow("COMMIT"), swallow("BEGIN"), swallow(LATE)])
             .await
             .refused(&[ENDED])
@@ -821,7 +821,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_error_of_a_refused_commit_is_reported() {
+    async fn the_error_of_a_rejected_commit_is_reported() {
         of([run("COMMIT")])
             .await
             .refused(&["constraint failed"])
@@ -837,7 +837,7 @@ mod on_sqlite {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_time_out_after_commit_leaves_nothing() {
+    async fn a_timeout_after_commit_leaves_nothing() {
         of([swallow("COMMIT"), Step::Sleep(Duration::from_secs(30))])
             .await
             .refused(&["did not finish within 1s"])

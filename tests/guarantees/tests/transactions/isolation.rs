@@ -188,7 +188,7 @@ macro_rules! at_level {
             }
 
             #[tokio::test(flavor = "multi_thread")]
-            async fn a_dead_letter_that_is_kept_while_its_claim_is_waited_for_blocks_the_id() {
+            async fn a_dead_letter_stored_while_a_copy_waits_for_the_claim_blocks_the_id() {
                 // With a single writer, nothing can be deleted while the dead letter is being stored.
                 let writes_alone = max_concurrency::<$Db>() == Some(1);
                 for is_forgotten in [false, true]

@@ -72,7 +72,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn answers_that_a_handler_did_not_read_decide_about_no_message() {
+    async fn responses_that_a_handler_left_unread_do_not_decide_any_outcome() {
         let sandbox = Db::fresh(2).await;
         let script = Script::default().always("m-1", [swallow("SELECT 42")]);
         let stage = stage(&sandbox, script, looks_away::handler()).await;
@@ -89,7 +89,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_ends_read_only_is_no_success_by_half_and_stops_nobody() {
+    async fn a_handler_that_ends_read_only_neither_partially_succeeds_nor_blocks_others() {
         let sandbox = Db::fresh(2).await;
         let runs = [vec![Step::Fail("out of stock")], vec![run(Db::READ_ONLY)]];
         let stage = stage(&sandbox, Script::default().first("m-1", runs), charge::handler()).await;
@@ -166,12 +166,12 @@ async fn shifted(ignored: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_belongs_to_another_statement_is_no_commit() {
+async fn a_response_to_another_statement_is_not_mistaken_for_a_commit() {
     shifted("SELECT 42").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn as_many_answers_as_a_commit_has_are_no_commit() {
+async fn a_matching_number_of_responses_is_not_mistaken_for_a_commit() {
     shifted("SELECT 1; SELECT 2; SELECT 3; SELECT 4").await;
 }
 
@@ -193,7 +193,7 @@ async fn copies_twice(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_belongs_to_another_statement_makes_no_duplicate_of_the_next_message() {
+async fn a_response_to_another_statement_does_not_mark_the_next_message_as_a_duplicate() {
     let sandbox = Postgres::fresh(2).await;
     let ignored = [
         swallow("SET LOCAL app.a = 'x'"),
@@ -253,7 +253,7 @@ fn raise(code: &str) -> Step {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_savepoint_that_failed_does_not_let_the_next_message_commit_by_half() {
+async fn a_failed_savepoint_does_not_let_the_next_message_commit_partially() {
     let sandbox = Postgres::fresh(2).await;
     let script = Script::default().once("m-1", [raise("40001")]);
     let stage = stage(&sandbox, script, halves::handler()).await;
@@ -372,12 +372,12 @@ fn ignores_on_sqlite(event: &str) -> (String, &'static str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn something_that_swallows_claims_makes_no_duplicates_on_postgres() {
+async fn silently_dropped_claims_are_not_mistaken_for_duplicates_on_postgres() {
     swallowed(postgres::charge::handler(), ignores_on_postgres("INSERT")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn something_that_swallows_claims_makes_no_duplicates_on_sqlite() {
+async fn silently_dropped_claims_are_not_mistaken_for_duplicates_on_sqlite() {
     swallowed(sqlite::charge::handler(), ignores_on_sqlite("INSERT")).await;
 }
 
@@ -434,7 +434,7 @@ async fn a_handlers_search_path_and_temporary_tables_stop_no_message_that_failed
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_pool_set_stays_as_it_is_whatever_a_backslash_means() {
+async fn pool_settings_are_preserved_regardless_of_backslash_escaping() {
     let sandbox = Postgres::fresh(2).await;
     let options = PgConnectOptions::clone(&sandbox.pool.connect_options());
     let pool = PgPoolOptions::new()
@@ -569,8 +569,8 @@ mod on_sqlite {
                                'schema_version', 'shrink_memory', 'soft_heap_limit', 'user_version'";
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_temporary_table_in_the_place_of_the_pools_own_hides_no_table_from_the_next_message()
-    {
+    async fn a_temporary_table_that_replaces_one_from_the_pool_hides_no_table_from_the_next_message()
+     {
         let sandbox = Sqlite::fresh(2).await;
         let pool = SqlitePoolOptions::new()
             .max_connections(2)
@@ -647,7 +647,7 @@ mod on_sqlite {
     const LOSES: &str = "INSERT OR ROLLBACK INTO accounts (id, balance) VALUES ('acc-1', 0)";
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_savepoint_after_a_lost_transaction_does_not_let_a_message_commit_by_half() {
+    async fn a_savepoint_after_a_lost_transaction_does_not_let_a_message_commit_partially() {
         let sandbox = Sqlite::fresh(2).await;
         let script = Script::default().once("m-1", [run(LOSES)]);
         let stage = stage(&sandbox, script, halves_on_sqlite::handler()).await;

@@ -226,7 +226,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
 
 /// Runs admin operations concurrently, so that clients switch between server sessions.
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_letters_are_looked_at_replayed_and_discarded() {
+async fn dead_letters_are_inspected_replayed_and_discarded() {
     const LETTERS: usize = 12;
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
@@ -322,7 +322,7 @@ async fn dead_letters_are_looked_at_replayed_and_discarded() {
 
 /// Startup can miss a pooler, or one can be added later. That slows processing, but loses nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pooler_that_nobody_announced_costs_no_message() {
+async fn an_undeclared_pooler_loses_no_message() {
     let sandbox = Postgres::fresh(2).await;
     let direct = PgConnectOptions::clone(&sandbox.pool.connect_options());
     // Connections are never reused, so after the switch all of them go through the pooler.
@@ -358,7 +358,7 @@ async fn a_pooler_that_nobody_announced_costs_no_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_fit_a_pooler_is_refused_with_the_remedy() {
+async fn settings_incompatible_with_a_pooler_are_rejected_with_a_fix() {
     let sandbox = Postgres::fresh(CLIENTS).await;
     let broker = MemoryBroker::new();
     let pooled = through_pooler(&sandbox);

@@ -353,7 +353,7 @@ async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_that_gave_its_connection_back_pays_two_round_trips_for_the_next() {
+async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_next_message() {
     let scene = Scene::with(1).await;
     eventually("the connection is back in the pool", || async {
         scene.trips.seen().len() == 3
@@ -415,7 +415,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn claims_do_not_go_on_reading_all_that_is_kept_of_other_messages() {
+    async fn claims_do_not_keep_scanning_the_rows_of_other_messages() {
         tokio::join!(
             finds_what_is_kept_by_its_id(1),
             finds_what_is_kept_by_its_id(16)

@@ -326,7 +326,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_the_pool_set_on_its_sessions_stays() {
+    async fn session_settings_from_the_pool_are_preserved() {
         let sandbox = sandbox().await;
         let role = sandbox.role().await;
         let grant = format!(
@@ -417,7 +417,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_advisory_lock_that_a_handler_keeps_is_not_kept_while_duplicates_come() {
+    async fn an_advisory_lock_left_by_a_handler_is_released_while_duplicates_arrive() {
         const MANY: usize = 5_000;
         let sandbox = sandbox().await;
         let known = format!(
@@ -443,7 +443,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_holder_that_is_cut_off_is_ended_by_the_server() {
+    async fn the_server_ends_the_session_of_a_disconnected_claim_holder() {
         let sandbox = sandbox().await;
         let script = Script::default().always(
             "m-1",
@@ -620,7 +620,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_the_pool_set_on_its_sessions_stays() {
+    async fn session_settings_from_the_pool_are_preserved() {
         let sandbox = MySql::fresh(2).await;
         let options = MySqlConnectOptions::clone(&sandbox.pool.connect_options());
         let pool = MySqlPoolOptions::new()
@@ -656,7 +656,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_number_of_a_row_is_not_taken_for_one_of_the_next_message() {
+    async fn last_insert_id_does_not_leak_to_the_next_message() {
         let sandbox = MySql::fresh(2).await;
         let look = || {
             [
@@ -699,7 +699,7 @@ mod on_mysql {
 
     /// After `USE` or a temporary table, the next message gets a new session.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_cannot_be_taken_back_costs_the_session() {
+    async fn a_session_change_that_cannot_be_undone_closes_the_session() {
         let scratch = "CREATE TEMPORARY TABLE scratch (id INT)";
         for (havoc, then) in [
             ("USE information_schema", "SELECT DATABASE()"),
@@ -735,7 +735,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_holder_that_is_cut_off_is_ended_by_the_server() {
+    async fn the_server_ends_the_session_of_a_disconnected_claim_holder() {
         let sandbox = MySql::fresh(3).await;
         let limits = "SELECT /*M! CONCAT(@@idle_transaction_timeout, ' ', CAST(@@max_statement_time AS SIGNED)) */ \
                       /*!80000 CONCAT(@@wait_timeout, ' ', @@max_execution_time DIV 1000) */";

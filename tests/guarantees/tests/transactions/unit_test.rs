@@ -98,7 +98,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_extractor_gives_a_handler_what_the_message_has() {
+    async fn every_extractor_passes_its_part_of_the_message_to_the_handler() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let log = Log::default();
@@ -122,7 +122,7 @@ on_each_database! {
 
 /// A custom extractor can be tested without a broker or a database.
 #[test]
-fn an_extractor_of_ones_own_is_testable_by_hand() {
+fn a_custom_extractor_can_be_tested_directly() {
     struct Tenant(String);
     impl FromDelivery for Tenant {
         fn from_delivery(

@@ -102,7 +102,7 @@ async fn a_statement_with_odd_bytes_in_another_session_holds_nothing_up_on_mysql
 /// A table scan would block on the open claim. Both servers prefer a scan if most rows match, and MySQL also does for a
 /// full batch of keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_in_work_does_not_hold_up_the_purge_on_mysql() {
+async fn an_in_flight_claim_does_not_block_the_purge_on_mysql() {
     for expired in [6_000, 30] {
         let sandbox = MySql::fresh(6).await;
         let insert =
@@ -113,7 +113,7 @@ async fn a_claim_in_work_does_not_hold_up_the_purge_on_mysql() {
             .collect();
         MySql::run(&sandbox.pool, &format!("{insert} {}", rows.join(","))).await;
         let mut in_work = sandbox.pool.begin().await.unwrap();
-        let claim = format!("{insert} ('old-1 has a neighbour', 'billing', DEFAULT)");
+        let claim = format!("{insert} ('old-1 has a neighbor', 'billing', DEFAULT)");
         in_work.execute(AssertSqlSafe(claim)).await.unwrap();
         let purge = PurgePolicy::default().interval(Duration::from_secs(1));
         let stage = Stage::start(

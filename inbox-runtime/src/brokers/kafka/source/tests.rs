@@ -9,7 +9,7 @@ fn source() -> KafkaSource {
 }
 
 #[test]
-fn a_source_says_what_kafka_can_do() {
+fn a_source_reports_kafka_capabilities() {
     let capabilities = source().capabilities();
     assert_eq!(capabilities.max_delay, None);
     assert_eq!(capabilities.settle_window, None);
@@ -18,7 +18,7 @@ fn a_source_says_what_kafka_can_do() {
 }
 
 #[test]
-fn wrong_settings_are_named_with_their_remedy() {
+fn invalid_settings_are_reported_with_their_fix() {
     let cluster = || Kafka::new("localhost:9092");
     for (source, says) in [
         (cluster().topic("orders"), "`.group(\"..\")`"),
@@ -79,7 +79,7 @@ fn wrong_settings_are_named_with_their_remedy() {
 }
 
 #[test]
-fn settings_that_agree_with_ours_are_no_problem() {
+fn settings_that_match_the_required_values_are_accepted() {
     let source = source()
         .set("enable.auto.commit", "false")
         .set("auto.offset.reset", "earliest")

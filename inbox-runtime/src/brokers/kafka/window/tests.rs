@@ -40,7 +40,7 @@ fn done(window: &Window) -> Option<i64> {
 }
 
 #[test]
-fn what_is_done_goes_out_when_everything_before_is_done() {
+fn an_offset_is_committed_once_all_earlier_records_are_done() {
     let mut window = window(40..44);
     for (offset, to_commit) in [(42, None), (41, None), (40, Some(43)), (43, Some(44))] {
         window.settle(offset, Disposition::Ack);
@@ -52,7 +52,7 @@ fn what_is_done_goes_out_when_everything_before_is_done() {
 }
 
 #[test]
-fn offsets_that_the_broker_leaves_out_are_no_gap() {
+fn offsets_that_the_broker_skips_do_not_block_the_commit() {
     let mut window = window([3, 7, 20]);
     window.settle(7, Disposition::Ack);
     window.settle(3, Disposition::Ack);
@@ -80,7 +80,7 @@ fn a_nacked_record_stops_the_offset_until_it_is_redelivered_and_acked() {
 }
 
 #[test]
-fn a_record_that_is_no_more_when_it_should_come_again_is_done() {
+fn a_record_deleted_before_its_redelivery_counts_as_done() {
     let mut window = window(0..3);
     for (offset, disposition) in [(0, Disposition::Ack), (1, NACK), (2, Disposition::Ack)] {
         window.settle(offset, disposition);
@@ -93,7 +93,7 @@ fn a_record_that_is_no_more_when_it_should_come_again_is_done() {
 }
 
 #[test]
-fn what_comes_last_and_is_no_record_is_passed_over() {
+fn trailing_offsets_without_records_are_skipped() {
     let mut window = window([0, 1]);
     for (offset, expected) in [(0, Some(1)), (1, Some(5))] {
         window.skip_to(5);
@@ -124,7 +124,7 @@ fn a_record_is_settled_once() {
 }
 
 #[test]
-fn the_group_knows_what_may_be_started_before_it_is() {
+fn a_record_starts_only_once_a_committed_checkpoint_covers_it() {
     let mut window = begin(Inherited::Nothing);
     assert!(!window.may_start(10), "no checkpoint covers it");
     let checkpoint = window.to_commit(false).unwrap();
@@ -144,7 +144,7 @@ fn the_group_knows_what_may_be_started_before_it_is() {
 }
 
 #[test]
-fn after_a_crash_those_are_in_doubt_that_may_have_been_started_and_no_others() {
+fn only_records_that_may_have_started_are_in_doubt_after_a_crash() {
     let checkpoint = Checkpoint {
         offset: 10,
         started: 13,
@@ -182,7 +182,7 @@ fn after_a_crash_those_are_in_doubt_that_may_have_been_started_and_no_others() {
 }
 
 #[test]
-fn what_ended_in_order_is_in_doubt_for_nobody() {
+fn a_clean_stop_leaves_no_record_in_doubt() {
     let mut window = window(10..14);
     window.settle(10, Disposition::Ack);
     window.settle(11, NACK);
@@ -213,7 +213,7 @@ fn what_ended_in_order_is_in_doubt_for_nobody() {
 }
 
 #[test]
-fn a_settle_has_nothing_to_wait_for_where_the_run_ends_before_it() {
+fn settling_does_not_wait_for_a_commit_if_an_earlier_record_is_in_flight() {
     let mut window = window(0..3);
     window.settle(0, Disposition::Ack);
     window.settle(2, Disposition::Ack);
@@ -224,7 +224,7 @@ fn a_settle_has_nothing_to_wait_for_where_the_run_ends_before_it() {
 }
 
 #[test]
-fn in_whatever_order_work_ends_never_more_is_committed_than_is_done() {
+fn the_committed_offset_never_passes_an_unfinished_record() {
     for seed in 0..500 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut offsets: Vec<i64> = Vec::new();

@@ -25,7 +25,7 @@ fn stalling_after(bytes: usize) -> Body {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_must_be_whole_within_its_limits() {
+async fn a_body_must_arrive_completely_within_its_limits() {
     let hook = Webhook::unverified("/hook");
     let endless = stream::repeat_with(|| chunk(1000));
     let broken = stream::iter([chunk(1), Err(io::Error::other("cut"))]);
@@ -57,7 +57,7 @@ async fn bodies_that_stall_hold_bounded_memory_and_let_small_ones_pass() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_so_many_requests_wait() {
+async fn the_number_of_waiting_requests_is_limited() {
     let hook = Webhook::unverified("/hook").max_buffered(MIB);
     let (router, _assignment) = (hook.router(), open(&hook).await);
     for (bytes, fit) in [(0, 64), (MIB / 4, 4)] {
@@ -104,7 +104,7 @@ async fn a_connection_that_stalls_or_sends_too_much_is_closed() {
 }
 
 #[tokio::test]
-async fn a_shutdown_answers_what_has_begun() {
+async fn shutdown_responds_to_requests_in_flight() {
     let hook = Webhook::unverified("/hook");
     let mut assignment = open(&hook).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -36,7 +36,7 @@ async fn only_headers_that_are_known_or_asked_for_are_kept() {
 }
 
 #[tokio::test]
-async fn what_says_that_it_is_json_must_be() {
+async fn a_body_declared_as_json_must_be_valid_json() {
     let hook = Webhook::unverified("/hook");
     let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
     for (content_type, body, refusal) in [
@@ -118,7 +118,7 @@ async fn ask(caller: &str, line: &str, keys: &[&str]) -> Result<Envelope, u16> {
 }
 
 #[tokio::test]
-async fn a_key_counts_for_one_caller_method_path_and_query() {
+async fn a_key_is_scoped_to_caller_method_path_and_query() {
     let mut ids = HashSet::new();
     for (caller, line, key) in [
         ("ada", "POST /eu/7", "k"),

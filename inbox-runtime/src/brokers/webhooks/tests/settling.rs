@@ -12,7 +12,7 @@ use crate::brokers::webhooks::source::Webhook;
 const MOMENT: Duration = Duration::from_millis(100);
 
 #[tokio::test]
-async fn each_verdict_and_reply_has_its_response() {
+async fn each_disposition_and_reply_maps_to_a_response() {
     let sender = Webhook::unverified("/hook");
     let client = Webhook::idempotent("/hook", |_| Some("ada".to_owned()));
     let back = Disposition::Nack { delay: None };
@@ -95,7 +95,7 @@ async fn a_request_waits_for_a_source_that_is_opening_but_not_for_one_that_is_cl
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_nobody_waits_for_is_void_and_gives_up_its_place() {
+async fn an_abandoned_request_is_revoked_and_frees_its_slot() {
     let hook = Webhook::unverified("/hook");
     let mut assignment = open(&hook).await;
     let [late, queued] = ["late", "queued"].map(|body| send(&hook.router(), post(&[], body)));

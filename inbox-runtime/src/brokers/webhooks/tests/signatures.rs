@@ -111,7 +111,7 @@ async fn gets_in(hook: &Webhook, headers: &Headers, body: &str) -> bool {
 }
 
 #[tokio::test]
-async fn only_the_very_bytes_signed_with_a_known_secret_get_in() {
+async fn only_the_exact_bytes_signed_with_a_known_secret_are_accepted() {
     for (hook, sign) in senders() {
         for (key, body, is_good) in [
             ("new", BODY, true),
@@ -138,7 +138,7 @@ async fn only_the_very_bytes_signed_with_a_known_secret_get_in() {
 }
 
 #[tokio::test]
-async fn one_good_signature_will_do_within_the_tolerance() {
+async fn one_valid_signature_within_the_tolerance_is_enough() {
     for (hook, sign) in &senders()[..3] {
         for (time, is_good) in [
             (now() - 200, true),

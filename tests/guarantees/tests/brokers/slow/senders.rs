@@ -80,11 +80,11 @@ async fn every_example_of_github_makes_one_row() {
 }
 
 #[tokio::test]
-async fn what_the_library_of_stripe_signs_makes_one_row() {
+async fn a_webhook_signed_by_the_stripe_library_creates_one_row() {
     assert_one_row_each("stripe", Stripe::new(SECRET), 12).await;
 }
 
 #[tokio::test]
-async fn what_the_library_of_standard_webhooks_signs_makes_one_row() {
+async fn a_webhook_signed_by_the_standard_webhooks_library_creates_one_row() {
     assert_one_row_each("standard", StandardWebhooks::new(SECRET), 12).await;
 }

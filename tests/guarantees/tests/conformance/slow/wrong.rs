@@ -340,7 +340,7 @@ caught! {
         AckAfterCommit "10 acks; found",
         LostAck "timed out after",
         FanOut "timed out after";
-    hand_backs_that_are_acks: DropsNacks by
+    nacks_that_are_sent_as_acks: DropsNacks by
         Nacked "`m-1` did not arrive",
         Retried "timed out after",
         Poison "timed out after",
@@ -353,7 +353,7 @@ caught! {
     lost_messages: LosesOneInTen by
         TwoInboxes "timed out after",
         TenThousand "another ack";
-    acks_of_all_before: AcksAllBefore by
+    acks_that_also_settle_earlier_deliveries: AcksAllBefore by
         AnyOrder "Ack of";
     an_unknown_token_that_settles_another: AcksAnotherForWhatIsUnknown by
         SettledOnce "m-2";
@@ -380,15 +380,15 @@ caught! {
         Cut "the source to reopen",
         Restart "timed out after",
         Crash "timed out after";
-    a_counter_that_is_only_stated: DoesNotCount by
+    a_delivery_count_that_is_declared_but_not_reported: DoesNotCount by
         Counted "`earlier_deliveries` of the first delivery: found None";
-    a_lease_that_is_only_stated: DoesNotExtend by
+    a_lease_that_is_declared_but_not_extended: DoesNotExtend by
         Lease "was delivered to another consumer";
-    answers_that_are_missing: AnswersOnce by
+    settle_results_that_are_missing: AnswersOnce by
         AnyOrder "1 results for 3 dispositions";
     acks_beyond_one_request_that_are_not_sent: SettlesTenAtMost by
         AnyOrder "messages left";
-    what_is_left_behind_and_never_reclaimed: NeverReclaims by
+    abandoned_deliveries_that_are_never_reclaimed: NeverReclaims by
         Unsettled "`m-2` did not arrive";
 }
 
@@ -396,7 +396,7 @@ caught! {
     Webhooks<4>, Webhooks<60>;
     a_200_before_the_commit: AcceptsAtOnce by
         Unsettled "`m-2` did not arrive";
-    a_200_for_a_hand_back: AcceptsNacks by
+    a_200_for_a_nack: AcceptsNacks by
         Nacked "`m-1` did not arrive";
     a_200_without_an_id: AcceptsWhatIsInvalid by
         OddIds "rejected messages without an id: found 0";

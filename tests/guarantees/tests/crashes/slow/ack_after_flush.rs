@@ -88,7 +88,7 @@ fn acks(broker: &MemoryBroker) -> HashMap<String, usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_of_the_server_takes_back_no_effect_of_a_message_that_was_acked() {
+async fn a_server_crash_loses_no_effect_of_an_acked_message() {
     let (server, sandbox) = lazy_server().await;
     let broker = MemoryBroker::new();
     let running = start(&sandbox, &broker, Script::default()).await;
@@ -143,7 +143,7 @@ async fn the_last_message_does_not_wait_for_another_to_be_durable() {
 const ROUNDS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_is_lost_before_the_flush_acks_nothing_by_another_ones() {
+async fn a_session_lost_before_the_flush_does_not_ack_on_the_flush_of_another_session() {
     let sandbox = Postgres::fresh(4).await;
     let claims = Arc::new(Mutex::new(HashMap::<String, usize>::new()));
     let seen = Arc::clone(&claims);
@@ -198,7 +198,7 @@ async fn a_session_that_is_lost_before_the_flush_acks_nothing_by_another_ones() 
 
 /// After a crash, the server reuses lost transaction ids. A copy's claim can then have the id of our lost attempt.
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplicate() {
+async fn after_a_crash_a_copy_that_reuses_a_lost_transaction_id_is_a_duplicate() {
     const OWN_NUMBER: &str = "SELECT pg_current_xact_id()";
     let (server, sandbox) = lazy_server().await;
     let broker = MemoryBroker::new();
@@ -270,7 +270,7 @@ async fn after_a_crash_a_copy_with_the_number_of_a_lost_transaction_is_a_duplica
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn at_a_shutdown_what_is_done_is_flushed_and_acked() {
+async fn shutdown_flushes_and_acks_finished_messages() {
     let sandbox = Postgres::fresh(4).await;
     let broker = MemoryBroker::new();
     let script = Script::default().always(&id(40), [Step::Sleep(Duration::from_millis(300))]);
@@ -289,7 +289,7 @@ async fn at_a_shutdown_what_is_done_is_flushed_and_acked() {
 }
 
 #[tokio::test]
-async fn a_database_that_flushes_every_commit_refuses_the_option() {
+async fn a_database_that_flushes_every_commit_rejects_the_option() {
     let sandbox = Sqlite::fresh(2).await;
     let broker = MemoryBroker::new();
     let refused = Inbox::builder(sandbox.pool.clone())

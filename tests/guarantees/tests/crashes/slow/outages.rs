@@ -175,7 +175,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_database_that_hangs_gets_no_ack_and_the_work_goes_on_after_it() {
+    async fn nothing_is_acked_while_the_database_hangs_and_processing_resumes_afterward() {
         let database = OwnDatabase::<Db>::start(3).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let (inbox, record, commits) = inbox(&database, queue.source(), charge::handler(), Brake::default()).await;
@@ -291,30 +291,28 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_crashes_in_the_middle_of_the_work_costs_no_message_and_no_attempt_on_postgres()
- {
+async fn a_server_crash_during_processing_loses_no_message_and_costs_no_attempt_on_postgres() {
     crashes(postgres::charge::handler(), false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_crashes_in_the_middle_of_the_work_costs_no_message_and_no_attempt_on_mysql()
-{
+async fn a_server_crash_during_processing_loses_no_message_and_costs_no_attempt_on_mysql() {
     crashes(mysql::charge::handler(), false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_crashes_under_a_commit_costs_no_message_and_no_attempt_on_postgres() {
+async fn a_server_crash_during_a_commit_loses_no_message_and_costs_no_attempt_on_postgres() {
     crashes(postgres::charge::handler(), true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_crashes_under_a_commit_costs_no_message_and_no_attempt_on_mysql() {
+async fn a_server_crash_during_a_commit_loses_no_message_and_costs_no_attempt_on_mysql() {
     crashes(mysql::charge::handler(), true).await;
 }
 
 /// SQLite has no server that could crash, so its disk fails instead.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_takes_no_more_in_the_middle_of_the_work_costs_no_message_and_no_attempt() {
+async fn a_full_disk_during_processing_loses_no_message_and_costs_no_attempt() {
     let sandbox = Sqlite::fresh(3).await;
     let counts = "CREATE TABLE counts (message_id TEXT); CREATE TRIGGER counts AFTER INSERT ON inbox_attempts \
                   BEGIN INSERT INTO counts VALUES (NEW.message_id); END";

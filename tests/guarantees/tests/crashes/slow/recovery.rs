@@ -110,7 +110,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn work_resumes_by_itself_after_the_database_was_away() {
+    async fn processing_resumes_automatically_after_the_database_was_unavailable() {
         let database = OwnDatabase::<Db>::start(4).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let mut shop = Shop::open(database.pool(5), queue, charge::handler()).await;
@@ -171,7 +171,7 @@ where
 
 /// All databases share one broker, because it is slow to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn work_resumes_by_itself_after_the_broker_was_away() {
+async fn processing_resumes_automatically_after_the_broker_was_unavailable() {
     let broker = tokio::task::block_in_place(|| OwnServer::start("rabbitmq"));
     let all = Barrier::new(3);
     tokio::join!(

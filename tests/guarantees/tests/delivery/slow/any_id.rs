@@ -117,7 +117,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_id_is_stored_byte_for_byte_and_known_again_alone_and_in_shared_transactions() {
+    async fn every_id_is_stored_byte_for_byte_and_deduplicated_in_single_and_shared_transactions() {
         for together in [1, 16] {
             let seed = fastrand::u64(..);
             let ids = ids(seed);

@@ -236,7 +236,7 @@ on_each_database! {
     }
 
     #[tokio::test]
-    async fn tables_that_differ_harmlessly_keep_the_promise() {
+    async fn tables_with_harmless_differences_keep_the_guarantee() {
         let (log, _guard) = EventLog::of_thread();
         let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
         let slow = [Edit("(received_at)", "(consumer_name, received_at)")];
@@ -254,7 +254,7 @@ on_each_database! {
 }
 
 #[tokio::test]
-async fn a_key_whose_creation_failed_is_refused_on_postgres() {
+async fn a_key_whose_creation_failed_is_rejected_on_postgres() {
     let sandbox = Postgres::fresh(8).await;
     let twice =
         Then("INSERT INTO CLAIMS (message_id, consumer_name) VALUES ('m', 'c'), ('m', 'c')");
@@ -267,7 +267,7 @@ async fn a_key_whose_creation_failed_is_refused_on_postgres() {
 }
 
 #[tokio::test]
-async fn a_collation_that_is_not_deterministic_is_refused_on_postgres() {
+async fn a_collation_that_is_not_deterministic_is_rejected_on_postgres() {
     let sandbox = Postgres::fresh(8).await;
     // A real one needs ICU, which not every build of the server has.
     let admin: PgConnectOptions = environment("POSTGRES_ADMIN_URL").parse().unwrap();
@@ -290,7 +290,7 @@ async fn a_collation_that_is_not_deterministic_is_refused_on_postgres() {
 }
 
 #[tokio::test]
-async fn a_missing_privilege_is_refused_on_mysql() {
+async fn a_missing_privilege_is_rejected_on_mysql() {
     let (sandbox, user) = (MySql::fresh(2).await, unique("u"));
     let grant = format!(
         "CREATE USER {user} IDENTIFIED BY 'u'; GRANT SELECT, INSERT, UPDATE ON * TO {user};

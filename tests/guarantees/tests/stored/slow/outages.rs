@@ -41,13 +41,13 @@ async fn survives_a_crash<Db: TestDatabase>(
 
 on_each_server! {
     #[tokio::test(flavor = "multi_thread")]
-    async fn work_goes_on_in_order_after_a_crash_of_the_database() {
+    async fn processing_continues_in_order_after_a_database_crash() {
         let (server, scene) = on_its_own_server::<Db>().await;
         survives_a_crash(&server, &scene, scene.inbox(ORDERED)).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn work_goes_on_in_order_while_connections_are_cut() {
+    async fn processing_continues_in_order_while_connections_are_cut() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(6, 20);
         let (proxy, address) = Db::proxy_to(&scene.sandbox).await;
@@ -66,7 +66,7 @@ on_each_server! {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgres_loses_nothing_that_was_acked_after_a_flush() {
+async fn postgres_loses_no_message_that_was_acked_after_a_flush() {
     let (server, scene) = on_its_own_server::<Postgres>().await;
     // Makes the server write its log only when a session waits for it.
     let admin = PgPool::connect_lazy(&server.url("POSTGRES_ADMIN_URL")).unwrap();

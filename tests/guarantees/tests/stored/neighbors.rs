@@ -154,7 +154,7 @@ async fn a_consumer_whose_lock_is_held_elsewhere_keeps_no_other_from_storing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_is_put_aside_for_ever_stops_no_poll_on_postgres() {
+async fn a_row_delayed_until_infinity_does_not_break_polling_on_postgres() {
     let scene = Scene::<Postgres>::new().await;
     scene.store(STORED, &["aside", "a-1"]).await;
     scene

@@ -195,7 +195,7 @@ inbox_guarantees::on_each_server! {
 
     /// Gathering a batch stops at another handler's message.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_does_not_fit_a_batch_is_done_while_the_batch_runs() {
+    async fn a_message_that_cannot_join_a_batch_is_processed_while_the_batch_runs() {
         let ids = quick_ids(8);
         let messages = std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id)));
         let scene = Scene::<Db>::with(messages, |builder| {
@@ -243,7 +243,7 @@ inbox_guarantees::on_each_server! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_shared_a_transaction_with_a_failure_does_not_wait_for_its_next_try() {
+    async fn messages_that_shared_a_transaction_with_a_failed_one_do_not_wait_for_its_retry() {
         let ids = quick_ids(11);
         let messages = std::iter::once(order("first")).chain(ids.iter().map(|id| order(id)));
         let scene = Scene::<Db>::with(messages, |builder| {
@@ -259,7 +259,7 @@ inbox_guarantees::on_each_server! {
 
     /// The worker had already picked its next message, to claim it together with the COMMIT that failed.
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_was_found_ahead_of_a_failed_commit_does_not_wait_for_the_next_try() {
+    async fn a_message_picked_before_a_failed_commit_does_not_wait_for_the_retry() {
         let go = Go(Arc::new(Semaphore::new(0)));
         let entangled = |id: &str| order(id).message_type("Entangled");
         let scene = Scene::<Db>::with([entangled("first"), entangled("second")], |builder| {
@@ -291,7 +291,7 @@ inbox_guarantees::on_each_server! {
 
     /// The recorded start belongs to the process that holds the claim, so the redelivery need not run exclusively.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_redelivery_of_what_is_in_work_elsewhere_does_not_wait_to_be_alone() {
+    async fn a_redelivery_of_a_message_in_flight_elsewhere_does_not_run_exclusively() {
         let scene = Scene::<Db>::with([slow("slow")], |builder| {
             builder.register(charge_slowly::handler()).register(charge::handler())
         })
@@ -320,7 +320,7 @@ inbox_guarantees::on_each_server! {
 
     /// A reconnect alone records no start, so nothing runs exclusively.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_redelivery_without_an_unfinished_start_does_not_wait_to_be_alone() {
+    async fn a_redelivery_without_an_unfinished_start_does_not_run_exclusively() {
         let scene = Scene::<Db>::with([slow("slow")], |builder| {
             builder.register(charge_slowly::handler()).register(charge::handler())
         })
@@ -345,7 +345,7 @@ inbox_guarantees::on_each_server! {
 
     /// Messages that wait for an exclusive run are nacked when shutdown begins, not when that run ends.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_shutdown_hands_back_what_waits_for_a_message_that_is_alone() {
+    async fn shutdown_nacks_messages_that_wait_for_an_exclusive_run() {
         let scene = Scene::<Db>::with([], |builder| {
             builder.register(charge_slowly::handler()).register(charge::handler()).shutdown_timeout(Duration::from_secs(50))
         })

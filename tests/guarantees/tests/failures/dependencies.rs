@@ -51,7 +51,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_default_gives_up_after_a_day() {
+    async fn a_failing_message_is_dead_lettered_after_a_day_by_default() {
         let sandbox = Db::fresh(4).await;
         let mut script = Script::default();
         for (id, hours) in [("young", 23), ("old", 25)] {
@@ -86,7 +86,7 @@ fn on<Db: TestDatabase>(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn by_default_only_what_a_repeat_cannot_mend_ends_after_five_attempts() {
+async fn by_default_only_permanent_errors_are_dead_lettered_after_five_attempts() {
     let violation = "INSERT INTO accounts VALUES ('acc-1', 0)";
     let twelve_times = |steps: Vec<Step>| vec![steps; 12].into_iter().chain([Vec::new()]);
     let script = Script::default()
@@ -137,7 +137,7 @@ async fn invoice(
 
 /// Both consumers take each message, and the slow one was registered first.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_waits_for_its_partner_holds_up_no_other() {
+async fn a_consumer_waiting_for_a_dependency_does_not_block_other_consumers() {
     for (limit, workers) in [(None, 3), (Some(1), 1)] {
         let (sandbox, broker) = (Postgres::fresh(8).await, MemoryBroker::new());
         let partner = Arc::new(Partner::default());
@@ -182,7 +182,7 @@ async fn a_consumer_that_waits_for_its_partner_holds_up_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
+async fn a_delivery_nacked_by_one_consumer_is_not_acked_by_the_other() {
     let (sandbox, broker) = (Postgres::fresh(8).await, MemoryBroker::new());
     let partner = Arc::new(Partner::default());
     let builder = on(&sandbox.pool, &broker, Capabilities::new())
@@ -208,7 +208,7 @@ async fn a_delivery_that_one_consumer_gave_back_is_not_acked_by_the_other() {
 }
 
 #[tokio::test]
-async fn a_limit_for_a_consumer_must_be_possible() {
+async fn an_invalid_consumer_limit_is_rejected() {
     let sandbox = Sqlite::fresh(2).await;
     let builder = on(&sandbox.pool, &MemoryBroker::new(), Capabilities::new())
         .register(sqlite::charge::handler())

@@ -48,7 +48,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_waits_for_a_wrong_destination_is_redirected_in_its_order_and_nothing_else_is() {
+    async fn a_redirect_moves_only_messages_for_the_wrong_destination_and_keeps_their_order() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-2"], Fault::Invalid);
         scene.publish(&["a-1", "a-2", "a-3", "a-4"]).await;
@@ -73,7 +73,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_unroutable_message_is_set_aside_after_its_time_which_an_outage_begins_anew() {
+    async fn an_unroutable_message_is_dead_lettered_after_its_timeout_which_an_outage_restarts() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-1"], Fault::Unroutable);
         scene.publish(&["a-1", "a-2"]).await;
@@ -102,7 +102,7 @@ on_each_database! {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_corrupt_row_is_dead_with_a_reason_and_stops_nobody() {
+async fn a_corrupt_row_is_dead_lettered_with_a_reason_without_blocking_others() {
     let scene = Scene::<Sqlite>::new().await;
     scene.publish(&["corrupt", "x"]).await;
     scene

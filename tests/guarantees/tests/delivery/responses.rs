@@ -137,7 +137,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_instance_repeats_the_first_answer_and_refuses_another_body() {
+    async fn every_instance_repeats_the_first_response_and_rejects_a_different_body() {
         let sandbox = Db::fresh(20).await;
         let one = Api::start(&sandbox.pool, pay::handler()).await;
         let keys: Vec<_> = (0..20).map(|number| format!("k-{number}")).collect();
@@ -170,7 +170,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_copy_of_a_request_in_work_is_a_conflict() {
+    async fn a_copy_of_an_in_flight_request_is_a_conflict() {
         let sandbox = Db::fresh(20).await;
         let mut instances = vec![Api::start(&sandbox.pool, pay::handler()).await];
         if inbox_guarantees::workers::<Db>(2) > 1 {
@@ -189,7 +189,7 @@ on_each_database! {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_is_given_only_if_its_commit_arrived() {
+async fn a_response_is_sent_only_if_its_commit_succeeded() {
     let sandbox = Postgres::fresh(10).await;
     let (proxy, options) = Postgres::proxy_to(&sandbox).await;
     let pool = Pool::connect_with(options).await.unwrap();
@@ -208,7 +208,7 @@ async fn an_answer_is_given_only_if_its_commit_arrived() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_handler_committed_by_itself_is_never_answered_as_a_success() {
+async fn a_handler_that_commits_on_its_own_never_gets_a_success_response() {
     let sandbox = Postgres::fresh(10).await;
     let api = Api::start(&sandbox.pool, postgres::pay::handler()).await;
     assert_eq!(api.post("k", "COMMIT", ORDER).await.status, 500);
@@ -223,7 +223,7 @@ async fn what_a_handler_committed_by_itself_is_never_answered_as_a_success() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_was_given_up_in_an_outage_does_not_run_after_it() {
+async fn a_request_rejected_during_an_outage_does_not_run_afterward() {
     let sandbox = Postgres::fresh(10).await;
     let (proxy, options) = Postgres::proxy_to(&sandbox).await;
     let (endpoint, pool) = (
@@ -257,7 +257,7 @@ async fn silent(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), Handler
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handler_without_an_answer_answers_no_content() {
+async fn a_handler_without_a_response_returns_no_content() {
     let sandbox = Sqlite::fresh(10).await;
     let api = Api::start(&sandbox.pool, silent::handler()).await;
     for _ in 0..2 {
@@ -271,7 +271,7 @@ async fn audit(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerE
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handlers_that_do_not_fit_their_peers_are_refused_at_the_start() {
+async fn handlers_that_do_not_fit_their_peers_are_rejected_at_the_start() {
     let sandbox = Sqlite::fresh(10).await;
     let inbox = Inbox::builder(sandbox.pool.clone())
         .source("api", endpoint())
