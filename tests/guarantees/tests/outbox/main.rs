@@ -7,7 +7,7 @@ mod post;
 mod scene;
 
 #[cfg(feature = "servers")]
-mod dead_letters;
+mod permanent_failures;
 mod publishing;
 mod relay;
 #[cfg(feature = "servers")]
