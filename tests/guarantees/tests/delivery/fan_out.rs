@@ -363,6 +363,11 @@ on_each_database! {
     }
 }
 
+#[inbox_handler(consumer = "billing", on = "OrderPlaced")]
+async fn placed(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
 #[inbox_handler(consumer = "locks", on = "UserLocked")]
 async fn locked(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     Ok(())
@@ -378,10 +383,9 @@ async fn a_consumer_of_rare_and_similar_types_starts_and_keeps_no_other_payloads
     let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("eu", broker.queue("eu"))
-        .register(sqlite::charge_eu::handler())
+        .register(placed::handler())
         .register(locked::handler())
-        .register(unlocked::handler())
-        .state(Seen::default());
+        .register(unlocked::handler());
     let running = Running::start(builder.build().await.unwrap());
     for number in 0..20 {
         broker.publish("eu", order(&format!("m-{number}")));
