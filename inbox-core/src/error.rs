@@ -6,6 +6,15 @@ use std::ops::Deref;
 use std::time::Duration;
 
 /// A boxed error that is `Send` and `Sync`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::BoxError;
+/// fn cents(text: &str) -> Result<i64, BoxError> {
+///     Ok(text.parse::<i64>()?)
+/// }
+/// ```
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 
 /// An error returned by a handler, which can also delay the next attempt or reject the message.

@@ -6,6 +6,13 @@ use std::borrow::Cow;
 const MAX_PREFIX_BYTES: usize = Tables::MAX_BYTES - "_dead_letters".len();
 
 /// One of the inbox's tables. [`Tables::name`] returns its name.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::{TableKind, Tables};
+/// assert_eq!(Tables::default().name(TableKind::Processed), "inbox_processed_messages");
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TableKind {
@@ -214,6 +221,15 @@ fn problem_of(role: &str, name: &str, max_bytes: usize) -> Option<String> {
 }
 
 /// The error returned when a schema name, table prefix or table name is invalid.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::Tables;
+/// if let Err(error) = Tables::default().processed("").check() {
+///     println!("{error}");
+/// }
+/// ```
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("; "))]
 pub struct InvalidTableNames(Vec<String>);

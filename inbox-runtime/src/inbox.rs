@@ -57,6 +57,16 @@ pub struct Inbox<Db: InboxDatabase> {
 }
 
 /// The work that a shutdown left unfinished, as returned by [`Inbox::run_until`]. These messages are delivered again.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Inbox, InboxDatabase, shutdown_signal};
+/// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>) {
+/// let report = inbox.run_until(shutdown_signal()).await;
+/// println!("{} nacked, {} aborted", report.nacked, report.aborted);
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ShutdownReport {
@@ -219,6 +229,10 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// # Errors
     ///
     /// Fails like [`dry_run`](Self::dry_run).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, its open transaction is rolled back.
     pub async fn dry_run_dead_letters(
         &self,
         filter: &Filter,

@@ -9,6 +9,11 @@ use std::future::pending;
 /// Once this future has been polled, these signals no longer terminate the process, even if the future is dropped. If
 /// the signal handlers cannot be installed, it logs an error and never completes.
 ///
+/// # Cancel safety
+///
+/// This function is not cancel safe. A signal that arrives after the future is dropped, and before a new one is
+/// polled, is missed. To use it in a `select!` loop, create and pin the future once, outside the loop.
+///
 /// # Examples
 ///
 /// ```

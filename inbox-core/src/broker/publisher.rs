@@ -10,6 +10,16 @@ use crate::message::Envelope;
 const IN_FLIGHT: usize = 64;
 
 /// A client that publishes messages to a broker and waits for its confirmations.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::{Envelope, PublishError, Publisher};
+/// # async fn example(publisher: impl Publisher) -> Result<(), PublishError> {
+/// let order = Envelope::new("{}").id("order-1").message_type("OrderPlaced");
+/// publisher.publish("orders", &order).await?;
+/// # Ok(()) }
+/// ```
 #[async_trait]
 pub trait Publisher: Send + Sync {
     /// Publishes `envelope` to `destination` and waits until the broker confirms it.
@@ -50,6 +60,17 @@ pub trait Publisher: Send + Sync {
 }
 
 /// The error returned when a message was not published, or the broker did not confirm it.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::{Envelope, PublishError, Publisher};
+/// # async fn example(publisher: impl Publisher, order: Envelope) {
+/// if let Err(PublishError::Unroutable { destination, .. }) = publisher.publish("orders", &order).await {
+///     println!("create the queue {destination} first");
+/// }
+/// # }
+/// ```
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {

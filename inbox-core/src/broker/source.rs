@@ -130,7 +130,8 @@ pub trait Source: Send + Sync + 'static {
 
 /// An open stream of deliveries and the handle that settles them, such as an AMQP channel or a set of partitions.
 ///
-/// When an assignment ends, its tokens are revoked. They cannot be used with another assignment.
+/// Each delivery has a [`SettleToken`](crate::SettleToken), which the inbox uses to ack or nack it. When an assignment
+/// ends, its tokens are revoked. They cannot be used with another assignment.
 pub struct Assignment {
     /// The stream of deliveries.
     pub deliveries: Box<dyn Deliveries>,

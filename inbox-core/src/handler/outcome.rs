@@ -5,6 +5,15 @@ use crate::error::{BoxError, HandlerError};
 use crate::message::{Response, without_values};
 
 /// The error returned when a payload cannot be decoded. The message is dead-lettered.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::DecodeError;
+/// fn text(payload: &[u8]) -> Result<&str, DecodeError> {
+///     std::str::from_utf8(payload).map_err(DecodeError::new)
+/// }
+/// ```
 #[derive(Debug, thiserror::Error)]
 #[error("the payload cannot be decoded: {0}")]
 pub struct DecodeError(#[source] BoxError);

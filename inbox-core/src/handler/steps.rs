@@ -376,6 +376,16 @@ impl<Db: Database> fmt::Debug for Steps<Db> {
 }
 
 /// The transaction that [`Steps::begin`] returns. It dereferences to [`Tx`], so `&mut *tx` is an sqlx executor.
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(feature = "postgres")]
+/// # async fn example(steps: inbox_core::Steps<sqlx::Postgres>) -> sqlx::Result<()> {
+/// let mut tx = steps.begin().await;
+/// sqlx::query("INSERT INTO receipts (id) VALUES (1)").execute(&mut *tx).await?;
+/// # Ok(()) }
+/// ```
 pub struct StepsTx<Db: Database>(Box<dyn DerefMut<Target = Tx<Db>> + Send>);
 
 impl<Db: Database> Deref for StepsTx<Db> {

@@ -84,6 +84,14 @@ impl fmt::Display for NotBefore {
 }
 
 /// A place in which a source searches for a message's id.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::IdSource;
+/// // Pass these to a source's `id_from` method.
+/// let places = [IdSource::Property, IdSource::Header("x-event-id".into())];
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum IdSource {

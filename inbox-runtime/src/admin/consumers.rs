@@ -6,6 +6,17 @@ use super::{Admin, AdminError};
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
 
 /// A consumer's retention, [id rules](crate::guide::glossary) and pause state. Returned by [`Admin::consumers`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// for record in admin.consumers().await? {
+///     println!("{} is paused: {}", record.name, record.paused_at.is_some());
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerRecord {
@@ -62,6 +73,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// A paused stored consumer keeps storing messages. A paused inline consumer closes its sources, **which also stops
     /// the other consumers of those sources**. [`Inbox::process`](crate::Inbox::process) is not affected.
     ///
+    /// `by` is the operator's name for the audit log.
+    ///
     /// # Errors
     ///
     /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
@@ -89,6 +102,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     /// Resumes a [paused](Self::pause) consumer in all processes. Returns `false` if it was not paused.
+    ///
+    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///

@@ -26,6 +26,17 @@ const MAX_DISPLAYED: usize = 20;
 ///   "m-17" (consumer `billing`): the account is closed
 ///   "m-80" (consumer `billing`): the amount is negative
 /// ```
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::DryRunReport;
+/// # fn example(report: DryRunReport) {
+/// if report.succeeded < report.tried {
+///     println!("{report}");
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct DryRunReport {
@@ -38,6 +49,17 @@ pub struct DryRunReport {
 }
 
 /// A message that failed in a dry run.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::DryRunReport;
+/// # fn example(report: DryRunReport) {
+/// for failed in report.failures {
+///     println!("{}: {}", failed.message_id, failed.failure);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DryRunFailure {

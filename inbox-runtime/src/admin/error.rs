@@ -9,6 +9,18 @@ use crate::db::{DeadLetterReason, ReplayRecord};
 /// If an action on a single entry fails, nothing was changed, unless the error is
 /// [`CommitInDoubt`](Self::CommitInDoubt). A bulk action keeps the changes that it made before the error, and you can
 /// run it again.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// match admin.dead_letters().discard(7, "ada").await {
+///     Ok(()) | Err(AdminError::DeadLetterNotFound { .. }) => println!("the dead letter is gone"),
+///     Err(error) => return Err(error),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {

@@ -72,6 +72,18 @@ pub struct Admin<Db: InboxDatabase> {
 type CachedStats = (Instant, Vec<TableStats>);
 
 /// The result of [`Admin::check`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase, Tables};
+/// # async fn example<Db: InboxDatabase>(pool: sqlx::Pool<Db>) -> Result<(), AdminError> {
+/// let report = Admin::<Db>::check(&pool, &Tables::default(), false).await?;
+/// for problem in report.problems {
+///     println!("{problem}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckReport {

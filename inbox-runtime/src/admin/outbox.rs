@@ -18,6 +18,11 @@ const SUBJECT: &str = "the outbox";
 ///
 /// The [guide](crate::guide::outbox) explains when an outbox message is dead-lettered.
 ///
+/// # Cancel safety
+///
+/// You can drop the future of any method. Each transaction commits or rolls back completely, as described for
+/// [`Admin`].
+///
 /// # Examples
 ///
 /// ```no_run
@@ -105,6 +110,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// This includes a message that is waiting for its next attempt. A relay sends the message at its next poll,
     /// followed by any messages that it was blocking.
     ///
+    /// `id` is the row id from [`list`](Self::list), not the message id. `by` is the operator's name for the audit log.
+    ///
     /// # Errors
     ///
     /// Returns [`AdminError::NotInOutbox`] if there is no such message, or an error if a statement fails.
@@ -149,7 +156,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     ///
     /// # Errors
     ///
-    /// Returns an error if `to` is invalid, relays hold the outbox lock for too long, or a statement fails.
+    /// Returns an error if `to` is invalid, a relay keeps the outbox locked for too long, or a statement fails.
     ///
     /// # Cancel safety
     ///
@@ -176,10 +183,12 @@ impl<Db: InboxDatabase> Outbox<Db> {
     ///
     /// If an earlier attempt to send the message was not confirmed, the broker may have received it anyway.
     ///
+    /// `id` is the row id from [`list`](Self::list), not the message id. `by` is the operator's name for the audit log.
+    ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NotInOutbox`] if there is no such message. Also returns an error if relays hold the outbox
-    /// lock for too long or a statement fails.
+    /// Returns [`AdminError::NotInOutbox`] if there is no such message. Also returns an error if a relay keeps the
+    /// outbox locked for too long, or if a statement fails.
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
         let work = async {
             let writing = self.admin.write(SUBJECT, move |session, _| {

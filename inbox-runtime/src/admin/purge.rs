@@ -14,6 +14,16 @@ use crate::settings::PurgePolicy;
 const MAX_COUNT: u64 = 1_000_000;
 
 /// The result of [`Admin::count_expired`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// let expired = admin.count_expired().await?;
+/// println!("a purge would delete at least {} rows", expired.rows);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Expired {

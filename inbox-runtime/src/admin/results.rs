@@ -40,6 +40,17 @@ impl<T> Page<T> {
 }
 
 /// The progress of a bulk action or a dry run. Displays as "500 of 2000".
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Filter, Progress};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// let show = |progress: Progress| println!("{} of {}", progress.done, progress.total);
+/// admin.dead_letters().replay_all(&Filter::new(), "ada", show).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
@@ -56,6 +67,19 @@ impl fmt::Display for Progress {
 }
 
 /// The result of replaying or discarding dead letters in bulk.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::Filter;
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// let report = admin.dead_letters().replay_all(&Filter::new(), "ada", |_| {}).await?;
+/// for (id, error) in report.errors {
+///     println!("dead letter {id} was not replayed: {error}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct BulkReport {
@@ -75,6 +99,17 @@ impl fmt::Display for BulkReport {
 }
 
 /// The size of one table.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// for table in admin.table_stats().await? {
+///     println!("{}: {} rows, {} bytes", table.name, table.rows, table.bytes);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TableStats {

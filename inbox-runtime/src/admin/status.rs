@@ -20,6 +20,17 @@ const MAX_OUTBOX_LAG: Duration = Duration::from_mins(1);
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 
 /// The state of every inbox that uses these tables. Returned by [`Admin::status`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// for alert in admin.status().await?.alerts {
+///     println!("{alert}");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Status {
@@ -40,6 +51,17 @@ pub struct Status {
 }
 
 /// The activity of one consumer across all processes.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// for (name, consumer) in admin.status().await?.consumers {
+///     println!("{name}: {:.1} messages per second", consumer.per_second);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ConsumerStatus {
@@ -62,6 +84,17 @@ impl ConsumerStatus {
 }
 
 /// The latest report of one process.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// for process in admin.status().await?.processes {
+///     println!("{} runs {:?}", process.name, process.consumers);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ProcessStatus {
@@ -82,6 +115,17 @@ pub struct ProcessStatus {
 }
 
 /// The state of a process, inferred from its reports.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::ProcessState;
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// let processes = admin.status().await?.processes;
+/// let running = processes.iter().filter(|process| process.state == ProcessState::Running).count();
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProcessState {

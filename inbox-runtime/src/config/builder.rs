@@ -143,7 +143,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Registers a handler.
     ///
     /// For a function `charge` with the [`#[inbox_handler]`](macro@crate::inbox_handler) attribute, pass
-    /// `charge::handler()`. Two handlers of the same consumer cannot match the same message.
+    /// `charge::handler()`. `build()` fails if two handlers of the same consumer match the same message.
     ///
     /// # Examples
     ///
@@ -476,8 +476,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets how often the inbox checks the database for stored, [parked](crate::guide::glossary), replayed and outbox
-    /// messages that are due.
+    /// Sets how often the inbox checks the database for messages that are due.
+    ///
+    /// This applies to messages in stored mode, retries that wait in the database, replayed messages and the outbox.
     ///
     /// Messages that this process wrote do not wait for the next poll. Defaults to 1 second, and must be between 10
     /// milliseconds and 1 hour.

@@ -37,7 +37,17 @@ const MAX_HISTORIES: usize = 4096;
 
 /// A handle for calling [`Inbox::process`](crate::Inbox::process) from other tasks, even while the inbox runs.
 ///
-/// It is cheap to clone. See [`Inbox::processor`](crate::Inbox::processor) for an example.
+/// It is cheap to clone. Created by [`Inbox::processor`](crate::Inbox::processor).
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Envelope, Inbox, InboxDatabase, ProcessRequest};
+/// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>, envelope: Envelope) {
+/// let processor = inbox.processor();
+/// let outcome = processor.process(ProcessRequest::new(envelope)).await;
+/// # }
+/// ```
 pub struct Processor<Db: InboxDatabase>(Arc<Shared<Db>>);
 
 struct Shared<Db: InboxDatabase> {
@@ -164,6 +174,16 @@ pub enum Outcome {
 /// The error returned by [`Inbox::process`](crate::Inbox::process) if it cannot route a message.
 ///
 /// No handler has run, and nothing was written.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Envelope, Inbox, InboxDatabase, ProcessError, ProcessRequest};
+/// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>, envelope: Envelope) {
+/// let result = inbox.process(ProcessRequest::new(envelope).source("no-such-source")).await;
+/// assert!(matches!(result, Err(ProcessError::UnknownSource { .. })));
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProcessError {

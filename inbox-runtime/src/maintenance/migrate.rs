@@ -41,6 +41,10 @@ pub async fn migrate<Db: InboxDatabase>(pool: &Pool<Db>) -> Result<(), Migration
 ///
 /// Returns a [`MigrationError`] if a name is invalid, the database is unavailable, or a migration fails.
 ///
+/// # Cancel safety
+///
+/// This function is cancel safe, like [`migrate`].
+///
 /// # Examples
 ///
 /// ```

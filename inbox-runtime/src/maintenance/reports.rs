@@ -37,6 +37,18 @@ impl Report for ProcessReport {
 }
 
 /// The outcomes of a consumer's messages over a period of time.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// for (name, consumer) in admin.status().await?.consumers {
+///     let counts = consumer.last_hour();
+///     println!("{name}: {} processed, {} failures", counts.processed, counts.failures);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

@@ -7,6 +7,20 @@ use std::sync::Arc;
 ///
 /// Every message that is processed successfully passes the points in [`ALL`](Self::ALL). The other points apply only to
 /// stored or parked messages, steps and the outbox.
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(feature = "testing")]
+/// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+/// # use inbox_runtime::testing::FailPoint;
+/// let builder = builder.on_fail_point(|point, id| {
+///     if point == FailPoint::BeforeAck {
+///         println!("{id} is about to be acknowledged");
+///     }
+/// });
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum FailPoint {

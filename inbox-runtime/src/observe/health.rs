@@ -146,6 +146,17 @@ impl Health {
 }
 
 /// The state of the connection to a database or a broker.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Monitor, monitor::Condition};
+/// # fn example(monitor: Monitor) {
+/// if let Condition::Down { error, .. } = &monitor.health().database {
+///     println!("the database is down: {error}");
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Condition {

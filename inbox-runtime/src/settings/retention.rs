@@ -52,7 +52,10 @@ impl From<Duration> for Retention {
 }
 
 impl Retention {
-    /// Keeps every row: this process does not purge, and `inbox purge` uses a retention of 100 years.
+    /// Keeps every row.
+    ///
+    /// This process does not purge. It records a retention of 100 years in the database, so the CLI's `inbox purge`
+    /// keeps the rows too.
     ///
     /// Other processes on the same tables still purge according to their own retention.
     ///

@@ -47,7 +47,9 @@ impl RetryPolicy {
     /// The upper limit of every delay.
     pub(crate) const DAY: Duration = Duration::from_hours(24);
 
-    /// Sets the delay after each of a message's first five failures. Must be above zero. Defaults to 1 second.
+    /// Sets the initial delay between attempts. Must be above zero. Defaults to 1 second.
+    ///
+    /// The first five retries use this delay. Later delays grow, up to the [maximum](Self::max_delay).
     ///
     /// # Examples
     ///
@@ -61,7 +63,7 @@ impl RetryPolicy {
         self
     }
 
-    /// Sets the maximum delay after a failure, from the first delay to 1 day. Defaults to 5 minutes.
+    /// Sets the maximum delay between attempts. Must be between the first delay and 1 day. Defaults to 5 minutes.
     ///
     /// # Examples
     ///

@@ -6,7 +6,18 @@ use std::sync::atomic::AtomicU64;
 use inbox_core::{IdFrom, IdSource};
 use serde::{Deserialize, Serialize};
 
-/// One message type from one source, for one consumer.
+/// A consumer, a source, and a message type that the consumer receives from that source.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// for unused in admin.status().await?.unused_subscriptions {
+///     println!("{} has received no {:?}", unused.consumer, unused.message_type);
+/// }
+/// # Ok(()) }
+/// ```
 // Other versions read this from the database, so fields may only be added.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]

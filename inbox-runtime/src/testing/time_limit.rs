@@ -50,6 +50,10 @@ impl TimeLimit {
     }
 
     /// Returns the future's output, or `None` if the time runs out first.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe if `future` is. Dropping it drops `future`.
     pub async fn wait_for<F: Future>(mut self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         loop {

@@ -41,6 +41,11 @@ const CONDITIONS: &[&str] = &[
 /// Methods that take a [`Filter`] support the conditions `consumer`, `source`, `reason`, `message_type`, `message_ids`,
 /// `state` and `as_of`.
 ///
+/// # Cancel safety
+///
+/// You can drop the future of any method. Each transaction commits or rolls back completely, as described for
+/// [`Admin`].
+///
 /// # Examples
 ///
 /// ```no_run
@@ -59,6 +64,18 @@ pub struct DeadLetters<Db: InboxDatabase> {
 }
 
 /// The result of replaying a dead letter.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::ReplayOutcome;
+/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+/// if admin.dead_letters().replay(7, "ada").await? == ReplayOutcome::Duplicate {
+///     println!("the message was already processed");
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReplayOutcome {
@@ -159,6 +176,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
     /// mode, the message runs before the other waiting messages with the same ordering key.
     ///
+    /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
+    ///
     /// # Errors
     ///
     /// Returns [`AdminError::NeedsForce`] if the reason is `handler_committed` or `collision`, and
@@ -176,8 +195,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// **This gives up the exactly-once guarantee for this message**, so check your data first:
     ///
-    /// - After `handler_committed`, the writes that the handler committed are applied again.
-    /// - After `collision`, both messages are processed. Later copies of either one are duplicates.
+    /// - If the reason is `handler_committed`, the writes that the handler committed are applied again.
+    /// - If the reason is `collision`, both messages are processed. Later copies of either one are duplicates.
+    ///
+    /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -192,9 +213,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 
     /// Deletes a dead letter, its message and the message's attempt count.
     ///
-    /// If the message is delivered again, it is treated as new, unless it has a claim (as it does after
-    /// `handler_committed` and `collision`). A replay that is already queued still runs. If the message was blocking an
-    /// ordering key, the key is unblocked.
+    /// If the message is delivered again, it is treated as new, unless its id is already claimed. That is the case if
+    /// the dead letter's reason is `handler_committed` or `collision`. A replay that is already queued still runs. If
+    /// the message was blocking an ordering key, the key is unblocked.
+    ///
+    /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///

@@ -36,6 +36,11 @@ pub(super) const STORED: &[&str] = &[
 /// | [`skip`](Self::skip) | stays dead | stays open |
 /// | [`DeadLetters::discard`](super::DeadLetters::discard) | is deleted | is deleted |
 ///
+/// # Cancel safety
+///
+/// You can drop the future of any method. Each transaction commits or rolls back completely, as described for
+/// [`Admin`].
+///
 /// # Examples
 ///
 /// ```no_run
@@ -156,6 +161,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// the result is [`ReplayOutcome::Duplicate`], the key is still blocked, and you should [`skip`](Self::skip) the
     /// head.
     ///
+    /// `by` is the operator's name for the audit log.
+    ///
     /// # Errors
     ///
     /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, and [`AdminError::NoDeadLetter`] if it has no
@@ -178,6 +185,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// Unblocks an ordering key without running its [`head`](BlockedKey::head).
     ///
     /// The dead letter stays open. If you replay it later, it runs out of order.
+    ///
+    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///

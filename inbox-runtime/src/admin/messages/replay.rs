@@ -18,6 +18,15 @@ const BATCH_SIZE: usize = 500;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The result of [`Messages::replay`]. The `Display` output is a one-line summary.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::ReplayReport;
+/// # fn example(report: ReplayReport) {
+/// println!("replay {} queued {} messages", report.record.id, report.queued);
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayReport {

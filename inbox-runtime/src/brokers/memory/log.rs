@@ -3,6 +3,17 @@
 use inbox_core::Disposition;
 
 /// An ack or nack in the log of a [`MemoryBroker`](crate::brokers::MemoryBroker).
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::MemoryBroker;
+/// # fn example(broker: MemoryBroker) {
+/// for entry in broker.settled() {
+///     println!("{:?}: {:?}", entry.message_id, entry.disposition);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Settled {
@@ -25,6 +36,15 @@ pub struct Settled {
 }
 
 /// The result of an ack or nack on a [`MemoryBroker`](crate::brokers::MemoryBroker).
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::{Effect, MemoryBroker};
+/// # fn example(broker: MemoryBroker) {
+/// let lost = broker.settled().iter().filter(|entry| entry.effect == Effect::AckLost).count();
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Effect {

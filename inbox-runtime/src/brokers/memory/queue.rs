@@ -61,6 +61,15 @@ pub(super) struct LostAckRule {
 }
 
 /// The way in which a [`MemoryBroker`](crate::brokers::MemoryBroker) loses an ack.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::{LostAck, MemoryBroker};
+/// # fn example(broker: MemoryBroker) {
+/// broker.lose_next_acks("orders", 2, LostAck::Disconnect);
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LostAck {
@@ -74,6 +83,16 @@ pub enum LostAck {
 }
 
 /// The message counts of a queue in a [`MemoryBroker`](crate::brokers::MemoryBroker).
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::MemoryBroker;
+/// # fn example(broker: MemoryBroker) {
+/// let state = broker.queue_state("orders");
+/// println!("{} ready, {} unacknowledged", state.ready, state.outstanding);
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueState {

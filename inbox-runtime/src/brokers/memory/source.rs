@@ -14,6 +14,16 @@ use crate::brokers::common::id_options;
 const MAX_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// A source that consumes a queue of a [`MemoryBroker`], created by [`MemoryBroker::queue`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::{InboxBuilder, InboxDatabase, brokers::MemoryBroker};
+/// # fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) {
+/// let broker = MemoryBroker::new();
+/// let builder = builder.source("orders", broker.queue("orders"));
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct MemorySource {
     broker: MemoryBroker,

@@ -34,6 +34,13 @@ pub struct ConsumerDeclaration {
 /// The position in the stream at which a new consumer starts.
 ///
 /// See [`ConsumerDeclaration::deliver_from`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::{ConsumerDeclaration, DeliverFrom};
+/// let declaration = ConsumerDeclaration::new().deliver_from(DeliverFrom::Sequence(1000));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeliverFrom {

@@ -176,10 +176,10 @@ impl JetStreamSource {
         self
     }
 
-    /// Sets the longest retry delay for which a message is nacked and waits in the server.
+    /// Sets the longest time that the source asks the server to delay a redelivery.
     ///
-    /// Messages with longer delays wait in memory or are [parked](crate::guide::glossary). Defaults to 1 minute,
-    /// because delayed messages count toward `max_ack_pending`.
+    /// A message with a longer retry delay waits in memory, or is [parked](crate::guide::glossary) in the database.
+    /// Defaults to 1 minute, because delayed messages count toward `max_ack_pending`.
     ///
     /// # Examples
     ///

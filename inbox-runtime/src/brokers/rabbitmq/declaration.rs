@@ -10,6 +10,15 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 use super::amqp::{is_soft, reason, short};
 
 /// The type of a queue that a source declares.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::{QueueKind, RabbitMq};
+/// # fn example(broker: RabbitMq) {
+/// let orders = broker.queue("orders").declare(QueueKind::Quorum);
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueKind {
@@ -20,6 +29,13 @@ pub enum QueueKind {
 }
 
 /// The type of an exchange, which determines how it routes messages to queues.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind};
+/// let queue = Declaration::new(QueueKind::Quorum).exchange("shop", ExchangeKind::Topic).bind("shop", "order.*");
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExchangeKind {
@@ -59,6 +75,14 @@ pub struct Declaration {
 }
 
 /// The value of a queue argument. See [`Declaration::argument`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::Argument;
+/// assert_eq!(Argument::from(true), Argument::Bool(true));
+/// assert_eq!(Argument::from("lazy"), Argument::Text("lazy".to_owned()));
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Argument {

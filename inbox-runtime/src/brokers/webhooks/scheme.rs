@@ -67,6 +67,15 @@ pub trait Scheme: Send + Sync + 'static {
 }
 
 /// The reason why a request failed signature verification.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::brokers::webhooks::SignatureError;
+/// fn signature(headers: &axum::http::HeaderMap) -> Result<&[u8], SignatureError> {
+///     Ok(headers.get("x-signature").ok_or(SignatureError::Malformed)?.as_bytes())
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SignatureError {

@@ -204,8 +204,8 @@ impl Webhook {
     /// Makes a header available to handlers, and to options such as `order_by = "header:.."`.
     ///
     /// Headers are stored with their message and may contain credentials, so most are dropped by default. The endpoint
-    /// keeps only the id and type headers, the headers that the scheme adds, `ce-*`, `traceparent`, `tracestate` and
-    /// `idempotency-key`.
+    /// keeps only the id and type headers, the headers that the signature scheme adds, `ce-*`, `traceparent`,
+    /// `tracestate` and `idempotency-key`.
     ///
     /// # Examples
     ///

@@ -53,7 +53,7 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
     }
 }
 
-/// Checks that your handlers take effect exactly once. See [`TestInbox::checks`] for an example.
+/// Checks that your handlers take effect exactly once. Created by [`TestInbox::checks`].
 ///
 /// Each check first delivers a message normally and measures its effect. It then delivers more messages while injecting
 /// faults, and compares their effects with the first.
@@ -61,6 +61,23 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
 /// # Panics
 ///
 /// Each check panics if a message is not processed, has no effect, or has a different effect than the first one.
+///
+/// # Cancel safety
+///
+/// The checks are not cancel safe. If you drop one, the effects of the messages that it has delivered remain in
+/// your tables.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::testing::{TestInbox, message};
+/// # #[cfg(feature = "postgres")]
+/// # async fn example(inbox: TestInbox<'_, sqlx::Postgres>, pool: sqlx::PgPool) {
+/// let order = |n| message(format!("order-{n}"), &4200);
+/// let charges = || sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&pool);
+/// inbox.checks(order, charges).duplicate().await;
+/// # }
+/// ```
 #[must_use = "checks do nothing until you call `.all().await`"]
 pub struct Checks<'i, Db: InboxDatabase, Message, Effect> {
     inbox: &'i TestInbox<'i, Db>,

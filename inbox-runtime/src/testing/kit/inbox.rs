@@ -28,6 +28,13 @@ use crate::observe::Monitor;
 /// The methods panic if the test cannot continue, for example because the configuration is invalid, the database is
 /// unavailable, or a table is missing. A handler's failure does not panic, and is returned as an [`Outcome`].
 ///
+/// # Cancel safety
+///
+/// The methods that deliver messages, advance the clock or read the outbox are not cancel safe. Handlers run on a
+/// separate thread, so they keep running if you drop a future. A dropped [`advance`](Self::advance) may have moved the
+/// clock only part of the way, and a dropped [`published`](Self::published) may have marked messages as sent without
+/// returning them. You can safely drop the futures of [`start`](Self::start) and [`outcome`](Self::outcome).
+///
 /// # Examples
 ///
 /// ```

@@ -30,6 +30,16 @@ pub fn message(id: impl Into<String>, body: &(impl Serialize + ?Sized)) -> Envel
 ///
 /// If several consumers handle the message, this is the worst of their outcomes. The variants are listed from best to
 /// worst.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+/// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+/// let outcome = inbox.deliver(message("order-1", &-1)).await;
+/// assert!(matches!(outcome, Outcome::DeadLetter(reason) if reason.contains("negative")));
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Outcome {
@@ -49,6 +59,17 @@ pub enum Outcome {
 }
 
 /// A message that a handler published, as returned by [`TestInbox::published`](super::TestInbox::published).
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::testing::TestInbox;
+/// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+/// for sent in inbox.published().await {
+///     println!("{}: {}", sent.destination, sent.json::<i64>());
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
