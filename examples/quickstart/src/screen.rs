@@ -194,7 +194,7 @@ pub(crate) async fn summary(
     screen.line(&format!("\nThe inbox handled {handled} deliveries:"));
     row(processed, "booked");
     row(duplicates, "skipped as duplicates");
-    row(failed, "dead-lettered (invalid orders and copies)");
+    row(failed, "dead-lettered (invalid, including copies)");
     if screen.verbose {
         row(
             delivered.saturating_sub(handled),
