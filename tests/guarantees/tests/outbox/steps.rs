@@ -210,7 +210,7 @@ on_each_database! {
         let long_ago = Db::in_seconds(-20 * 24 * 3600);
         for id in ["m-1", "dead"] {
             scene.run(&format!(
-                "INSERT INTO inbox_steps (message_id, consumer_name, step, answer, leased_by, leased_until, written_at) \
+                "INSERT INTO inbox_steps (message_id, consumer_name, step, result, leased_by, leased_until, written_at) \
                  VALUES ('{id}', 'billing', 'old', '1', '', {long_ago}, {long_ago})"
             )).await;
         }

@@ -83,12 +83,12 @@ impl Scene {
             is_13,
             _tap: tap,
         };
-        // At startup, the inbox polls before and after correcting timestamps. Then the pool pings that connection.
+        // At startup, the inbox polls for parked messages once. Then the pool pings that connection.
         eventually("parked messages were asked for", || async {
             let trips = scene.trips.seen();
-            let asked = (0..trips.len())
-                .filter(|n| trips[*n].says("ORDER BY next_attempt_at"))
-                .nth(1);
+            let asked = trips
+                .iter()
+                .position(|trip| trip.says("ORDER BY next_attempt_at"));
             asked.is_some_and(|asked| trips[asked..].iter().any(|trip| trip.asked.is_empty()))
         })
         .await;
