@@ -1,6 +1,7 @@
 -- MariaDB and MySQL commit each of these statements separately, so each one must be safe to run again.
 
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
+-- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     message_id     VARBINARY(255) NOT NULL CHECK (message_id <> ''),

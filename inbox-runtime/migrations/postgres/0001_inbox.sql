@@ -1,4 +1,5 @@
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
+-- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE inbox_processed_messages (
     message_id     text COLLATE "C" NOT NULL CHECK (message_id <> ''),
@@ -7,6 +8,7 @@ CREATE TABLE inbox_processed_messages (
     message_type   text,
     correlation_id text,
     payload_hash   bytea,
+    claim_nonce    bigint,
     response       bytea,
     PRIMARY KEY (message_id, consumer_name)
 );

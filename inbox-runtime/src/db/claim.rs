@@ -56,15 +56,15 @@ pub(crate) trait Claiming: Sessions {
         }
     }
 
-    /// Returns the mark (the transaction's identity) of the committed claim, if there is one. First waits for the
-    /// transaction marked `awaited` to end, because its COMMIT may still be in flight.
-    fn committed_mark(
+    /// Returns the nonce of the committed claim, if there is one. First waits for the transaction marked `awaited` to
+    /// end, because its COMMIT may still be in flight.
+    fn committed_nonce(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         state: &mut Self::State,
         key: ClaimKey<'_>,
-        awaited: Option<&str>,
-    ) -> impl Future<Output = sqlx::Result<Option<String>>> + Send;
+        awaited: Option<ClaimMark>,
+    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
 }
 
 /// Deletes a claim and returns whether there was one.
@@ -95,13 +95,16 @@ pub(super) fn not_withdrawn() -> sqlx::Error {
 }
 
 /// Reads a won claim from a row that starts with the columns attempts, starts, is dead and is parked.
-pub(super) fn read_history<Db: Driver>(row: &Row<Db>, mark: String) -> sqlx::Result<ClaimOutcome> {
+pub(super) fn read_history<Db: Driver>(
+    row: &Row<Db>,
+    mark: ClaimMark,
+) -> sqlx::Result<ClaimOutcome> {
     let dead = row.flag(2)?.then_some(StoredAs::Dead);
     let parked = row.flag(3)?.then_some(StoredAs::Parked);
     Ok(ClaimOutcome::Won {
         counted: AttemptCounts::new(row.integer(0)?, row.integer(1)?),
         kept: dead.or(parked),
-        mark: Some(mark),
+        mark,
     })
 }
 
@@ -139,7 +142,37 @@ pub struct Claim<'a> {
     pub(crate) message_type: Option<Cow<'a, str>>,
     pub(crate) correlation_id: Option<Cow<'a, str>>,
     pub(crate) payload_hash: PayloadHash,
-    pub(crate) is_leased: bool,
+    pub(crate) lookup: HistoryLookup,
+}
+
+/// How much of a message's history its claim reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HistoryLookup {
+    /// Nothing, for a first delivery. If a producer sent a copy of a failed message, the claim still allows only one
+    /// effect.
+    None,
+    /// The attempts and the open dead letter, for a message that was leased from its consumer's own row.
+    Failures,
+    /// The attempts, the open dead letter and the parked copy.
+    All,
+}
+
+/// Identifies the transaction that made a claim, also after it has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClaimMark {
+    /// The random number that the transaction stores with each of its claims.
+    pub(super) nonce: i64,
+    /// The server's id for the transaction, on databases that need it to wait for the transaction's end.
+    pub(super) transaction: i64,
+}
+
+impl ClaimMark {
+    pub(super) fn random() -> Self {
+        Self {
+            nonce: fastrand::i64(1..),
+            transaction: 0,
+        }
+    }
 }
 
 impl<'a> Claim<'a> {
@@ -154,13 +187,14 @@ impl<'a> Claim<'a> {
                 .as_deref()
                 .map(|id| storable(Cow::Borrowed(id))),
             payload_hash: PayloadHash::of(&envelope.payload),
-            is_leased: false,
+            lookup: HistoryLookup::All,
         }
     }
 
-    /// Marks the message as leased from its consumer's own row, so the claim need not look for a parked copy.
-    pub(crate) const fn leased(mut self, is_leased: bool) -> Self {
-        self.is_leased = is_leased;
+    /// Sets how much history the claim reads. Defaults to all of it.
+    #[must_use]
+    pub const fn looking_up(mut self, lookup: HistoryLookup) -> Self {
+        self.lookup = lookup;
         self
     }
 
@@ -188,6 +222,9 @@ pub struct Claims<'a> {
     /// One or more claims of the same consumer, with distinct ids. They are sorted bytewise, so that two sessions
     /// cannot deadlock.
     pub claims: &'a [Claim<'a>],
+    /// Whether the transaction fails almost immediately when it meets a lock, on databases that are slow to detect
+    /// deadlocks. Shared transactions lock their rows in no particular order.
+    pub gives_way: bool,
 }
 
 /// The row found under a key that could not be claimed.
@@ -216,7 +253,7 @@ pub enum ClaimOutcome {
         /// Whether the message is already parked or dead-lettered.
         kept: Option<StoredAs>,
         /// Identifies this transaction to [`Session::find_claim`](crate::db::Session::find_claim).
-        mark: Option<String>,
+        mark: ClaimMark,
     },
     /// Nothing was inserted. `Session::existing` must confirm that the claim exists,
     /// because a trigger can swallow an insert.

@@ -69,7 +69,7 @@ mod worker_session;
 pub use audit::AuditEntry;
 pub(crate) use audit::AuditRows;
 pub(crate) use claim::{AttemptCounts, ExistingClaim, FoundClaim, StoredAs};
-pub use claim::{Claim, ClaimKey, ClaimOutcome, Claims};
+pub use claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup};
 pub use commit::{CommitOutcome, CommitRequest};
 pub(crate) use consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 pub use database::InboxDatabase;

@@ -14,9 +14,9 @@ use crate::db::claim::{self, NextClaimed};
 use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::db::driver::check_depth;
 use crate::db::{
-    AttemptCounts, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, ExistingClaim,
-    FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, RoundBegin, StepRows,
-    StoredRows, TransactionOptions, attempts, commit, response,
+    AttemptCounts, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest,
+    ExistingClaim, FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, RoundBegin,
+    StepRows, StoredRows, TransactionOptions, attempts, commit, response,
 };
 
 /// The statements of one inbox, resolved at startup and shared by its sessions.
@@ -308,13 +308,13 @@ impl<Db: InboxDatabase> Session<Db> {
     pub async fn find_claim(
         &mut self,
         key: ClaimKey<'_>,
-        mark: Option<&str>,
+        mark: Option<ClaimMark>,
     ) -> sqlx::Result<FoundClaim> {
         let (conn, statements, state) = self.parts();
-        let found = Db::committed_mark(conn, statements, state, key, mark).await?;
+        let found = Db::committed_nonce(conn, statements, state, key, mark).await?;
         Ok(match found {
             None => FoundClaim::Absent,
-            Some(found) if mark.is_none_or(|mark| mark == found) => FoundClaim::Ours,
+            Some(found) if mark.is_none_or(|mark| mark.nonce == found) => FoundClaim::Ours,
             Some(_) => FoundClaim::Foreign,
         })
     }

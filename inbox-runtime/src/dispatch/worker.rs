@@ -170,8 +170,7 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
         let (handler, entries) = (&next.subscriber.handler, next.entries.iter());
         let messages = entries.map(|entry| (&entry.id, &entry.job.envelope, entry.job.row()));
         Some(NextGroup {
-            begin: &handler.begin,
-            claims: claims(cx, handler, messages),
+            claims: claims(cx, handler, messages, next.is_fresh),
             may_defer_flush: self.unflushed < MAX_UNFLUSHED,
         })
     }

@@ -3,7 +3,6 @@
 //! A stage takes the session out, and returns it only in a known state. Every other exit, such as `?` or a panic, drops
 //! it. That closes the connection, and the server rolls back.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::__private::ErrorClass;
@@ -13,7 +12,7 @@ use super::outcome::Retry;
 use super::report::{infrastructure, statement};
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
-use crate::db::{Claim, ClaimOutcome, Claims, FailureText, InboxDatabase, Session};
+use crate::db::{ClaimOutcome, Claims, FailureText, InboxDatabase, Session};
 
 /// The time limit for cleaning up or releasing a session.
 const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);
@@ -153,12 +152,11 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     /// Begins a transaction with its claims.
     pub(super) async fn begin(
         &mut self,
-        begin: &Arc<str>,
-        claims: &[Claim<'_>],
+        claims: &Claims<'_>,
     ) -> Result<(Session<Db>, Vec<ClaimOutcome>), Retry> {
         let mut session = self.session().await?;
         let limit = self.cx.settings.claim_timeout + STATEMENT_LIMIT;
-        let results = limited(limit, "the claim", session.claim(&Claims { begin, claims })).await;
+        let results = limited(limit, "the claim", session.claim(claims)).await;
         self.check_claims(session, results).await
     }
 

@@ -38,6 +38,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     let claims = Claims {
         begin: &handler.begin,
         claims: &[Claim::new(key, envelope)],
+        gives_way: false,
     };
     let (cx, mut session) = (conn.cx, conn.take_or_open().await?);
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;

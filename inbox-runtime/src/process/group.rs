@@ -16,7 +16,9 @@ use super::failure::Blocked;
 use super::handler::Registered;
 use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
-use crate::db::{AttemptCounts, Claim, ClaimOutcome, Claims, InboxDatabase, StoredAs};
+use crate::db::{
+    AttemptCounts, Claim, ClaimMark, ClaimOutcome, Claims, HistoryLookup, InboxDatabase, StoredAs,
+};
 use crate::observe::FailPoint;
 
 /// One outcome for each member of a group.
@@ -48,12 +50,11 @@ pub(super) enum State {
 }
 
 /// The data that the database returned with a successful claim.
-#[derive(Default)]
 pub(super) struct Won {
     pub(super) counted: AttemptCounts,
     pub(super) kept: Option<StoredAs>,
     /// Identifies the transaction after it has ended.
-    pub(super) mark: Option<String>,
+    pub(super) mark: ClaimMark,
 }
 
 /// Supplies the next group, so that the round trip that ends one transaction can also make the claims of the next.
@@ -68,17 +69,30 @@ pub(crate) trait Lookahead: Send {
 }
 
 pub(crate) struct NextGroup<'a> {
-    pub(crate) begin: &'a Arc<str>,
-    pub(crate) claims: SmallVec<[Claim<'a>; 1]>,
+    pub(crate) claims: GroupClaims<'a>,
     /// Whether the caller can wait for a later commit to make the current one durable.
     pub(crate) may_defer_flush: bool,
 }
 
 impl NextGroup<'_> {
     pub(super) fn as_claims(&self) -> Claims<'_> {
+        self.claims.as_claims()
+    }
+}
+
+/// The claims of a group, and the options of their transaction.
+pub(crate) struct GroupClaims<'a> {
+    pub(super) begin: &'a Arc<str>,
+    claims: SmallVec<[Claim<'a>; 1]>,
+    gives_way: bool,
+}
+
+impl GroupClaims<'_> {
+    pub(super) fn as_claims(&self) -> Claims<'_> {
         Claims {
             begin: self.begin,
             claims: &self.claims,
+            gives_way: self.gives_way,
         }
     }
 }
@@ -101,14 +115,25 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &'a Registered<Db>,
     messages: impl Iterator<Item = (&'a MessageId, &'a Envelope, Option<&'a LeasedRow>)>,
-) -> SmallVec<[Claim<'a>; 1]> {
+    is_fresh: bool,
+) -> GroupClaims<'a> {
     let mut messages: SmallVec<[_; 4]> = messages.collect();
     messages.sort_unstable_by_key(|(id, ..)| id.as_str());
     let claim = |(id, envelope, row): (&'a MessageId, &'a Envelope, Option<&LeasedRow>)| {
         cx.hook.reach(FailPoint::BeforeClaim, id.as_str());
-        Claim::new(handler.key(id), envelope).leased(row.is_some_and(|row| row.consumer.is_some()))
+        Claim::new(handler.key(id), envelope).looking_up(match row {
+            // Steps make external calls before the real claim, so a copy of a dead letter must not get that far.
+            None if is_fresh && !handler.spec.has_steps => HistoryLookup::None,
+            Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
+            _ => HistoryLookup::All,
+        })
     };
-    messages.into_iter().map(claim).collect()
+    GroupClaims {
+        begin: &handler.begin,
+        // A batch handler chooses the order of its locks, and gains too much from its size to split it.
+        gives_way: messages.len() > 1 && handler.spec.batch.is_none(),
+        claims: messages.into_iter().map(claim).collect(),
+    }
 }
 
 impl<'a> Member<'a> {
@@ -257,10 +282,10 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         self.claimed().next().is_none()
     }
 
-    pub(super) fn claims(&self, cx: &Context<Db>) -> SmallVec<[Claim<'a>; 1]> {
+    pub(super) fn claims(&self, cx: &Context<Db>) -> GroupClaims<'a> {
         let members = self.members.iter();
         let messages = members.map(|it| (it.id, it.message.envelope, it.message.row));
-        claims(cx, self.handler, messages)
+        claims(cx, self.handler, messages, self.is_fresh)
     }
 
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].

@@ -7,7 +7,7 @@ use inbox_core::{Envelope, HandlerSpec, MessageId, Reply};
 
 use super::outcome::{Finished, Outcome, Retry};
 use crate::backoff::{self, LASTING_TRIES};
-use crate::db::{Lease, StoredKey};
+use crate::db::{ClaimMark, Lease, StoredKey};
 use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
@@ -152,7 +152,7 @@ pub(crate) struct History {
     /// Whether the database holds a counted start that has not been ended.
     pub(super) has_open_start: bool,
     /// The mark of a failed transaction that the handler may have committed itself.
-    pub(super) in_doubt: Option<String>,
+    pub(super) in_doubt: Option<ClaimMark>,
     /// The reply of the last pass, for a sender that waits.
     pub(crate) reply: Option<Box<Reply>>,
 }

@@ -177,6 +177,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let claims = Claims {
             begin: &self.admin.begin,
             claims: &[Claim::new(key, &empty)],
+            gives_way: false,
         };
         let limit = CLAIM_TIMEOUT + STATEMENT_LIMIT;
         let results = limited(limit, "the claim", session.claim(&claims)).await?;

@@ -35,8 +35,6 @@ const INDEXES: &str = "
     ORDER BY INDEX_NAME, SEQ_IN_INDEX";
 
 impl Catalog for MySql {
-    const CLAIMS_HAVE_NONCE: bool = true;
-
     async fn describe(
         conn: &mut MySqlConnection,
         schema: &str,

@@ -6,9 +6,6 @@ use crate::db::driver::Row;
 
 /// Reads a database's catalog, and knows which values its types can store.
 pub(crate) trait Catalog: Dialect {
-    /// Whether a claim stores the number of its transaction.
-    const CLAIMS_HAVE_NONCE: bool = false;
-
     /// Returns `None` if the name does not exist, and `Err` with its kind ("a view") if it is not a plain table.
     fn describe(
         conn: &mut Self::Connection,

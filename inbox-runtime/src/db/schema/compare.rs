@@ -14,7 +14,7 @@ pub(crate) async fn check_tables<Db: Catalog>(
     schema: &str,
 ) -> sqlx::Result<Vec<Finding>> {
     let (mut findings, mut missing) = (Vec::new(), Vec::new());
-    for expected in expected_tables(tables, Db::CLAIMS_HAVE_NONCE) {
+    for expected in expected_tables(tables) {
         let sentence = |end: String| format!("the table {:?} {end}", expected.name);
         let problems = match Db::describe(conn, schema, expected.name).await? {
             None => {

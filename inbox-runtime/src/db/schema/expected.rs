@@ -52,8 +52,8 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [ExpectedTable<'_>; 10] {
-    let mut claims = ExpectedTable {
+pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 10] {
+    let claims = ExpectedTable {
         name: tables.name(TableKind::Processed),
         columns: vec![
             ("message_id", MESSAGE_ID, Always),
@@ -62,15 +62,13 @@ pub(super) fn expected_tables(tables: &Tables, claims_have_nonce: bool) -> [Expe
             ("message_type", NOTE, Sometimes),
             ("correlation_id", NOTE, Sometimes),
             ("payload_hash", Bytes(33), Always),
+            ("claim_nonce", Integer(8), Always),
             ("response", PAYLOAD, Sometimes),
         ],
         keys: &[IDENTITY],
         expires_by: Some("received_at"),
         privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
-    if claims_have_nonce {
-        claims.columns.push(("claim_nonce", Integer(8), Always));
-    }
     let dead_letters = ExpectedTable {
         name: tables.name(TableKind::DeadLetters),
         columns: vec![

@@ -27,7 +27,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     let unknown = Retry::UnknownCommit;
     let mut session = conn.try_session().await.or(Err(unknown))?;
     let member = group.claimed().next().ok_or(unknown)?;
-    let mark = member.won().and_then(|won| won.mark.as_deref());
+    let mark = member.won().map(|won| won.mark);
     // The server may keep a lost transaction open for a long time, so wait no longer than a claim would.
     let limit = STATEMENT_LIMIT.min(conn.cx.settings.claim_timeout);
     let reading = session.find_claim(group.handler.key(member.id), mark);
@@ -48,7 +48,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
 /// partly committed message would be skipped as a duplicate.
 pub(super) fn raise<Db: InboxDatabase>(group: &mut Group<'_, Db>) {
     for member in &mut group.members {
-        member.message.history.in_doubt = member.won().and_then(|won| won.mark.clone());
+        member.message.history.in_doubt = member.won().map(|won| won.mark);
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn resolve<Db: InboxDatabase>(
 ) -> Result<FoundClaim, Retry> {
     let handler = group.handler;
     let marked = group.members.iter().find_map(|member| {
-        let mark = member.message.history.in_doubt.as_deref()?;
+        let mark = member.message.history.in_doubt?;
         Some((handler.key(member.id), mark))
     });
     let found = match marked {

@@ -73,7 +73,7 @@ pub(super) async fn resume<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
 ) -> Option<Outcome> {
-    group.members[0].message.history.in_doubt.as_ref()?;
+    group.members[0].message.history.in_doubt?;
     let resolving = async {
         let failure = FailureText::new("This happened in an earlier run, which failed.");
         let session = conn.session().await?;

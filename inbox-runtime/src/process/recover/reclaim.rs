@@ -4,7 +4,7 @@
 
 use inbox_core::Envelope;
 
-use crate::db::{Claim, ClaimKey, ClaimOutcome, InboxDatabase, Session};
+use crate::db::{Claim, ClaimKey, ClaimOutcome, Claims, InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
@@ -30,8 +30,12 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
     key: ClaimKey<'_>,
     envelope: &Envelope,
 ) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
-    let claims = [Claim::new(key, envelope)];
-    let (session, mut results) = conn.begin(&conn.cx.begin, &claims).await?;
+    let claims = Claims {
+        begin: &conn.cx.begin,
+        claims: &[Claim::new(key, envelope)],
+        gives_way: false,
+    };
+    let (session, mut results) = conn.begin(&claims).await?;
     if let Some(won @ ClaimOutcome::Won { .. }) = results.pop() {
         return Ok(Some((session, won)));
     }

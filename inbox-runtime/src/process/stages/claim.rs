@@ -145,13 +145,11 @@ async fn insert_claims<Db: InboxDatabase>(
             // A client should learn immediately that a copy is in flight. A single writer's lock does not indicate
             // that.
             let is_awaited = group.members[0].message.is_request && Db::MAX_CONCURRENCY != Some(1);
-            let begin = if is_awaited || start == Start::Suspect {
-                &group.handler.begin_impatient
-            } else {
-                &group.handler.begin
-            };
-            let claims = group.claims(conn.cx);
-            conn.begin(begin, &claims).await
+            let mut claims = group.claims(conn.cx);
+            if is_awaited || start == Start::Suspect {
+                claims.begin = &group.handler.begin_impatient;
+            }
+            conn.begin(&claims.as_claims()).await
         }
     };
     // Retry each alone. In halves, the others would repeatedly wait for the one that is in flight elsewhere.

@@ -155,6 +155,7 @@ impl<Db: Answering> Bench<Db> {
         Claims {
             begin: &self.begin,
             claims,
+            gives_way: false,
         }
     }
 }
