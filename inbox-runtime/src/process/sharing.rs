@@ -7,8 +7,8 @@ use std::time::Duration;
 /// A transaction that takes longer holds its locks for too long.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// How many messages run alone after a conflict. A deadlock takes a second to detect.
-const ALONE_AFTER_A_CONFLICT: usize = 2000;
+/// For how many messages the size stays the same after a conflict has halved it.
+const HOLD_AFTER_A_CONFLICT: usize = 200;
 
 /// How many messages get a savepoint after a failure. Up to here, that is cheaper than another failed transaction.
 const SAVEPOINTS_AFTER_A_FAILURE: usize = 200;
@@ -39,8 +39,8 @@ impl SharingLimits {
 pub(crate) struct Sharing {
     limits: SharingLimits,
     size: AtomicUsize,
-    /// How many more messages run alone.
-    alone: AtomicUsize,
+    /// How many more messages must succeed before the size grows.
+    hold: AtomicUsize,
     /// How many more messages get a savepoint.
     savepoints: AtomicUsize,
 }
@@ -50,7 +50,7 @@ impl Sharing {
         Self {
             limits,
             size: AtomicUsize::new(limits.at_first),
-            alone: AtomicUsize::new(0),
+            hold: AtomicUsize::new(0),
             savepoints: AtomicUsize::new(0),
         }
     }
@@ -70,7 +70,7 @@ impl Sharing {
 
     pub(crate) fn note_success(&self, messages: usize, took: Duration) {
         count_down(&self.savepoints, messages);
-        if count_down(&self.alone, messages) {
+        if count_down(&self.hold, messages) {
             return;
         }
         let size = self.size.load(Relaxed);
@@ -81,9 +81,10 @@ impl Sharing {
         }
     }
 
-    pub(crate) fn note_conflict(&self) {
-        self.alone.store(ALONE_AFTER_A_CONFLICT, Relaxed);
-        self.size.store(1, Relaxed);
+    /// Notes that a transaction of this many messages met a lock.
+    pub(crate) fn note_conflict(&self, messages: usize) {
+        self.hold.store(HOLD_AFTER_A_CONFLICT, Relaxed);
+        self.size.fetch_min((messages / 2).max(1), Relaxed);
     }
 
     pub(crate) fn note_failure(&self) {

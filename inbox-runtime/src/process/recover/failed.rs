@@ -51,7 +51,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
 /// Finds the failing message of a group by running a batch again in halves, and other messages one by one.
 fn split<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Retry {
     match failure.cause {
-        Some(ErrorClass::Transient) => group.handler.sharing.note_conflict(),
+        Some(ErrorClass::Transient) => group.handler.sharing.note_conflict(group.members.len()),
         _ => group.handler.sharing.note_failure(),
     }
     match group.handler.spec.batch {
