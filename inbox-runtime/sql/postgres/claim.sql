@@ -1,126 +1,90 @@
--- The claim and the fence, which run for every message. See ../README.md for the format.
+-- The claim and the fence. See ../README.md for the format.
 --
--- These statements use PREPARE, not the driver's cache, so that they can share a round trip with BEGIN and COMMIT.
+-- A successful first delivery runs `claim`, `claimed` and `fence`. These statements use PREPARE, not the driver's
+-- cache, so that they can share a round trip with BEGIN and COMMIT.
 --
--- * Each row is one text, because every column costs the driver allocations. The id comes last, as it can contain
---   anything.
--- * MARK identifies the transaction that wrote a claim: its id, and its time, because ids are reused after a crash.
--- * An array is written `(SELECT $1)`, because a planner that sees its length plans again on every call.
--- * `message_id <> ANY (array_fill(..))` is true at the first comparison, but the planner expects hundreds for each
---   row. Without it, a plan made while the table is small would scan all claims until the next ANALYZE.
--- * `pg_advisory_unlock_all()` is part of the session cleanup. As a separate SELECT it would cost more than the rest.
+-- A placeholder that is named after a setting is the value that the pool gives it. If the pool does not set it, that is
+-- NULL, which makes `set_config` reset the setting.
 
 -- name: claim
--- Claims one message. Returns `won CTID MARK .. / ID`, or no row for a duplicate. A won claim also applies the
--- handler's settings, at half the cost of SET statements.
--- $1 message id, $2 consumer, $3 message type, $4 correlation id, $5 payload hash in hex.
-PREPARE {name} (text, text, text, text, text) AS
-INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash)
-VALUES ($1, $2, $3, $4, decode($5, 'hex'))
-ON CONFLICT (message_id, consumer_name) DO NOTHING
-RETURNING concat('won ', ctid, ' ', xmin, '-', encode(timestamptz_send(received_at), 'hex'), ' ', pg_advisory_unlock_all(),
-    set_config('lock_timeout', {lock_timeout}, true), {worker_settings},
-    '/ ', message_id);
+-- Claims one message. Inserts no row for a duplicate.
+-- $1 message id, $2 consumer, $3 message type, $4 correlation id, $5 payload hash in hex, $6 nonce.
+PREPARE {name} (text, text, text, text, text, bigint) AS
+INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
+VALUES ($1, $2, $3, $4, decode($5, 'hex'), $6)
+ON CONFLICT (message_id, consumer_name) DO NOTHING;
 
 -- name: claim_many
--- Claims several messages of the consumer $2. Returns `won CTID MARK / ID` for each claim that is won.
-PREPARE {name} (text[], text, text[], text[], text[]) AS
-INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash)
-SELECT id, $2, type, correlation, decode(hash, 'hex')
-FROM unnest((SELECT $1), (SELECT $3), (SELECT $4), (SELECT $5)) AS claim (id, type, correlation, hash)
+-- Claims several messages of the consumer $2, and returns the ids of those that are new.
+PREPARE {name} (text[], text, text[], text[], text[], bigint) AS
+INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
+SELECT id, $2, type, correlation, decode(hash, 'hex'), $6
+FROM unnest($1, $3, $4, $5) AS claim (id, type, correlation, hash)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
-RETURNING concat('won ', ctid, ' ', xmin, '-', encode(timestamptz_send(received_at), 'hex'),
-    (SELECT pg_advisory_unlock_all()), ' / ', message_id);
+RETURNING message_id;
 
--- name: history
--- Finds the failed attempts, the open dead letter and the parked copy of the message $1 of the consumer $2. Usually
--- returns no row. It is not part of the claim, because the claim may have waited for the transaction that stored the
--- dead letter, and only a new snapshot shows it.
-PREPARE {name} (text, text) AS
-SELECT concat('counted ', attempts, ' ', starts, ' / ', message_id) FROM {attempts}
-WHERE message_id = $1 AND consumer_name = $2
-UNION ALL
-SELECT 'dead / ' || message_id FROM {dead_letters}
-WHERE message_id = $1 AND consumer_name = $2
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
-UNION ALL
-SELECT 'parked / ' || message_id FROM {messages}
-WHERE message_id = $1 AND consumer_name = $2 AND status IN ('waiting', 'pending', 'processing');
-
--- name: history_many
--- Like `history`, for several messages.
-PREPARE {name} (text[], text) AS
-SELECT concat('counted ', attempts, ' ', starts, ' / ', message_id) FROM {attempts}
-WHERE message_id = ANY ((SELECT $1)::text[]) AND consumer_name = $2
-UNION ALL
-SELECT 'dead / ' || message_id FROM {dead_letters}
-WHERE message_id = ANY ((SELECT $1)::text[]) AND consumer_name = $2
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
-UNION ALL
-SELECT 'parked / ' || message_id FROM {messages}
-WHERE message_id = ANY ((SELECT $1)::text[]) AND consumer_name = $2 AND status IN ('waiting', 'pending', 'processing');
-
--- name: leased_history
--- Like `history`, for a message that was leased from the database and so is known to have a row.
-PREPARE {name} (text, text) AS
-SELECT concat('counted ', attempts, ' ', starts, ' / ', message_id) FROM {attempts}
-WHERE message_id = $1 AND consumer_name = $2
-UNION ALL
-SELECT 'dead / ' || message_id FROM {dead_letters}
-WHERE message_id = $1 AND consumer_name = $2
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision');
-
--- name: leased_history_many
--- Like `leased_history`, for several messages.
-PREPARE {name} (text[], text) AS
-SELECT concat('counted ', attempts, ' ', starts, ' / ', message_id) FROM {attempts}
-WHERE message_id = ANY ((SELECT $1)::text[]) AND consumer_name = $2
-UNION ALL
-SELECT 'dead / ' || message_id FROM {dead_letters}
-WHERE message_id = ANY ((SELECT $1)::text[]) AND consumer_name = $2
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision');
-
--- name: existing
--- Confirms duplicates. Returns `exists SECONDS HASH` or `absent` for each id in $1. This is a subquery, because with a
--- join the planner would scan the table.
-PREPARE {name} (text[], text) AS
-SELECT concat(pg_advisory_unlock_all(), COALESCE(
-    (SELECT concat('exists ', date_part('epoch', now() - received_at), ' ', encode(payload_hash, 'hex'))
-     FROM {processed}
-     WHERE message_id = asked.id AND consumer_name = $2 AND message_id <> ANY (array_fill(''::varchar, '{1000}'))),
-    'absent'))
-FROM unnest((SELECT $1)) WITH ORDINALITY AS asked (id, position)
-ORDER BY position;
+-- name: claimed
+-- Identifies the transaction for the fence, and replaces the claim's lock timeout with the handler's: $1, or else the
+-- pool's.
+PREPARE {name} (text) AS
+SELECT pg_current_xact_id_if_assigned()::text::bigint, pg_backend_pid(),
+    set_config('lock_timeout', COALESCE($1, {lock_timeout}), true);
 
 -- name: fence
--- Returns `fenced ..` if the claim at the ctid $1 belongs to the open transaction. Otherwise it divides by zero,
--- because only an error stops the COMMIT that follows. It also restores two settings that a handler may have changed,
--- so that the COMMIT is durable and leaves a read-only session.
-PREPARE {name} (tid) AS
-SELECT concat('fenced ',
-    1 / ((SELECT true FROM {processed}
-          WHERE ctid = $1 AND xmin = xid(pg_current_xact_id())
-              AND message_id <> ANY (array_fill(''::varchar, '{1000}'))) IS TRUE)::int,
-    set_config('synchronous_commit', {synchronous_commit}, true),
+-- Returns $1 if that is the id of the open transaction. Otherwise it divides by zero, because only an error stops the
+-- COMMIT that follows. It also does the work of `guard`.
+PREPARE {name} (bigint) AS
+SELECT $1 / (pg_current_xact_id_if_assigned()::text::bigint IS NOT DISTINCT FROM $1)::int, concat(
+    set_config('role', {role}, false),
+    set_config('client_encoding', 'UTF8', false),
+    set_config('synchronous_commit', {synchronous_commit}, false),
     set_config('default_transaction_read_only', 'on', false));
 
--- name: fence_many
--- Like `fence`, for several claims.
-PREPARE {name} (tid[]) AS
-SELECT concat('fenced ',
-    1 / ((SELECT count(*) = cardinality($1) FROM {processed}
-          WHERE ctid = ANY (ARRAY (SELECT unnest($1))) AND xmin = xid(pg_current_xact_id())
-              AND message_id <> ANY (array_fill(''::varchar, '{1000}'))) IS TRUE)::int,
-    set_config('synchronous_commit', {synchronous_commit}, true),
-    set_config('default_transaction_read_only', 'on', false));
+-- name: guard
+-- Sets the only session settings that the guarantee depends on, in case a handler or the application has changed them.
+-- Table names are qualified, so `search_path` is not among them. Only the inbox's BEGIN says READ WRITE, so a handler
+-- that ends the transaction can no longer write.
+SELECT
+    set_config('role', {role}, false),
+    set_config('client_encoding', 'UTF8', false),
+    set_config('synchronous_commit', {synchronous_commit}, false),
+    set_config('default_transaction_read_only', 'on', false);
+
+-- name: by_index
+-- Runs with TRUE before the statements below, and with FALSE after them. A session keeps their plans, and a plan made
+-- for a small table would scan it until the next ANALYZE, however large it has grown.
+PREPARE {name} (boolean) AS
+SELECT concat(
+    set_config('enable_seqscan', CASE WHEN $1 THEN 'off' ELSE {enable_seqscan} END, true),
+    set_config('plan_cache_mode', CASE WHEN $1 THEN 'force_generic_plan' ELSE {plan_cache_mode} END, true));
+
+-- name: history
+-- Finds the failed attempts and the open dead letters of the messages $1 of the consumer $2, and their parked copies if
+-- $3. It is not part of the claim, because the claim may have waited for the transaction that stored the dead letter,
+-- and only a new snapshot shows it.
+PREPARE {name} (text[], text, boolean) AS
+SELECT message_id, 'counted', attempts, starts FROM {attempts}
+WHERE message_id = ANY ($1) AND consumer_name = $2
+UNION ALL
+SELECT message_id, 'dead', 0, 0 FROM {dead_letters}
+WHERE message_id = ANY ($1) AND consumer_name = $2
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
+UNION ALL
+SELECT message_id, 'parked', 0, 0 FROM {messages}
+WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status IN ('waiting', 'pending', 'processing');
+
+-- name: existing
+-- Confirms duplicates. Returns the id, the payload hash and the age in microseconds of each claim that exists.
+PREPARE {name} (text[], text) AS
+SELECT message_id, encode(payload_hash, 'hex'), (date_part('epoch', now() - received_at) * 1000000)::bigint
+FROM {processed}
+WHERE message_id = ANY ($1) AND consumer_name = $2;
 
 -- name: response
--- Saves the response $2, in hex, with the claim at the ctid $1.
-PREPARE {name} (tid, text) AS
-UPDATE {processed} SET response = decode($2, 'hex')
-WHERE ctid = $1 AND message_id <> ANY (array_fill(''::varchar, '{1000}'));
+-- Saves the response $3, in hex, with a claim.
+PREPARE {name} (text, text, text) AS
+UPDATE {processed} SET response = decode($3, 'hex') WHERE message_id = $1 AND consumer_name = $2;
 
--- name: committed_mark
--- Reads the MARK of a claim, to resolve an in-doubt commit.
-SELECT concat(xmin, '-', encode(timestamptz_send(received_at), 'hex')) FROM {processed}
-WHERE message_id = $1 AND consumer_name = $2;
+-- name: committed_nonce
+-- Shows which transaction wrote a claim, to resolve an in-doubt commit.
+SELECT claim_nonce FROM {processed} WHERE message_id = $1 AND consumer_name = $2;

@@ -5,13 +5,12 @@
 -- while the claim waited. Every such dead letter has an attempts row, and conflicting with a row outside the snapshot
 -- causes a serialization failure.
 INSERT INTO {attempts} (message_id, consumer_name, attempts, last_failure)
-SELECT message_id, consumer_name, 0, '' FROM {processed} WHERE ctid = ANY ({ctids})
+SELECT unnest({ids}::text[]), {consumer}, 0, ''
 ON CONFLICT DO NOTHING;
 
 -- name: forget_attempts
 -- Deletes the failed attempts of the messages that are about to commit.
-DELETE FROM {attempts}
-WHERE (message_id, consumer_name) IN (SELECT message_id, consumer_name FROM {processed} WHERE ctid = ANY ({ctids}));
+DELETE FROM {attempts} WHERE message_id = ANY ({ids}) AND consumer_name = {consumer};
 
 -- name: count_attempt
 -- Adds {failures} (0 or 1) and {starts} (1, 0 or -1) to a message's counts. A new row gets {first_starts}, which is

@@ -22,6 +22,20 @@ SELECT id, consumer, source, headers, payload, type, key,
     GREATEST(now(), timestamptz 'epoch' + due * interval '1 microsecond')
 FROM unnest($1, $2, $3, $4, $5, $6, $7, $8) AS new (id, consumer, source, headers, payload, type, key, due);
 
+-- name: lease_settings
+-- Runs before `lease`, in its transaction. The statistics of a queue are always stale, so the plan must not depend on
+-- them. Losing a lease in a crash is safe, because its token then matches no row. The lock timeout is $1.
+PREPARE {name} (text) AS
+SELECT concat(
+    set_config('enable_seqscan', 'off', true),
+    set_config('enable_bitmapscan', 'off', true),
+    set_config('enable_sort', 'off', true),
+    set_config('jit', 'off', true),
+    set_config('plan_cache_mode', 'force_generic_plan', true),
+    set_config('synchronous_commit', 'off', true),
+    set_config('bytea_output', 'hex', true),
+    set_config('lock_timeout', $1, true));
+
 -- name: lease
 -- Leases up to $2 due messages of the consumer $1 to the worker $3 for $5 microseconds. $4 is the random part of the
 -- tokens. Texts are returned as bytes, which is how they are read on every database.
@@ -51,8 +65,7 @@ WITH ended AS (
     SET status = 'done', next_attempt_at = now(), claimed_by = NULL, claim_token = NULL,
         claimed_at = CASE WHEN ordering_key IS NOT NULL THEN claimed_at END,
         done_at = CASE WHEN ordering_key IS NULL THEN now() END
-    WHERE id = ANY ((SELECT $1)::bigint[]) AND claim_token = ANY ((SELECT $2)::text[])
-        AND message_id <> ANY (array_fill(''::varchar, '{1000}'))
+    WHERE id = ANY ($1) AND claim_token = ANY ($2)
     RETURNING 1
 )
 SELECT FROM ended HAVING 1 / (count(*) = cardinality($1))::int = 0;

@@ -85,13 +85,10 @@ pub(crate) async fn withdraw<Db: Dialect>(
     key: ClaimKey<'_>,
 ) -> sqlx::Result<()> {
     let is_deleted = delete::<Db>(conn, statements, key).await?;
-    is_deleted.then_some(()).ok_or_else(not_withdrawn)
-}
-
-pub(super) fn not_withdrawn() -> sqlx::Error {
-    sqlx::Error::Protocol(
-        "the claim could not be deleted; check the table for a trigger".to_owned(),
-    )
+    is_deleted.then_some(()).ok_or_else(|| {
+        let text = "the claim could not be deleted; check the table for a trigger";
+        sqlx::Error::Protocol(text.to_owned())
+    })
 }
 
 /// Reads a won claim from a row that starts with the columns attempts, starts, is dead and is parked.

@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use smallvec::SmallVec;
 use sqlx::{Database, Either};
 use sqlx_core::transaction::TransactionManager;
 
@@ -139,7 +140,7 @@ impl<'a, Db: Driver> Query<'a, Db> {
     /// Runs the statement and returns the number of affected rows.
     pub(super) async fn execute(self, conn: &mut Db::Connection) -> sqlx::Result<u64> {
         let results = QueryResults::<Db>::read(Db::send_query(conn, self)).await;
-        results.error.map_or(Ok(results.rows_affected), Err)
+        Ok(results.checked()?.rows_affected())
     }
 
     pub(super) async fn all(self, conn: &mut Db::Connection) -> sqlx::Result<Vec<Row<Db>>> {
@@ -229,9 +230,8 @@ impl<Db: Driver> Row<Db> {
 /// The results of several statements that were sent together. The server stops at the first error.
 pub(super) struct QueryResults<Db: Driver> {
     pub(super) rows: Vec<Row<Db>>,
-    /// The number of statements that succeeded, which identifies the one that failed.
-    pub(super) completed: usize,
-    pub(super) rows_affected: u64,
+    /// For each statement that succeeded: the end of its rows in `rows`, and the number of rows that it affected.
+    statements: SmallVec<[(usize, u64); 8]>,
     pub(super) error: Option<sqlx::Error>,
 }
 
@@ -244,15 +244,14 @@ impl<Db: Driver> QueryResults<Db> {
     async fn read(mut replies: Replies<'_, Db>) -> Self {
         let mut results = Self {
             rows: Vec::new(),
-            completed: 0,
-            rows_affected: 0,
+            statements: SmallVec::new(),
             error: None,
         };
         while let Some(reply) = replies.next().await {
             match reply {
                 Ok(Either::Left(result)) => {
-                    results.completed += 1;
-                    results.rows_affected += Db::rows_affected(&result);
+                    let statement = (results.rows.len(), Db::rows_affected(&result));
+                    results.statements.push(statement);
                 }
                 Ok(Either::Right(row)) => results.rows.push(Row(row)),
                 Err(error) => {
@@ -264,8 +263,43 @@ impl<Db: Driver> QueryResults<Db> {
         results
     }
 
+    /// Returns the number of statements that succeeded, which identifies the one that failed.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(super) fn completed(&self) -> usize {
+        self.statements.len()
+    }
+
+    pub(super) fn rows_affected(&self) -> u64 {
+        self.statements.iter().map(|(_, affected)| affected).sum()
+    }
+
+    /// Fails if a statement failed.
+    pub(super) fn checked(mut self) -> sqlx::Result<Self> {
+        self.error.take().map_or(Ok(self), Err)
+    }
+
     pub(super) fn into_rows(self) -> sqlx::Result<Vec<Row<Db>>> {
-        self.error.map_or(Ok(self.rows), Err)
+        Ok(self.checked()?.rows)
+    }
+}
+
+/// The results of single statements, by their position, starting at 1. A statement that did not succeed has none.
+#[cfg(feature = "postgres")]
+impl QueryResults<sqlx::Postgres> {
+    pub(super) fn rows_of(&self, position: usize) -> &[Row<sqlx::Postgres>] {
+        let end = |position| self.statement(position).map_or(0, |(end, _)| end);
+        let rows = self
+            .rows
+            .get(end(position.saturating_sub(1))..end(position));
+        rows.unwrap_or_default()
+    }
+
+    pub(super) fn rows_affected_by(&self, position: usize) -> u64 {
+        self.statement(position).map_or(0, |(_, affected)| affected)
+    }
+
+    fn statement(&self, position: usize) -> Option<(usize, u64)> {
+        self.statements.get(position.checked_sub(1)?).copied()
     }
 }
 
@@ -291,7 +325,7 @@ pub(super) async fn changed<Db: Driver>(
     text: String,
 ) -> sqlx::Result<usize> {
     let results = QueryResults::<Db>::to(conn, text).await;
-    let rows = usize::try_from(results.rows_affected).unwrap_or(usize::MAX);
+    let rows = usize::try_from(results.rows_affected()).unwrap_or(usize::MAX);
     results.error.map_or(Ok(rows), Err)
 }
 

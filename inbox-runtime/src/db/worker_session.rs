@@ -237,9 +237,13 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Like [`claim`](Self::claim), but the transaction cannot be committed.
-    pub(crate) async fn begin_dry_run(&mut self, claims: &Claims<'_>) -> sqlx::Result<()> {
-        self.claim(claims).await?;
-        Db::forbid_commit(self.tx.conn()).await
+    pub(crate) async fn begin_dry_run(
+        &mut self,
+        claims: &Claims<'_>,
+    ) -> sqlx::Result<Vec<ClaimOutcome>> {
+        let outcomes = self.claim(claims).await?;
+        Db::forbid_commit(self.tx.conn()).await?;
+        Ok(outcomes)
     }
 
     /// Checks whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.

@@ -9,7 +9,7 @@ use inbox_core::{Envelope, Incoming, MessageId};
 use super::connection::Connection;
 use super::context::Context;
 use super::failure::{Abort, Blocked, Failure};
-use super::group::{Group, State, Won};
+use super::group::Group;
 use super::handler::{Registered, handler_of_row};
 use super::message::{History, Message};
 use super::stages::{Fence, handle};
@@ -42,12 +42,12 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     };
     let (cx, mut session) = (conn.cx, conn.take_or_open().await?);
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
-    limited(limit, "the claim", session.begin_dry_run(&claims)).await?;
+    let claimed = limited(limit, "the claim", session.begin_dry_run(&claims)).await?;
 
     let history = &mut History::default();
     let message = Message::new(envelope, &content.source, &handler.counters, history);
     let mut group = Group::new(handler, once((message, &id)), false, None);
-    group.members[0].state = State::Won(Won::default());
+    group.note_claims(claimed);
     let mut suspended = None;
     if handler.spec.has_steps {
         let message = group.members[0].incoming(cx, handler);

@@ -19,7 +19,7 @@ use crate::database::{Sandbox, TestDatabase};
 /// Matches COMMIT at the end of a simple query, and in its completion tag.
 const COMMIT: &[u8] = b"COMMIT\0";
 /// Matches a COMMIT that is followed by the next transaction. It commits messages only if a fence precedes it.
-const COMMIT_AND_GO_ON: &[u8] = b"COMMIT; RESET ALL";
+const COMMIT_AND_GO_ON: &[u8] = b"COMMIT; BEGIN";
 const FENCE: &[u8] = b"EXECUTE inbox_fence";
 /// Appears only once a session has finished its setup and processes messages.
 const WORK: &[u8] = b"EXECUTE inbox_";

@@ -106,7 +106,7 @@ async fn commit(conn: &mut MySqlConnection, statements: &Statements, xid: Xid) -
     };
     let text = format!("{no_limit}; XA END {xid}; XA COMMIT {xid} ONE PHASE");
     let results = QueryResults::<MySql>::to(conn, text).await;
-    match (results.completed, results.error) {
+    match (results.completed(), results.error) {
         (3, None) => CommitOutcome::Committed,
         (_, None) => CommitOutcome::Garbled,
         // Without a response from the server, all three statements may have run.

@@ -3,17 +3,17 @@
 use inbox_core::Isolation;
 use sqlx::{Connection as _, PgConnection, Postgres};
 
-use super::claim::{push_claims, read_next};
+use super::claim::push_claims;
 use super::dialect::Statements;
 use super::errors::{
     DIVISION_BY_ZERO, IN_FAILED_TRANSACTION, QUERY_CANCELED, READ_ONLY_TRANSACTION,
     SERIALIZATION_FAILURE, UNKNOWN_STATEMENT, is_known_rollback, sqlstate,
 };
-use super::literals::{plain_array, text};
-use super::pipeline::{Pipeline, State, text_of};
+use super::literals::{plain_array, text, texts};
+use super::pipeline::{Pipeline, State};
 use super::prepared::Prepared;
 use super::session::{between_transactions, if_same_session};
-use crate::db::claim::{ClaimKey, Claims, NextClaimed, not_withdrawn};
+use crate::db::claim::{self, ClaimKey, Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing, ROLL_BACK_MESSAGE};
 use crate::db::dialect::Hex;
 use crate::db::driver::{garbled, run, uneven_depth};
@@ -43,38 +43,33 @@ impl Committing for Postgres {
         state.sent_commit = true;
         state.set_interruptible(None);
 
-        let ctids = std::mem::take(&mut state.ctids);
+        let transaction = state.transaction;
         let mut pipeline = Pipeline::new(statements, state);
-        let fence = push_fence(&mut pipeline, done, &ctids);
-        push_done(&mut pipeline, done);
-        push_forget_failures(&mut pipeline, done, &ctids);
-        // This comes last, because the update changes the claim's ctid.
-        if let Some(response) = done.response {
-            let (claim, response) = (text(ctids.trim()), encode(response));
-            pipeline.execute(
-                Prepared::Response,
-                format_args!("{claim},'{}'", Hex(&response)),
-            );
-        }
+        let fence = pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
+        push_bookkeeping(&mut pipeline, done);
         if !done.is_durable {
             pipeline.push("SET LOCAL synchronous_commit = off");
         }
         let commit = pipeline.push("COMMIT");
-        if let Some(next) = next {
-            push_claims(&mut pipeline, next);
-        }
+        let next = next.map(|next| push_claims(&mut pipeline, next));
         let results = pipeline.send(conn).await;
-        state.ctids = ctids;
 
         // After a half-read COPY the driver is out of sync, and these results belong to the handler's statements.
-        let first_row = results.rows.first().map(text_of).unwrap_or_default();
-        if results.completed >= fence && !first_row.starts_with("fenced 1") {
+        let fenced = results
+            .rows_of(fence)
+            .first()
+            .and_then(|row| row.integer(0).ok());
+        if results.completed() >= fence && fenced != Some(transaction) {
             return (CommitOutcome::Garbled, None);
         }
-        if results.completed >= commit {
-            return (CommitOutcome::Committed, read_next(state, next, results, 1));
+        if results.completed() >= commit {
+            state.is_open = next.is_some();
+            return (
+                CommitOutcome::Committed,
+                next.map(|next| next.read(state, results)),
+            );
         }
-        let failed = results.completed + 1;
+        let failed = results.completed() + 1;
         let outcome = match results.error {
             None => CommitOutcome::Garbled,
             Some(error) if failed <= fence => fence_failed(statements, error),
@@ -96,14 +91,14 @@ impl Committing for Postgres {
         conn: &mut PgConnection,
         statements: &Statements,
         state: &mut State,
-        done: &CommitRequest<'_>,
+        _done: &CommitRequest<'_>,
     ) -> Result<(), CommitOutcome> {
         if let Some(depth) = uneven_depth::<Self>(conn) {
             return Err(CommitOutcome::Uneven(depth));
         }
-        let ctids = state.ctids.clone();
+        let transaction = state.transaction;
         let mut pipeline = Pipeline::new(statements, state);
-        push_fence(&mut pipeline, done, &ctids);
+        pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
         let fenced = pipeline.run(conn).await;
         fenced.map_err(|error| match fence_failed(statements, error) {
             // No COMMIT was sent.
@@ -121,23 +116,13 @@ impl Committing for Postgres {
     async fn roll_back_message(
         conn: &mut PgConnection,
         statements: &Statements,
-        state: &mut State,
+        _state: &mut State,
         key: ClaimKey<'_>,
     ) -> sqlx::Result<()> {
-        let mut pipeline = Pipeline::new(statements, state);
-        pipeline.extend([ROLL_BACK_MESSAGE, &statements.restore_role]);
-        pipeline.push(format_args!(
-            "DELETE FROM {} WHERE message_id = {} AND consumer_name = {} RETURNING concat('withdrawn ', ctid)",
-            statements.tables.processed,
-            text(key.message_id),
-            text(key.consumer),
-        ));
-        let row = pipeline.run(conn).await?.pop().ok_or_else(not_withdrawn)?;
-        let ctid = text_of(&row)
-            .strip_prefix("withdrawn ")
-            .ok_or_else(garbled)?;
-        state.ctids = state.ctids.replace(ctid, "");
-        Ok(())
+        // An earlier handler in the group may have set a role that cannot delete claims.
+        let guard = statements.sql.guard.text();
+        run::<Self>(conn, format!("{ROLL_BACK_MESSAGE}; {guard}")).await?;
+        claim::withdraw::<Self>(conn, statements, key).await
     }
 
     async fn flush(
@@ -152,8 +137,6 @@ impl Committing for Postgres {
         // A flush on another session proves nothing, because the server may have restarted and lost the commits.
         let if_same_session = if_same_session(state);
         let mut pipeline = between_transactions(conn, statements, state)?;
-        pipeline.extend(&statements.restore_settings);
-        pipeline.set(statements.worker_settings);
         pipeline.push("BEGIN READ WRITE");
         pipeline.push(format_args!("SET LOCAL synchronous_commit = {durability}"));
         // A commit that wrote to the WAL waits until all earlier WAL is flushed too.
@@ -162,7 +145,7 @@ impl Committing for Postgres {
         ));
         pipeline.push("COMMIT");
         pipeline.state.is_open = true;
-        if pipeline.run(conn).await?.is_empty() {
+        if pipeline.run(conn).await?.rows.is_empty() {
             return Err(sqlx::Error::Protocol(
                 "the session is no longer the one that committed".to_owned(),
             ));
@@ -172,36 +155,30 @@ impl Committing for Postgres {
     }
 }
 
-fn push_fence(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>, ctids: &str) -> usize {
-    // The handler's role may not see the claims.
-    pipeline.push(&pipeline.statements.restore_role);
-    match done.keys {
-        [_] => pipeline.execute(Prepared::Fence, text(ctids.trim())),
-        _ => pipeline.execute(Prepared::FenceMany, plain_array(ctids.split_whitespace())),
-    }
-}
-
-fn push_done(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
+/// Adds the statements between the fence and COMMIT. A first delivery from a broker has none.
+fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     if !done.leases.is_empty() {
         let rows = plain_array(done.leases.iter().map(|lease| lease.row));
         let tokens = plain_array(done.leases.iter());
-        pipeline.execute(Prepared::Done, format_args!("{rows},{tokens}"));
+        pipeline.execute_by_index(Prepared::Done, format_args!("{rows},{tokens}"));
     }
-}
-
-fn push_forget_failures(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>, ctids: &str) {
-    let has_old_snapshot = done.isolation != Isolation::ReadCommitted;
-    if !has_old_snapshot && !done.have_failures {
-        return;
+    let consumer = text(done.keys.first().map(|key| key.consumer));
+    if let (Some(response), [key]) = (done.response.map(encode), done.keys) {
+        let (id, response) = (text(key.message_id), Hex(&response));
+        pipeline.execute_by_index(
+            Prepared::Response,
+            format_args!("{id},{consumer},'{response}'"),
+        );
     }
-    let (sql, ctids) = (
-        &pipeline.statements.sql,
-        plain_array(ctids.split_whitespace()).to_string(),
-    );
-    if has_old_snapshot {
-        pipeline.push(sql.touch_attempts.fill(&[("ctids", &ctids)]));
+    let has_old_history =
+        pipeline.state.has_read_history && done.isolation != Isolation::ReadCommitted;
+    if has_old_history || done.have_failures {
+        let ids = texts(done.keys.iter().map(|key| Some(key.message_id))).to_string();
+        let (sql, consumer) = (&pipeline.statements.sql, consumer.to_string());
+        let values = [("ids", &*ids), ("consumer", &*consumer)];
+        pipeline.extend(has_old_history.then(|| sql.touch_attempts.fill(&values)));
+        pipeline.push(sql.forget_attempts.fill(&values));
     }
-    pipeline.push(sql.forget_attempts.fill(&[("ctids", &ctids)]));
 }
 
 fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {

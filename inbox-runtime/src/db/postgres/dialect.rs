@@ -14,8 +14,8 @@ pub(super) const SQL_FILES: &str = sql_files!("postgres");
 templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
-        claim, claim_many, history, history_many, leased_history, leased_history_many, existing,
-        fence, fence_many, response, committed_mark, touch_attempts, forget_attempts, store, lease, done,
+        claim, claim_many, claimed, fence, guard, by_index, history, existing, response, committed_nonce,
+        touch_attempts, forget_attempts, store, lease_settings, lease, done,
     }
 }
 
@@ -25,27 +25,16 @@ pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: PostgresSql,
     pub(super) shared_sql: SharedSql,
-    /// The statement that restores the pool's role.
-    pub(super) restore_role: String,
-    /// The statements that restore the pool's settings and role.
-    pub(super) restore_settings: Vec<String>,
-    /// A worker's additional settings: [`READ_ONLY`] and, if it is supported, [`CHECK_CONNECTION`].
-    pub(super) worker_settings: &'static [Setting],
+    /// The statements that give a session a worker's own settings, and those that undo them.
+    pub(super) set_for_worker: Vec<String>,
+    pub(super) set_for_pool: Vec<String>,
+    /// Whether the server cancels a running statement when its connection closes.
+    pub(super) checks_connection: bool,
     pub(super) synchronous_commit: String,
-    pub(super) lock_timeout: String,
     /// The server's own limit on idle transactions.
     pub(super) idle_limit: Option<Duration>,
     pub(super) behind_pooler: bool,
 }
-
-/// A name and a value.
-pub(super) type Setting = (&'static str, &'static str);
-
-/// Only the inbox's BEGIN says READ WRITE, so a handler that ends the transaction can no longer write.
-pub(super) const READ_ONLY: Setting = ("default_transaction_read_only", "on");
-
-/// Makes the server cancel a running statement when its connection closes. PostgreSQL 13 and Windows lack it.
-pub(super) const CHECK_CONNECTION: Setting = ("client_connection_check_interval", "500");
 
 impl Dialect for Postgres {
     type Statements = Statements;

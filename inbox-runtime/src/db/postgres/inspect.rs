@@ -1,20 +1,33 @@
 //! Checks PostgreSQL's tables and settings at startup, as a pooled session sees them.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 
-use super::dialect::{CHECK_CONNECTION, PostgresSql, READ_ONLY, SQL_FILES, Statements};
+use super::dialect::{PostgresSql, SQL_FILES, Statements};
 use super::literals::text;
 use super::pooler;
-use crate::db::dialect::list;
 use crate::db::driver::run;
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
 use crate::db::sql::{SharedSql, SqlFiles};
 use crate::db::tables::TableNames;
+
+/// A worker's settings. The second makes the server cancel a running statement when its connection closes, and is
+/// missing on PostgreSQL 13 and Windows.
+const READ_ONLY: (&str, &str) = ("default_transaction_read_only", "on");
+const CHECK_CONNECTION: (&str, &str) = ("client_connection_check_interval", "500");
+
+/// The settings that the statements change and later restore.
+const RESTORED: [&str; 4] = [
+    "lock_timeout",
+    "synchronous_commit",
+    "enable_seqscan",
+    "plan_cache_mode",
+];
 
 pub(super) async fn inspect(
     conn: &mut PgConnection,
@@ -27,7 +40,7 @@ pub(super) async fn inspect(
     let schema = resolve_schema(&mut tx, tables).await?;
     let mut findings = check_tables::<Postgres>(&mut tx, tables, &schema).await?;
     let settings = Settings::read(&mut tx).await?;
-    let restore_settings = restore_settings(&mut tx, &settings).await?;
+    let set_by_pool = set_by_pool(&mut tx).await?;
     // This comes last, because an error aborts the transaction.
     let (name, value) = CHECK_CONNECTION;
     let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
@@ -43,26 +56,28 @@ pub(super) async fn inspect(
         &[READ_ONLY]
     };
     let names = TableNames::new::<Postgres>(tables, &schema);
-    let lock_timeout = text(&*settings.lock_timeout).to_string();
-    let synchronous_commit = text(&*settings.synchronous_commit).to_string();
-    let set_for_worker = list(worker_settings, |(name, value)| {
-        format!("set_config('{name}', '{value}', false)")
-    });
-    let files = SqlFiles::new(SQL_FILES, &names)
-        .with("lock_timeout", &lock_timeout)
-        .with("synchronous_commit", &synchronous_commit)
-        .with("worker_settings", &set_for_worker);
+    let pool_value = |name| set_by_pool.get(name).map(String::as_str);
+    let role = text(&*settings.role).to_string();
+    let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
+    let mut files = SqlFiles::new(SQL_FILES, &names).with("role", &role);
+    for (name, value) in &restored {
+        files = files.with(name, value);
+    }
+    let set = |&(name, value): &(&str, &str)| format!("SET {name} = {}", text(value));
+    let restore = |&(name, _): &(&'static str, &str)| match pool_value(name) {
+        Some(value) => set(&(name, value)),
+        None => format!("RESET {name}"),
+    };
     Ok(Inspection {
         findings,
         statements: Statements {
             sql: PostgresSql::load(&files)?,
             shared_sql: SharedSql::load(&files)?,
             tables: names,
-            restore_role: settings.restore_role(),
-            restore_settings,
-            worker_settings,
+            set_for_worker: worker_settings.iter().map(set).collect(),
+            set_for_pool: worker_settings.iter().map(restore).collect(),
+            checks_connection: probe.is_ok(),
             synchronous_commit: settings.synchronous_commit,
-            lock_timeout: settings.lock_timeout,
             idle_limit: settings.idle_limit,
             behind_pooler: options.behind_pooler,
         },
@@ -96,10 +111,8 @@ struct Settings {
     synchronous_commit: String,
     fsync: String,
     prepared_transactions: i64,
-    lock_timeout: String,
     idle_limit: Option<Duration>,
     role: String,
-    is_superuser: bool,
 }
 
 impl Settings {
@@ -108,13 +121,13 @@ impl Settings {
             "SELECT current_setting('server_version_num')::bigint, current_setting('server_encoding'), \
                  current_setting('client_encoding'), pg_is_in_recovery(), \
                  current_setting('synchronous_commit'), current_setting('fsync'), \
-                 current_setting('max_prepared_transactions')::bigint, current_setting('lock_timeout'), \
+                 current_setting('max_prepared_transactions')::bigint, \
                  (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'), \
-                 current_setting('role'), (SELECT rolsuper FROM pg_roles WHERE rolname = session_user)",
+                 current_setting('role')",
         )
         .fetch_one(conn)
         .await?;
-        let idle: i64 = row.try_get(8)?;
+        let idle: i64 = row.try_get(7)?;
         Ok(Self {
             version: row.try_get(0)?,
             encoding: row.try_get(1)?,
@@ -123,18 +136,9 @@ impl Settings {
             synchronous_commit: row.try_get(4)?,
             fsync: row.try_get(5)?,
             prepared_transactions: row.try_get(6)?,
-            lock_timeout: row.try_get(7)?,
             idle_limit: (idle > 0).then(|| Duration::from_millis(idle.unsigned_abs())),
-            role: row.try_get(9)?,
-            is_superuser: row.try_get(10)?,
+            role: row.try_get(8)?,
         })
-    }
-
-    fn restore_role(&self) -> String {
-        match &*self.role {
-            "none" => "RESET ROLE".to_owned(),
-            role => format!("SET ROLE {}", Postgres::quoted(role)),
-        }
     }
 
     fn check(&self, options: &InspectOptions, findings: &mut Vec<Finding>) {
@@ -193,39 +197,9 @@ impl Settings {
     }
 }
 
-/// Returns the statements that reset a session and reapply the pool's own settings.
-async fn restore_settings(
-    conn: &mut PgConnection,
-    settings: &Settings,
-) -> sqlx::Result<Vec<String>> {
-    let mut restore = vec!["RESET ALL".to_owned()];
-    if settings.is_superuser {
-        // Only a superuser can change the session authorization.
-        restore.push("SET SESSION AUTHORIZATION DEFAULT".to_owned());
-    }
-    restore.push(settings.restore_role());
-    let set_by_pool: Vec<(String, String)> = sqlx::query_as(
-        "SELECT name, current_setting(name) FROM pg_settings WHERE source = 'session' ORDER BY name",
-    )
-    .fetch_all(conn)
-    .await?;
-    for (name, mut value) in set_by_pool {
-        if !is_list_setting(&name) || value.is_empty() {
-            value = format!("{}", text(&*value));
-        }
-        restore.push(format!("SET {} = {value}", Postgres::quoted(&name)));
-    }
-    Ok(restore)
-}
-
-/// Returns `true` for settings whose value is a list of names, which quoting would turn into one name.
-fn is_list_setting(name: &str) -> bool {
-    matches!(
-        name,
-        "search_path"
-            | "DateStyle"
-            | "local_preload_libraries"
-            | "session_preload_libraries"
-            | "temp_tablespaces"
-    )
+/// Returns the settings that the pool's `after_connect` has made.
+async fn set_by_pool(conn: &mut PgConnection) -> sqlx::Result<HashMap<String, String>> {
+    let select = "SELECT name, current_setting(name) FROM pg_settings WHERE source = 'session'";
+    let settings: Vec<(String, String)> = sqlx::query_as(select).fetch_all(conn).await?;
+    Ok(settings.into_iter().collect())
 }

@@ -3,11 +3,9 @@
 //! When there is a backlog, a message costs one round trip in addition to its handler's:
 //!
 //! ```sql
-//! RESET ROLE; EXECUTE inbox_fence(..); COMMIT;          -- commit.rs: the previous message
-//! RESET ALL; RESET ROLE;                                -- session.rs: clean up and begin
-//! BEGIN .. READ WRITE; SET LOCAL ..; SET LOCAL ..;
-//! CLOSE ALL; UNLISTEN *; DISCARD TEMP;
-//! EXECUTE inbox_claim(..); EXECUTE inbox_history(..)    -- claim.rs
+//! EXECUTE inbox_fence(..); COMMIT;                      -- commit.rs: the previous message
+//! BEGIN .. READ WRITE; SET LOCAL ..; SET LOCAL ..;      -- session.rs
+//! EXECUTE inbox_claim(..); EXECUTE inbox_claimed(..)    -- claim.rs
 //! ```
 //!
 //! The SQL behind each EXECUTE is in `sql/postgres`. `pipeline.rs` and `literals.rs` assemble the round trip.

@@ -1,12 +1,11 @@
 //! Several statements in one round trip, and the state of the session that they run on.
 
 use std::fmt::{self, Display, Write as _};
-use std::time::Instant;
 
 use sqlx::{PgConnection, Postgres, Row as _};
 
-use super::dialect::{Setting, Statements};
-use super::interrupt::Interrupt;
+use super::dialect::Statements;
+use super::interrupt::{Interrupt, Target};
 use super::prepared::Prepared;
 use crate::db::driver::{QueryResults, Row, garbled};
 
@@ -14,18 +13,14 @@ use crate::db::driver::{QueryResults, Row, garbled};
 pub(crate) struct State {
     /// Whether a transaction may be open. The driver cannot tell, because it counts one from checkout to release.
     pub(super) is_open: bool,
-    /// Whether no transaction has begun since the last cleanup.
-    pub(super) is_clean: bool,
-    /// Whether the session still has the settings from its last lease.
-    pub(super) is_set_for_leases: bool,
     pub(super) sent_commit: bool,
-    /// The ctids of the open transaction's claims, each followed by a space.
-    pub(super) ctids: String,
+    /// The id of the transaction that made the last claims, or 0 if it won none.
+    pub(super) transaction: i64,
+    /// Whether that transaction looked up the history of its messages.
+    pub(super) has_read_history: bool,
     pub(super) prepared: Vec<Prepared>,
     /// A random suffix for prepared statement names. Finding such a name proves that the server session is the same.
     suffix: u32,
-    pub(super) planned_at: Instant,
-    pub(super) claims_since_planned: u32,
     /// This is `None` if closing the connection already cancels its statement.
     pub(super) interrupt: Option<Interrupt>,
 }
@@ -34,23 +29,29 @@ impl State {
     pub(super) fn new(interrupt: Option<Interrupt>) -> Self {
         Self {
             is_open: false,
-            is_clean: false,
-            is_set_for_leases: false,
             sent_commit: false,
-            ctids: String::new(),
+            transaction: 0,
+            has_read_history: false,
             prepared: Vec::new(),
             suffix: fastrand::u32(..),
-            planned_at: Instant::now(),
-            claims_since_planned: 0,
             interrupt,
         }
     }
 
+    pub(super) fn note_claimed(&mut self, transaction: i64, process: i64) {
+        self.transaction = transaction;
+        let target = Target {
+            transaction,
+            process,
+        };
+        self.set_interruptible((transaction != 0).then_some(target));
+    }
+
     /// Sets the transaction to end if the session is dropped. Pass `None` before each COMMIT, because a commit that is
     /// interrupted while it waits for a standby would be visible, but not replicated.
-    pub(super) fn set_interruptible(&mut self, mark: Option<&str>) {
+    pub(super) const fn set_interruptible(&mut self, target: Option<Target>) {
         if let Some(interrupt) = &mut self.interrupt {
-            mark.unwrap_or_default().clone_into(&mut interrupt.mark);
+            interrupt.target = target;
         }
     }
 
@@ -100,12 +101,6 @@ impl<'s> Pipeline<'s> {
         }
     }
 
-    pub(super) fn set(&mut self, settings: &[Setting]) {
-        for (name, value) in settings {
-            self.push(format_args!("SET {name} = {value}"));
-        }
-    }
-
     /// Adds a PREPARE, unless the session has the statement.
     pub(super) fn prepare(&mut self, statement: Prepared) {
         if !self.state.prepared.contains(&statement) {
@@ -123,6 +118,18 @@ impl<'s> Pipeline<'s> {
         self.push(format_args!("EXECUTE {name}({arguments})"))
     }
 
+    /// Like [`execute`](Self::execute), for a statement that must find its rows through an index.
+    pub(super) fn execute_by_index(
+        &mut self,
+        statement: Prepared,
+        arguments: impl Display,
+    ) -> usize {
+        self.execute(Prepared::ByIndex, true);
+        let position = self.execute(statement, arguments);
+        self.execute(Prepared::ByIndex, false);
+        position
+    }
+
     pub(super) fn into_text(self) -> String {
         self.text
     }
@@ -132,7 +139,7 @@ impl<'s> Pipeline<'s> {
         let results = QueryResults::to(conn, self.text).await;
         for (position, statement) in self.preparing {
             // A rollback does not undo a PREPARE.
-            if position <= results.completed {
+            if position <= results.completed() {
                 self.state.prepared.push(statement);
             }
         }
@@ -140,17 +147,17 @@ impl<'s> Pipeline<'s> {
     }
 
     /// Sends the statements, and fails unless exactly that many complete.
-    pub(super) async fn run(self, conn: &mut PgConnection) -> sqlx::Result<Vec<Row<Postgres>>> {
+    pub(super) async fn run(self, conn: &mut PgConnection) -> sqlx::Result<QueryResults<Postgres>> {
         let length = self.length;
-        let results = self.send(conn).await;
-        if results.error.is_none() && results.completed != length {
+        let results = self.send(conn).await.checked()?;
+        if results.completed() != length {
             return Err(garbled());
         }
-        results.into_rows()
+        Ok(results)
     }
 }
 
-/// Returns the single text column of a pipeline row, or an empty string for a row of another shape.
-pub(super) fn text_of(row: &Row<Postgres>) -> &str {
-    row.0.try_get(0).unwrap_or_default()
+/// Reads a text column of a pipeline's row. NULL is an empty string.
+pub(super) fn str_at(row: &Row<Postgres>, column: usize) -> sqlx::Result<&str> {
+    Ok(row.0.try_get::<Option<_>, _>(column)?.unwrap_or_default())
 }

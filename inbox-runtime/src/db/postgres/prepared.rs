@@ -8,16 +8,15 @@ use crate::db::sql::Template;
 pub(super) enum Prepared {
     Claim,
     ClaimMany,
-    History,
-    HistoryMany,
-    LeasedHistory,
-    LeasedHistoryMany,
-    Existing,
+    Claimed,
     Fence,
-    FenceMany,
+    ByIndex,
+    History,
+    Existing,
+    Response,
+    LeaseSettings,
     Lease,
     Done,
-    Response,
 }
 
 impl Prepared {
@@ -25,16 +24,15 @@ impl Prepared {
         match self {
             Self::Claim => "inbox_claim",
             Self::ClaimMany => "inbox_claim_many",
-            Self::History => "inbox_history",
-            Self::HistoryMany => "inbox_history_many",
-            Self::LeasedHistory => "inbox_leased_history",
-            Self::LeasedHistoryMany => "inbox_leased_history_many",
-            Self::Existing => "inbox_existing",
+            Self::Claimed => "inbox_claimed",
             Self::Fence => "inbox_fence",
-            Self::FenceMany => "inbox_fence_many",
+            Self::ByIndex => "inbox_by_index",
+            Self::History => "inbox_history",
+            Self::Existing => "inbox_existing",
+            Self::Response => "inbox_response",
+            Self::LeaseSettings => "inbox_lease_settings",
             Self::Lease => "inbox_lease",
             Self::Done => "inbox_done",
-            Self::Response => "inbox_response",
         }
     }
 
@@ -43,16 +41,15 @@ impl Prepared {
         match self {
             Self::Claim => &sql.claim,
             Self::ClaimMany => &sql.claim_many,
-            Self::History => &sql.history,
-            Self::HistoryMany => &sql.history_many,
-            Self::LeasedHistory => &sql.leased_history,
-            Self::LeasedHistoryMany => &sql.leased_history_many,
-            Self::Existing => &sql.existing,
+            Self::Claimed => &sql.claimed,
             Self::Fence => &sql.fence,
-            Self::FenceMany => &sql.fence_many,
+            Self::ByIndex => &sql.by_index,
+            Self::History => &sql.history,
+            Self::Existing => &sql.existing,
+            Self::Response => &sql.response,
+            Self::LeaseSettings => &sql.lease_settings,
             Self::Lease => &sql.lease,
             Self::Done => &sql.done,
-            Self::Response => &sql.response,
         }
     }
 }

@@ -5,7 +5,7 @@ use inbox_core::TableKind;
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
 
-use super::dialect::{Setting, Statements};
+use super::dialect::Statements;
 use super::literals::{text, texts};
 use super::pipeline::State;
 use super::prepared::Prepared;
@@ -17,22 +17,6 @@ use crate::db::stored::notify::{Notification, Notifying};
 use crate::db::stored::order::{Advancing, select_head};
 use crate::db::stored::receipt::Storing;
 use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredKey, StoredRows};
-
-/// These settings stay until another kind of transaction begins, so that the next lease is a single statement.
-const LEASE_SETTINGS: &[Setting] = &[
-    ("default_transaction_read_only", "off"),
-    ("default_transaction_isolation", "'read committed'"),
-    // The statistics of a queue are always stale, so the plan must not depend on them.
-    ("enable_seqscan", "off"),
-    ("enable_bitmapscan", "off"),
-    ("enable_sort", "off"),
-    ("jit", "off"),
-    ("plan_cache_mode", "force_generic_plan"),
-    // Losing a lease in a crash is safe, because its token then matches no row.
-    ("synchronous_commit", "off"),
-    ("lock_timeout", "500"),
-    ("bytea_output", "hex"),
-];
 
 impl Storing for Postgres {
     fn find_copies<'a>(
@@ -73,19 +57,18 @@ impl Leasing for Postgres {
         let (consumer, worker, nonce) = (text(terms.consumer), text(terms.worker), Nonce::new());
         let (limit, duration) = (terms.limit, terms.duration.as_micros());
         let mut pipeline = between_transactions(conn, statements, state)?;
-        let is_first = !pipeline.state.is_set_for_leases;
-        if is_first {
-            push_begin(&mut pipeline, terms.begin, statements.worker_settings);
-            pipeline.set(LEASE_SETTINGS);
-        }
-        pipeline.execute(
+        push_begin(&mut pipeline, terms.begin);
+        pipeline.execute(Prepared::LeaseSettings, "'500ms'");
+        let lease = pipeline.execute(
             Prepared::Lease,
             format_args!("{consumer},{limit},{worker},'{nonce}',{duration}"),
         );
-        pipeline.extend(is_first.then_some("COMMIT"));
-        let rows = pipeline.run(conn).await?;
-        (state.is_open, state.is_set_for_leases) = (false, true);
-        rows.iter()
+        pipeline.push("COMMIT");
+        let results = pipeline.run(conn).await?;
+        state.is_open = false;
+        results
+            .rows_of(lease)
+            .iter()
             .map(|row| LeasedMessage::read(row, nonce))
             .collect()
     }

@@ -9,8 +9,7 @@ use inbox_guarantees::tap::Tap;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, bill, eventually, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::testing::TimeLimit;
+use inbox_runtime::brokers::{LostAck, MemoryBroker};
 use inbox_runtime::{HandlerError, Inbox, MessageId, Retention, State, Tx, inbox_handler};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -106,23 +105,10 @@ impl Scene {
         }
     }
 
-    /// Returns the round trips until all messages are acked and the worker is idle, except the final session cleanup.
+    /// Returns the round trips until all messages are acked.
     async fn asked(&self) -> Vec<RoundTrip> {
         all_acked(&self.broker).await;
-        eventually("the worker has cleaned up its session", || async {
-            let trips = self.trips.seen();
-            trips
-                .last()
-                .is_some_and(|trip| trip.says("DISCARD TEMP") && !trip.says("BEGIN"))
-        })
-        .await;
-        let mut trips = self.trips.take();
-        // Advisory locks are released here and by each claim.
-        assert_eq!(
-            trips.pop().unwrap().statements,
-            CLEAN_UP - usize::from(self.is_13)
-        );
-        trips
+        self.trips.take()
     }
 
     /// Queues these messages behind a blocked one, and returns the round trips from the moment that it is released.
@@ -167,39 +153,35 @@ fn statements(trips: &[RoundTrip]) -> Vec<usize> {
     trips.iter().map(|trip| trip.statements).collect()
 }
 
-/// The statements with which an idle worker resets its session.
-const CLEAN_UP: usize = 8;
-/// BEGIN, two timeouts, the claim, and the query for the message's state.
-const CLAIM_WHEN_CLEAN: usize = 5;
-/// The same after another message, which requires a session reset first.
-const CLAIM: usize = 10;
-/// A group also needs separate statements to end the lock timeout, and for two settings that a single claim includes.
-const CLAIMS: usize = 13;
-/// Role, fence, COMMIT.
-const COMMIT: usize = 3;
+/// BEGIN, two timeouts, the claim, and the statement that identifies the transaction.
+const CLAIM: usize = 5;
+/// A group also shortens its lock timeout.
+const CLAIMS: usize = 6;
+/// The fence and COMMIT.
+const COMMIT: usize = 2;
+/// The read of the existing claim between two changes of planner settings, and ROLLBACK.
+const SKIP: usize = 4;
 /// One of the handler's statements.
 const OWN: usize = 1;
 
-/// Returns the number of messages that a claim or a commit covers.
-fn members(trip: &RoundTrip, of: &str) -> usize {
+/// Returns the number of messages that a round trip claims.
+fn claimed(trip: &RoundTrip) -> usize {
     let text = trip.asked.concat();
-    let several = text.split_once(&format!("EXECUTE inbox_{of}_many_"));
-    several.map_or(1, |(_, parameters)| {
-        // A commit's first array holds row locations, which contain commas.
-        let array = parameters.split('}').next().unwrap();
-        array.matches('"').count() / 2
-    })
+    match text.split_once("EXECUTE inbox_claim_many_") {
+        Some((_, ids)) => ids.split('}').next().unwrap().matches('"').count() / 2,
+        None => text.contains("EXECUTE inbox_claim_").into(),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_for_an_idle_worker_costs_two_round_trips_and_eight_statements() {
+async fn a_message_for_an_idle_worker_costs_two_round_trips_and_seven_statements() {
     let scene = Scene::with(1).await;
     for id in ids(10) {
         scene.publish([&id]);
         let trips = scene.asked().await;
         assert_eq!(
             statements(&trips),
-            [CLAIM_WHEN_CLEAN, OWN, OWN, COMMIT],
+            [CLAIM, OWN, OWN, COMMIT],
             "{}",
             listed(&trips)
         );
@@ -208,7 +190,7 @@ async fn a_message_for_an_idle_worker_costs_two_round_trips_and_eight_statements
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_under_backlog_costs_one_round_trip_and_thirteen_statements() {
+async fn a_message_under_backlog_costs_one_round_trip_and_seven_statements() {
     let scene = Scene::with(1).await;
     let trips = scene.under_backlog(ids(50)).await;
     let mut expected = [OWN, OWN, COMMIT + CLAIM].repeat(51);
@@ -219,7 +201,7 @@ async fn a_message_under_backlog_costs_one_round_trip_and_thirteen_statements() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixteen_statements() {
+async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_eight_statements() {
     let scene = Scene::with(16).await;
     // The statements for groups are prepared on first use.
     let warm = (0..32).map(|n| format!("warm-{n}")).collect();
@@ -229,16 +211,16 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixtee
     let mut largest = 0;
     let mut committed = 0;
     let mut of_handlers = 0;
+    let mut messages = 1;
     for trip in &trips {
         if !trip.says("COMMIT") {
             assert_eq!(trip.statements, OWN, "{}", listed(&trips));
             of_handlers += 1;
             continue;
         }
-        let messages = members(trip, "fence");
         assert_eq!(of_handlers, 2 * messages, "{}", listed(&trips));
         let claims = match () {
-            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS - usize::from(scene.is_13),
+            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS,
             () if trip.says("EXECUTE inbox_claim_") => CLAIM,
             () => 0,
         };
@@ -249,6 +231,7 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_sixtee
             "only the last commit has no next claim"
         );
         largest = largest.max(messages);
+        messages = claimed(trip);
         committed += 1;
         of_handlers = 0;
     }
@@ -266,17 +249,12 @@ async fn a_duplicate_costs_two_round_trips_and_one_under_backlog() {
         scene.publish([&id]);
         let trips = scene.asked().await;
         // The claim, and then a read of the existing row with the ROLLBACK.
-        assert_eq!(
-            statements(&trips),
-            [CLAIM_WHEN_CLEAN, 2],
-            "{}",
-            listed(&trips)
-        );
+        assert_eq!(statements(&trips), [CLAIM, SKIP], "{}", listed(&trips));
     }
     let trips = scene.under_backlog(ids(10)).await;
     let mut expected = vec![OWN, OWN, COMMIT + CLAIM];
-    expected.extend([2 + CLAIM].repeat(9));
-    expected.push(2);
+    expected.extend([SKIP + CLAIM].repeat(9));
+    expected.push(SKIP);
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(12).await;
 }
@@ -291,65 +269,16 @@ async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
     let claims: Vec<usize> = trips
         .iter()
         .filter(|trip| trip.says("EXECUTE inbox_claim_"))
-        .map(|trip| members(trip, "claim"))
+        .map(claimed)
         .collect();
     // Up to fifteen duplicates were already claimed in the transaction of the new message before them.
-    let claimed = claims.iter().sum::<usize>();
-    assert!((49..=64).contains(&claimed), "{}", listed(&trips));
+    let total = claims.iter().sum::<usize>();
+    assert!((49..=64).contains(&total), "{}", listed(&trips));
     assert!(claims.iter().any(|members| *members > 1), "{claims:?}");
     assert!(skipped >= claims.len() - 1, "{}", listed(&trips));
     // The new message's two statements, its commit (which also reads its group's duplicates), and the other claims.
     assert!(trips.len() <= 3 + 1 + claims.len(), "{}", listed(&trips));
     scene.end(66).await;
-}
-
-/// The tables are empty when the statements are planned, and then grow large, as they would in an outage.
-async fn finds_what_is_kept_by_its_id(messages_per_transaction: usize) {
-    let scene = Scene::with(messages_per_transaction).await;
-    let pool = &scene.sandbox.pool;
-    let tables = ["inbox_attempts", "inbox_dead_letters", "inbox_messages"];
-    for table in tables {
-        // Otherwise the server would analyze the table again within a minute.
-        let as_empty =
-            format!("ALTER TABLE {table} SET (autovacuum_enabled = off); ANALYZE {table}");
-        Postgres::run(pool, &as_empty).await;
-    }
-    let told = async |column: &str| {
-        let sql = format!(
-            "SELECT min({column}) FROM pg_stat_user_tables WHERE relname = ANY ('{{{}}}')",
-            tables.join(",")
-        );
-        Postgres::number(pool, &sql).await
-    };
-    let mut round = 0;
-    let mut work = async || {
-        round += 1;
-        scene.publish((0..200).map(|n| format!("{round}-{n}")));
-        all_acked(&scene.broker).await;
-    };
-    // Building the indexes already caused some scans.
-    let scans = told("seq_scan").await;
-    // PostgreSQL 13 uses the index from the start.
-    while !scene.is_13 && told("seq_scan").await == scans {
-        work().await;
-    }
-    let before = told("idx_scan").await;
-    let many = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
-                SELECT n, 'other', 1, '' FROM generate_series(1, 5000) AS n; \
-                INSERT INTO inbox_dead_letters (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload) \
-                SELECT n::text::bytea, '', 'other', n, 'rejected', '', 1, '', '' FROM generate_series(1, 5000) AS n; \
-                INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload) \
-                SELECT 'other', n, '', '', '' FROM generate_series(1, 5000) AS n";
-    Postgres::run(pool, many).await;
-    let mut time_limit = TimeLimit::new(Duration::from_secs(60));
-    while told("idx_scan").await == before {
-        assert!(
-            time_limit.has_time_left(),
-            "each claim scans the whole table"
-        );
-        work().await;
-    }
-    scene.running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -361,20 +290,18 @@ async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_nex
     .await;
     let trips = scene.trips.take();
     // The reset, the driver's transaction count, and the pool's ping.
-    assert_eq!(statements(&trips), [14, 1, 0], "{}", listed(&trips));
+    assert_eq!(
+        statements(&trips),
+        [10 - usize::from(scene.is_13), 1, 0],
+        "{}",
+        listed(&trips)
+    );
     scene.publish(["m-0"]);
     let mut trips = scene.asked().await;
     // On the pool's other connection, the driver may have to prepare the handler's statements.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
     // The pool's ping, the session setup, and the claim. The claim adds three PREPAREs and ends an empty transaction.
-    let expected = [
-        0,
-        11 - usize::from(scene.is_13),
-        4 + CLAIM_WHEN_CLEAN,
-        OWN,
-        OWN,
-        COMMIT,
-    ];
+    let expected = [0, 7 - usize::from(scene.is_13), 4 + CLAIM, OWN, OWN, COMMIT];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(2).await;
 }
@@ -414,11 +341,20 @@ mod slow {
         }
     }
 
+    /// The tables are empty when the statement is planned, but an outage would fill them.
     #[tokio::test(flavor = "multi_thread")]
-    async fn claims_do_not_keep_scanning_the_rows_of_other_messages() {
-        tokio::join!(
-            finds_what_is_kept_by_its_id(1),
-            finds_what_is_kept_by_its_id(16)
-        );
+    async fn redeliveries_find_their_history_by_index() {
+        let scene = Scene::with(1).await;
+        let pool = &scene.sandbox.pool;
+        Postgres::run(pool, "ANALYZE inbox_attempts, inbox_dead_letters").await;
+        scene.broker.lose_next_acks("orders", 20, LostAck::Silent);
+        scene.publish(ids(20));
+        all_acked(&scene.broker).await;
+        scene.running.stop().await;
+        let scans = "SELECT idx_scan FROM pg_stat_user_tables WHERE relname = 'inbox_dead_letters'";
+        eventually("each redelivery has used the index", || async {
+            Postgres::number(pool, scans).await >= 20
+        })
+        .await;
     }
 }
