@@ -21,7 +21,7 @@ use crate::brokers::common::{Unpublished, lock};
 /// The broker can also simulate faults:
 ///
 /// - lost acks, with [`lose_ack`](Self::lose_ack) and [`publish_repeated`](Self::publish_repeated);
-/// - duplicates, with [`publish_copies`](Self::publish_copies);
+/// - duplicates, with [`publish_copies`](Self::publish_copies) and [`publish_redelivered`](Self::publish_redelivered);
 /// - reordering, with [`shuffle`](Self::shuffle);
 /// - connection failures, with [`disconnect`](Self::disconnect), [`crash`](Self::crash) and
 ///   [`fail_open`](Self::fail_open);
@@ -105,7 +105,7 @@ impl MemoryBroker {
     /// assert_eq!(broker.queue_state("orders").ready, 1);
     /// ```
     pub fn publish(&self, queue: &str, envelope: Envelope) {
-        self.put(queue, envelope, 1, 0);
+        self.put(queue, envelope, 1, 0, 0);
     }
 
     /// Adds `copies` consecutive copies of a message to a queue, like a producer that retries.
@@ -121,7 +121,7 @@ impl MemoryBroker {
     /// assert_eq!(broker.queue_state("orders").ready, 3);
     /// ```
     pub fn publish_copies(&self, queue: &str, envelope: Envelope, copies: u32) {
-        self.put(queue, envelope, copies, 0);
+        self.put(queue, envelope, copies, 0, 0);
     }
 
     /// Adds a message that is redelivered until it has been acked `times` times, as if the earlier acks were lost.
@@ -134,7 +134,20 @@ impl MemoryBroker {
     /// broker.publish_repeated("orders", Envelope::new("{}").id("order-1"), 3);
     /// ```
     pub fn publish_repeated(&self, queue: &str, envelope: Envelope, times: u32) {
-        self.put(queue, envelope, 1, times.saturating_sub(1));
+        self.put(queue, envelope, 1, 0, times.saturating_sub(1));
+    }
+
+    /// Adds a message that is marked as redelivered, as if another process had received it and crashed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::Envelope;
+    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// broker.publish_redelivered("orders", Envelope::new("{}").id("order-1"));
+    /// ```
+    pub fn publish_redelivered(&self, queue: &str, envelope: Envelope) {
+        self.put(queue, envelope, 1, 1, 0);
     }
 
     /// Loses the ack for one delivery of the message whose [`Envelope::id`] is `message_id`.
@@ -271,7 +284,7 @@ impl MemoryBroker {
         }
     }
 
-    fn put(&self, queue: &str, envelope: Envelope, copies: u32, repeats: u32) {
+    fn put(&self, queue: &str, envelope: Envelope, copies: u32, deliveries: u32, repeats: u32) {
         let mut state = self.lock();
         let first = state.messages + 1;
         state.messages += u64::from(copies);
@@ -282,7 +295,7 @@ impl MemoryBroker {
             .extend((first..).zip(envelopes).map(|(copy, envelope)| Message {
                 copy,
                 envelope,
-                deliveries: 0,
+                deliveries,
                 repeats,
             }));
         drop(state);
