@@ -1,10 +1,15 @@
-//! Lets a test make one statement of a handler fail.
+//! Lets a test see the statements of a handler, and make one of them fail.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Counts the statements that handlers run outside savepoints, and fails a chosen one.
 #[derive(Debug, Default)]
-pub struct StatementFault(Mutex<State>);
+pub struct StatementFault {
+    state: Mutex<State>,
+    /// The SQL of all statements, including those in savepoints.
+    recorded: Mutex<BTreeSet<String>>,
+}
 
 #[derive(Debug, Default)]
 enum State {
@@ -19,12 +24,12 @@ enum State {
 impl StatementFault {
     /// Lets `statements` statements succeed, and fails the next one.
     pub fn after(&self, statements: usize) {
-        *self.lock() = State::After(statements);
+        *lock(&self.state) = State::After(statements);
     }
 
     /// Disables the fault, and returns the statement that it failed, if any.
     pub fn take(&self) -> Option<String> {
-        match std::mem::take(&mut *self.lock()) {
+        match std::mem::take(&mut *lock(&self.state)) {
             State::Failed(statement) => Some(statement),
             State::Off | State::After(_) => None,
         }
@@ -32,7 +37,7 @@ impl StatementFault {
 
     /// Counts a statement, and returns `true` if it must fail.
     pub(crate) fn is_due(&self) -> bool {
-        let state = &mut *self.lock();
+        let state = &mut *lock(&self.state);
         let State::After(left) = *state else {
             return false;
         };
@@ -42,11 +47,21 @@ impl StatementFault {
 
     /// Records the statement and returns an outage error, which does not count as an attempt.
     pub(crate) fn inject(&self, statement: &str) -> sqlx::Error {
-        *self.lock() = State::Failed(statement.to_owned());
+        *lock(&self.state) = State::Failed(statement.to_owned());
         sqlx::Error::PoolTimedOut
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the SQL of the statements that handlers have run.
+    pub fn statements(&self) -> Vec<String> {
+        lock(&self.recorded).iter().cloned().collect()
     }
+
+    #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
+    pub(crate) fn record(&self, statement: &str) {
+        lock(&self.recorded).insert(statement.to_owned());
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

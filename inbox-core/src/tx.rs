@@ -40,7 +40,6 @@ use crate::tables::Tables;
 pub struct Tx<Db: Database> {
     conn: PoolConnection<Db>,
     last_error: LastError,
-    dirty: DirtyFlag,
     on_drop: OnDrop,
     pub(crate) target: Arc<Target>,
     /// The message being handled.
@@ -146,18 +145,12 @@ impl<Db: Database> Tx<Db> {
         Self {
             conn,
             last_error: LastError::default(),
-            dirty: DirtyFlag::default(),
             on_drop,
             target,
             cause: None,
             has_published: false,
             fault: None,
         }
-    }
-
-    /// Returns `true` if a statement may have changed the session since the last call.
-    pub(crate) fn take_dirty(&mut self) -> bool {
-        std::mem::take(&mut self.dirty.0)
     }
 
     /// Returns the fault if a test wants the next statement to fail. Statements in a savepoint are skipped, because a
@@ -180,9 +173,9 @@ impl<Db: Database> Tx<Db> {
     /// Clears the last error, and returns the parts that the executor needs for a statement.
     pub(crate) fn start_statement(
         &mut self,
-    ) -> (&mut Db::Connection, &mut LastError, &mut DirtyFlag) {
+    ) -> (&mut Db::Connection, &mut LastError, Option<&StatementFault>) {
         self.last_error.0 = None;
-        (&mut self.conn, &mut self.last_error, &mut self.dirty)
+        (&mut self.conn, &mut self.last_error, self.fault.as_deref())
     }
 }
 
@@ -212,8 +205,6 @@ impl<Db: Database> Deref for Tx<Db> {
 
 impl<Db: Database> DerefMut for Tx<Db> {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        // Statements that run directly on the connection cannot be observed.
-        self.dirty.0 = true;
         &mut self.conn
     }
 }
@@ -253,14 +244,9 @@ impl<Db: Database> WorkerTx<Db> {
         &mut self.0
     }
 
-    /// Returns the connection without marking the session as dirty.
+    /// Returns the connection.
     pub fn conn(&mut self) -> &mut Db::Connection {
         &mut self.0.conn
-    }
-
-    /// Returns `true` if a handler may have changed the session since the last call.
-    pub fn take_dirty(&mut self) -> bool {
-        self.0.take_dirty()
     }
 
     /// Returns the class and text of the error of the handler's last statement, if it failed.
@@ -302,18 +288,6 @@ pub(crate) struct LastError(Option<(ErrorClass, String)>);
 impl LastError {
     pub(crate) fn note<Db: Database>(&mut self, error: &sqlx::Error) {
         self.0 = Some((Db::classify(error), error.to_string()));
-    }
-}
-
-/// Whether a handler may have changed session state, such as settings, attached databases or temporary tables.
-#[derive(Debug, Default)]
-pub(crate) struct DirtyFlag(bool);
-
-impl DirtyFlag {
-    /// Inspects a statement that is about to run.
-    #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
-    pub(crate) fn watch<Db: Database>(&mut self, text: &str) {
-        self.0 |= Db::may_outlive_transaction(text);
     }
 }
 

@@ -41,14 +41,6 @@ pub trait Backend: sqlx::Database {
     /// Classifies an error by its code.
     fn classify(error: &sqlx::Error) -> ErrorClass;
 
-    /// Returns `true` if a handler's statement may change the session beyond its transaction.
-    ///
-    /// Databases whose sessions are cleaned up after every transaction return `false`.
-    #[must_use]
-    fn may_outlive_transaction(_sql: &str) -> bool {
-        false
-    }
-
     /// Quotes an identifier.
     #[must_use]
     fn quoted(name: &str) -> String {

@@ -6,21 +6,11 @@ use super::errors::{self, ErrorClass};
 use super::outbox::OutboxRow;
 use super::{Backend, Database};
 
-/// A statement needs one of these words to change the connection; triggers and built-in functions cannot.
-const DIRTYING_WORDS: [&[u8]; 5] = [b"pragma", b"attach", b"detach", b"temp", b"load_extension"];
-
 impl Database for Sqlite {}
 
 impl Backend for Sqlite {
     fn classify(error: &sqlx::Error) -> ErrorClass {
         errors::sqlite::classify(error)
-    }
-
-    fn may_outlive_transaction(text: &str) -> bool {
-        DIRTYING_WORDS.iter().any(|word| {
-            let mut parts = text.as_bytes().windows(word.len());
-            parts.any(|part| part.eq_ignore_ascii_case(word))
-        })
     }
 
     async fn insert_outbox_row(

@@ -1,11 +1,10 @@
--- The claim and the fence, which run for every message. See ../README.md for the format.
+-- The claim. A successful first delivery runs only the first statement. See ../README.md for the format.
 
 -- name: claim
--- Claims one message. A duplicate fails with error 1062, which does not abort the transaction.
--- $1 message id, $2 consumer, $3 message type, $4 correlation id, $5 payload hash, $6 the number of the XA
--- transaction.
+-- Claims messages. If one is a duplicate, the statement fails with error 1062, which does not abort the transaction.
+-- {rows} is a list of literals for each message. The nonce is the number of the XA transaction.
 INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
-VALUES ($1, $2, $3, $4, $5, $6);
+VALUES {rows};
 
 -- name: history
 -- Finds the failed attempts, the open dead letter and the parked copy of a claimed message.
@@ -33,11 +32,6 @@ SELECT payload_hash,
     TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6))
 FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;
 
--- name: fence
--- Counts the claims that carry the number of the open XA transaction. COMMIT follows only if all of them do.
-SELECT CONCAT('fenced ', COUNT(*)) FROM {processed}
-WHERE message_id IN ({ids}) AND consumer_name = {consumer} AND claim_nonce = {nonce};
-
--- name: committed_mark
+-- name: committed_nonce
 -- Reads which transaction committed a claim, to resolve an in-doubt commit.
-SELECT CAST(claim_nonce AS CHAR) FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;
+SELECT CAST(claim_nonce AS SIGNED) FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;

@@ -21,12 +21,12 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// The pool needs one connection for each [worker](InboxBuilder::concurrency) and one for maintenance. Add two if
     /// any handler uses stored mode, and one for a [relay](InboxBuilder::relay).
     ///
-    /// Your application can keep using the pool. A worker holds a connection while it has messages. It resets and
-    /// returns the connection when it is idle, or after a tenth of the pool's `max_lifetime`.
+    /// Your application can keep using the pool. A worker holds a connection while it has messages. It returns the
+    /// connection when it is idle, or after a tenth of the pool's `max_lifetime`.
     ///
-    /// On PostgreSQL, any settings or role that a handler changes are reset before the next transaction, to the values
-    /// from the pool's connection options and `after_connect`. The server does not list custom settings such as
-    /// `app.tenant`, so set those with [`PgConnectOptions::options`], which survives every reset.
+    /// Handlers see the settings from the pool's `after_connect`, and returned connections keep them. As with any use
+    /// of the pool, a handler's own changes to its session stay on the connection. See
+    /// [Session state](crate::guide::databases#session-state).
     ///
     /// # Examples
     ///
@@ -37,8 +37,6 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// let builder = inbox_runtime::Inbox::builder(pool);
     /// # Ok(()) }
     /// ```
-    ///
-    /// [`PgConnectOptions::options`]: https://docs.rs/sqlx/0.9/sqlx/postgres/struct.PgConnectOptions.html#method.options
     pub fn builder(pool: Pool<Db>) -> InboxBuilder<Db> {
         InboxBuilder {
             config: Config::new(pool),

@@ -1,4 +1,4 @@
-//! The end of a handler's transaction: the fence proves that it still holds its claims, then it commits.
+//! The end of a handler's transaction: the fence proves that it is the one that made the claims, then it commits.
 
 use inbox_core::{Isolation, Response};
 
@@ -108,7 +108,7 @@ pub enum CommitOutcome {
     Committed,
     /// A failed statement had aborted the transaction, so COMMIT would have silently rolled back.
     Aborted,
-    /// The claim is not in the open transaction. The handler ended the transaction or deleted the claim.
+    /// The handler ended the transaction that made the claim.
     Gone,
     /// The driver reports this transaction depth instead of 1. The handler left a savepoint open, so its later changes
     /// would be lost.

@@ -58,6 +58,10 @@ pub(crate) trait Storage:
     /// The SQL of the migrations, with the default names.
     const MIGRATIONS: &'static [&'static str];
 
+    /// Describes the state of a session for the test kit, as rows of text. It may use `$1`, which is the SQL that
+    /// handlers have run.
+    const SESSION_STATE: &'static str;
+
     /// Creates or upgrades the tables. The caller has checked their names.
     fn migrate(
         conn: &mut Self::Connection,

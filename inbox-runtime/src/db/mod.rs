@@ -6,7 +6,7 @@
 //! | file | subject |
 //! |---|---|
 //! | `migrate`, `schema`, `inspect` | startup: creating the tables, and checking tables and settings |
-//! | `session` | a worker's connection: beginning, rolling back, cleaning up after a handler |
+//! | `session` | a worker's connection: checkout, beginning, rolling back, release |
 //! | `guard` | any other connection, which is closed if its work is canceled |
 //! | `claim` | inserting and reading claims |
 //! | `commit` | fencing and committing a handler's transaction |

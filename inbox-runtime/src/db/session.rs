@@ -1,4 +1,6 @@
-//! A worker's connection. It writes only inside the inbox's transactions, and is cleaned up between them.
+//! A worker's connection. It writes only inside the inbox's transactions.
+//!
+//! Session state belongs to the application. The inbox sets only what it needs for its claims and commits.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,15 +39,8 @@ pub(crate) trait Sessions: Dialect {
         pool: &Pool<Self>,
     ) -> impl Future<Output = sqlx::Result<Self::State>> + Send;
 
-    /// Restores the connection so that it can return to the pool.
+    /// Undoes the inbox's changes to the connection, so that it can return to the pool.
     fn reset(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Removes the session state that handlers left behind. Otherwise the next transaction does this when it begins.
-    fn clean_up(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
         state: &mut Self::State,
@@ -54,7 +49,7 @@ pub(crate) trait Sessions: Dialect {
     /// Returns the SQL that begins a transaction with these options.
     fn begin_text(statements: &Self::Statements, options: &TransactionOptions) -> String;
 
-    /// Cleans up the session if necessary, and begins a transaction with SQL from `begin_text`.
+    /// Begins a transaction with SQL from `begin_text`.
     fn begin(
         conn: &mut Self::Connection,
         statements: &Self::Statements,
@@ -79,13 +74,5 @@ pub(crate) trait Sessions: Dialect {
     /// Cancels a running statement, on databases where closing the connection does not. Takes a few seconds at most.
     fn interrupt(_state: &Self::State) -> Option<BoxFuture<'static, ()>> {
         None
-    }
-
-    /// Records that a handler may have made a change that outlasts its transaction.
-    fn mark_dirty(_state: &mut Self::State) {}
-
-    /// Returns `true` if a handler made a change that cannot be undone, so that the session must be closed.
-    fn is_spent(_state: &Self::State) -> bool {
-        false
     }
 }

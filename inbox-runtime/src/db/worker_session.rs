@@ -117,18 +117,6 @@ impl<Db: InboxDatabase> Session<Db> {
         })
     }
 
-    /// Cleans up after a handler between two transactions, so that the next one begins sooner. After an error the
-    /// session must be dropped.
-    pub(crate) async fn clean_up(&mut self) -> sqlx::Result<()> {
-        let (conn, statements, state) = self.parts();
-        Db::clean_up(conn, statements, state).await
-    }
-
-    /// Returns `true` if a handler made a change that cannot be undone, so that the session must be dropped.
-    pub(crate) fn is_spent(&self) -> bool {
-        Db::is_spent(&self.state)
-    }
-
     /// Resets the connection and returns it to the pool. Closes it if the reset fails.
     pub async fn release(mut self) {
         let (conn, statements, state) = self.parts();
@@ -149,9 +137,6 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     fn parts(&mut self) -> (&mut Db::Connection, &Db::Statements, &mut Db::State) {
-        if self.tx.take_dirty() {
-            Db::mark_dirty(&mut self.state);
-        }
         (self.tx.conn(), &self.config.statements, &mut self.state)
     }
 }
@@ -221,8 +206,8 @@ impl<Db: InboxDatabase> Session<Db> {
         Db::roll_back_message(conn, statements, state, key).await
     }
 
-    /// Proves that the transaction still holds its claims, commits it, and then claims `next`. This takes one round
-    /// trip if the database allows it. Dropping this future leaves the commit in doubt.
+    /// Proves that the transaction is the one that made the claims, commits it, and then claims `next`. This takes one
+    /// round trip if the database allows it. Dropping this future leaves the commit in doubt.
     ///
     /// Unless the outcome is [`CommitOutcome::Committed`] or [`CommitOutcome::Refused`], the session must be dropped.
     pub async fn fence_and_commit(

@@ -4,7 +4,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use inbox_core::Mode;
 
@@ -16,9 +16,6 @@ use super::settle::Settler;
 use crate::connection::RELEASE_AFTER;
 use crate::db::InboxDatabase;
 use crate::process::{Group, Lookahead, NextGroup, claims, process};
-
-/// The idle time after which the session is cleaned up.
-const CLEAN_UP_AFTER: Duration = Duration::from_millis(1);
 
 /// With `ack_after_flush`, the maximum number of jobs that wait for a flush.
 const MAX_UNFLUSHED: usize = 64;
@@ -107,7 +104,7 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         }
     }
 
-    /// Waits for a job. Meanwhile the session is flushed, then cleaned up, and finally released.
+    /// Waits for a job. Meanwhile the session is flushed, and later released.
     async fn take_job(&mut self) -> Option<Taken<Job<Db>>> {
         let (Dispatcher { cx, queue, .. }, settler) = (self.dispatcher, &mut self.settler);
         if settler.conn.time_left().is_zero() {
@@ -122,10 +119,6 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         settler.flush().await;
         // Reuse one future, so that the worker keeps its place among the waiters.
         let mut taking = pin!(cx.unless_stopped(queue.take(self.number)));
-        if let Ok(job) = tokio::time::timeout(CLEAN_UP_AFTER, &mut taking).await {
-            return job;
-        }
-        settler.conn.clean_up().await;
         let release_after = RELEASE_AFTER.min(settler.conn.time_left());
         if let Ok(job) = tokio::time::timeout(release_after, &mut taking).await {
             return job;

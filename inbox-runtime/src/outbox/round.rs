@@ -165,7 +165,6 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 has_advanced = session.outbox().record(round, outcomes).await?;
                 session.commit().await?;
             }
-            session.clean_up().await?;
             Ok(has_advanced)
         };
         limited(

@@ -14,8 +14,8 @@ use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
 use crate::db::{ClaimOutcome, Claims, FailureText, InboxDatabase, Session};
 
-/// The time limit for cleaning up or releasing a session.
-const CLEAN_UP_LIMIT: Duration = Duration::from_secs(5);
+/// The time limit for releasing a session.
+const RELEASE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The maximum time for which `ack_after_flush` defers a flush.
 const MAX_FLUSH_DELAY: Duration = Duration::from_millis(50);
@@ -115,7 +115,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
 
     /// Takes back a session that has no open transaction.
     pub(super) fn keep(&mut self, session: Session<Db>) {
-        self.session = (!session.is_spent()).then_some(session);
+        self.session = Some(session);
     }
 
     /// Takes back a session whose transaction has ended, and which may already hold the claims of the next group.
@@ -215,22 +215,11 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         Ok(())
     }
 
-    /// Cleans up an idle session, so that the next message does not have to wait for that.
-    pub(crate) async fn clean_up(&mut self) {
-        if let Some(mut session) = self.session.take()
-            && limited(CLEAN_UP_LIMIT, "the clean-up", session.clean_up())
-                .await
-                .is_ok()
-        {
-            self.keep(session);
-        }
-    }
-
     /// Flushes, and returns the session to the pool.
     pub(crate) async fn release(&mut self) {
         self.flush().await;
         if let Some(session) = self.session.take() {
-            let _ = tokio::time::timeout(CLEAN_UP_LIMIT, session.release()).await;
+            let _ = tokio::time::timeout(RELEASE_LIMIT, session.release()).await;
         }
     }
 }

@@ -188,8 +188,6 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if self.dispatcher.backlog.has_stored()
             && self.release_at.is_none_or(|at| at > Instant::now())
         {
-            // Otherwise, MySQL would close the session after the idle limit of its last transaction.
-            limited(STATEMENT_LIMIT, "the clean-up", session.clean_up()).await?;
             self.session = Some(session);
         } else {
             let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;

@@ -326,7 +326,7 @@ async fn freeze() {
     tokio::time::sleep(Duration::MAX).await;
 }
 
-/// Finds MariaDB's last response to a multi-statement query that returns no rows.
+/// Finds MariaDB's last response to a multi-statement query.
 #[derive(Default)]
 struct LastAnswer(Vec<u8>);
 
@@ -338,9 +338,13 @@ impl LastAnswer {
             let Some(packet) = rest.get(..length) else {
                 return false;
             };
-            // An error ends the response. In an OK packet, two one-byte numbers precede the status and its "more" bit.
-            let is_last = packet.first() == Some(&0xff)
-                || packet.get(3).is_none_or(|status| status & 0x08 == 0);
+            // An error ends the response. An OK packet, or the one after the last row, has two one-byte numbers before
+            // the status and its "more" bit.
+            let is_last = match packet {
+                [0xff, ..] => true,
+                [0x00 | 0xfe, _, _, status, ..] => status & 0x08 == 0,
+                _ => false,
+            };
             self.0.drain(..4 + length);
             if is_last {
                 return true;

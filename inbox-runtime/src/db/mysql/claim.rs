@@ -1,17 +1,19 @@
-//! Claims on MariaDB and MySQL. Each claim is its own insert, because a duplicate fails the whole statement.
+//! Claims on MariaDB and MySQL. They use literals instead of parameters, so that they share a round trip with XA START.
 
+use std::slice;
 use std::time::Duration;
 
 use sqlx::{MySql, MySqlConnection};
 
-use super::dialect::Statements;
+use super::dialect::{Statements, binary};
 use super::errors::{ER_DUP_ENTRY, number};
 use super::session::{State, Xid};
 use crate::db::claim::{
-    Claim, ClaimKey, ClaimOutcome, Claiming, Claims, ExistingClaim, read_history,
+    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim,
+    HistoryLookup, read_history,
 };
-use crate::db::driver::{garbled, run};
-use crate::db::session::Sessions as _;
+use crate::db::dialect::list;
+use crate::db::driver::{changed, garbled, run};
 
 /// How many seconds reading a claim waits for the transaction that holds it.
 const FIND_WAIT: u64 = 5;
@@ -23,25 +25,26 @@ impl Claiming for MySql {
         state: &mut State,
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
-        Self::begin(conn, statements, state, claims.begin).await?;
-        let xid = state.transaction.ok_or_else(garbled)?;
-        let mut are_won = Vec::with_capacity(claims.claims.len());
-        for claim in claims.claims {
-            are_won.push(insert(conn, statements, claim, xid).await?);
-        }
+        let (mark, count) = (ClaimMark::random(), claims.claims.len());
+        let begin = state.begin(conn, claims.begin, Xid(mark.nonce))?;
         // The claim timeout applies only to the claims.
-        set_lock_wait(conn, &state.baseline.lock_wait).await?;
+        let end_wait = set_lock_wait(&state.settings.lock_wait);
+        let all = insert(statements, claims.claims, mark);
+        let are_all_won = try_insert(conn, format!("{begin}; {all}; {end_wait}"), count).await?;
+        let mut are_won = vec![are_all_won; count];
+        // A duplicate fails the whole statement, so find out which messages are new.
+        if !are_all_won && count > 1 {
+            for (claim, is_won) in claims.claims.iter().zip(&mut are_won) {
+                let one = insert(statements, slice::from_ref(claim), mark);
+                *is_won = try_insert(conn, one, 1).await?;
+            }
+            run::<Self>(conn, end_wait).await?;
+        }
         // Read the history after all inserts. An earlier snapshot would miss a transaction that one of them waited for.
-        let mut results = Vec::with_capacity(claims.claims.len());
+        let mut results = Vec::with_capacity(count);
         for (claim, is_won) in claims.claims.iter().zip(are_won) {
             results.push(if is_won {
-                let history = if claim.is_leased {
-                    &statements.sql.leased_history
-                } else {
-                    &statements.sql.history
-                };
-                let select = claim.key.query::<Self>(history.text());
-                read_history(&select.one(conn).await?, xid.0.to_string())?
+                history(conn, statements, claim, mark).await?
             } else {
                 ClaimOutcome::Duplicate
             });
@@ -69,44 +72,73 @@ impl Claiming for MySql {
         Ok(existing)
     }
 
-    async fn committed_mark(
+    async fn committed_nonce(
         conn: &mut MySqlConnection,
         statements: &Statements,
-        state: &mut State,
+        _state: &mut State,
         key: ClaimKey<'_>,
-        _awaited: Option<&str>,
-    ) -> sqlx::Result<Option<String>> {
-        // If a handler switched autocommit off, the lock would stay.
-        Self::clean_up(conn, statements, state).await?;
-        set_lock_wait(conn, &FIND_WAIT.to_string()).await?;
-        let select = key.query::<Self>(statements.sql.committed_mark.text());
+        _awaited: Option<ClaimMark>,
+    ) -> sqlx::Result<Option<i64>> {
+        run::<Self>(conn, set_lock_wait(&FIND_WAIT.to_string())).await?;
+        let select = key.query::<Self>(statements.sql.committed_nonce.text());
         let row = select.optional(conn).await?;
-        row.map(|row| row.text(0)).transpose()
+        row.map(|row| row.integer(0)).transpose()
     }
 }
 
-/// Returns `true` if the claim was won.
-async fn insert(
+/// Returns the statement that inserts these claims.
+fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> String {
+    let text = |text: Option<&str>| match text {
+        Some(text) => format!("_utf8mb4 {}", binary(text)),
+        None => "NULL".to_owned(),
+    };
+    let rows = list(claims, |claim| {
+        format!(
+            "({}, {}, {}, {}, {}, {})",
+            binary(claim.key.message_id),
+            binary(claim.key.consumer),
+            text(claim.message_type.as_deref()),
+            text(claim.correlation_id.as_deref()),
+            binary(claim.payload_hash.as_bytes()),
+            mark.nonce,
+        )
+    });
+    statements.sql.claim.fill(&[("rows", &rows)])
+}
+
+/// Runs SQL that inserts `count` claims. Returns `false` if it inserted none, because at least one exists.
+async fn try_insert(conn: &mut MySqlConnection, text: String, count: usize) -> sqlx::Result<bool> {
+    match changed::<MySql>(conn, text).await {
+        Ok(inserted) if inserted == count => Ok(true),
+        Ok(_) => Err(garbled()),
+        // A failed statement does not abort the transaction.
+        Err(error) if number(&error) == Some(ER_DUP_ENTRY) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the outcome of a claim that was won, with the history that it asks for.
+async fn history(
     conn: &mut MySqlConnection,
     statements: &Statements,
     claim: &Claim<'_>,
-    xid: Xid,
-) -> sqlx::Result<bool> {
-    let insert = claim
-        .key
-        .query::<MySql>(statements.sql.claim.text())
-        .text(claim.message_type.as_deref())
-        .text(claim.correlation_id.as_deref())
-        .bytes(claim.payload_hash.as_bytes())
-        .integer(xid.0);
-    match insert.execute(conn).await {
-        // A failed statement does not abort the transaction.
-        Err(error) if number(&error) == Some(ER_DUP_ENTRY) => Ok(false),
-        inserted => Ok(inserted? == 1),
-    }
+    mark: ClaimMark,
+) -> sqlx::Result<ClaimOutcome> {
+    let history = match claim.lookup {
+        HistoryLookup::None => {
+            return Ok(ClaimOutcome::Won {
+                counted: AttemptCounts::default(),
+                kept: None,
+                mark,
+            });
+        }
+        HistoryLookup::Failures => &statements.sql.leased_history,
+        HistoryLookup::All => &statements.sql.history,
+    };
+    let select = claim.key.query::<MySql>(history.text());
+    read_history(&select.one(conn).await?, mark)
 }
 
-async fn set_lock_wait(conn: &mut MySqlConnection, seconds: &str) -> sqlx::Result<()> {
-    let set = format!("SET SESSION innodb_lock_wait_timeout = {seconds}");
-    run::<MySql>(conn, set).await
+fn set_lock_wait(seconds: &str) -> String {
+    format!("SET SESSION innodb_lock_wait_timeout = {seconds}")
 }

@@ -1,14 +1,13 @@
-//! The fence on MariaDB and MySQL checks that the claims carry the transaction's number, and that `XA END` accepts it.
+//! The fence on MariaDB and MySQL is `XA END`, which fails unless the transaction that made the claims is still active.
 
-use sqlx::{MySql, MySqlConnection};
+use sqlx::{Connection as _, MySql, MySqlConnection};
 
-use super::dialect::{Statements, binary};
+use super::dialect::Statements;
 use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
-use crate::db::claim::{ClaimKey, Claims, NextClaimed};
+use crate::db::claim::{Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
-use crate::db::dialect::list;
-use crate::db::driver::{QueryResults, all_rows, run, uneven_depth};
+use crate::db::driver::{run, uneven_depth};
 use crate::db::stored::{FinalStatus, StoredRows};
 use crate::db::{attempts, response};
 
@@ -21,44 +20,47 @@ impl Committing for MySql {
         _next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         state.committing = None;
-        let Some(xid) = state.transaction else {
-            return (CommitOutcome::Gone, None);
+        let xid = match open_transaction(conn, state).await {
+            Ok(xid) => xid,
+            Err(outcome) => return (outcome, None),
         };
-        if let Err(outcome) = fence(conn, statements, xid, done.keys).await {
-            return (outcome, None);
-        }
         match StoredRows::<Self>::new(conn, statements)
             .end(done.leases, FinalStatus::Done)
             .await
         {
             Ok(true) => {}
             Ok(false) => return (CommitOutcome::LeaseLost, None),
-            Err(error) => return (CommitOutcome::Failed(error), None),
+            Err(error) => return (bookkeeping_failed(error), None),
         }
         if let Err(error) = response::store::<Self>(conn, statements, done).await {
-            return (CommitOutcome::Failed(error), None);
+            return (bookkeeping_failed(error), None);
         }
         for key in done.keys_with_failures() {
             if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {
-                return (CommitOutcome::Failed(error), None);
+                return (bookkeeping_failed(error), None);
             }
         }
-        state.committing = Some(xid);
-        let outcome = commit(conn, statements, xid).await;
-        if matches!(outcome, CommitOutcome::Committed) {
-            state.transaction = None;
-        }
+        let results = state.commit(conn, statements, xid).await;
+        let outcome = match (results.completed(), results.error) {
+            (_, None) => CommitOutcome::Committed,
+            // Without a response from the server, all statements may have run.
+            (_, Some(error)) if number(&error).is_none() => CommitOutcome::Unknown(error),
+            (0, Some(error)) => fence_failed(error),
+            (_, Some(error)) if is_known_rollback(&error) => CommitOutcome::Refused(error),
+            (_, Some(error)) => CommitOutcome::Unknown(error),
+        };
         (outcome, None)
     }
 
     async fn fence_dry_run(
         conn: &mut MySqlConnection,
-        statements: &Statements,
+        _statements: &Statements,
         state: &mut State,
-        done: &CommitRequest<'_>,
+        _done: &CommitRequest<'_>,
     ) -> Result<(), CommitOutcome> {
-        let xid = state.transaction.ok_or(CommitOutcome::Gone)?;
-        fence(conn, statements, xid, done.keys).await
+        let xid = open_transaction(conn, state).await?;
+        let ended = run::<Self>(conn, format!("XA END {xid}")).await;
+        ended.map_err(fence_failed)
     }
 
     fn may_have_committed(state: &State) -> bool {
@@ -66,55 +68,22 @@ impl Committing for MySql {
     }
 }
 
-async fn fence(
-    conn: &mut MySqlConnection,
-    statements: &Statements,
-    xid: Xid,
-    keys: &[ClaimKey<'_>],
-) -> Result<(), CommitOutcome> {
-    let count = statements.sql.fence.fill(&[
-        ("ids", &list(keys, |key| binary(key.message_id))),
-        (
-            "consumer",
-            &binary(keys.first().map_or("", |key| key.consumer)),
-        ),
-        ("nonce", &xid.0.to_string()),
-    ]);
-    let rows = all_rows::<MySql>(conn, count).await;
-    // If the handler dropped a query halfway, its response can arrive in place of the fence's.
-    let row = rows.map_err(fence_failed)?.pop();
-    let count = row.and_then(|row| row.text(0).ok()?.strip_prefix("fenced ")?.parse().ok());
-    let count: usize = count.ok_or(CommitOutcome::Garbled)?;
-    // Check this only after a response. Until then, the rollback of a dropped savepoint may be in flight.
-    if let Some(depth) = uneven_depth::<MySql>(conn) {
-        return Err(CommitOutcome::Uneven(depth));
+/// Returns the inbox's transaction, once the handler's statements have ended. Sends no statement of its own.
+async fn open_transaction(conn: &mut MySqlConnection, state: &State) -> Result<Xid, CommitOutcome> {
+    // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
+    conn.flush().await.map_err(fence_failed)?;
+    match uneven_depth::<MySql>(conn) {
+        Some(depth) => Err(CommitOutcome::Uneven(depth)),
+        None => state.transaction.ok_or(CommitOutcome::Gone),
     }
-    if count == keys.len() {
-        return Ok(());
-    }
-    // XA END distinguishes a transaction that the server rolled back from one whose claims were deleted.
-    let ended = run::<MySql>(conn, format!("XA END {xid}")).await;
-    Err(ended.map_or_else(fence_failed, |()| CommitOutcome::Gone))
 }
 
-async fn commit(conn: &mut MySqlConnection, statements: &Statements, xid: Xid) -> CommitOutcome {
-    // No timeout may interrupt a COMMIT. Only MariaDB has one that could.
-    let no_limit = if statements.flavor.is_mariadb {
-        "SET SESSION max_statement_time = 0"
+/// Classifies the failure of a statement between the handler and the fence.
+fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
+    if is_aborted(&error) {
+        CommitOutcome::Aborted
     } else {
-        "DO 0"
-    };
-    let text = format!("{no_limit}; XA END {xid}; XA COMMIT {xid} ONE PHASE");
-    let results = QueryResults::<MySql>::to(conn, text).await;
-    match (results.completed(), results.error) {
-        (3, None) => CommitOutcome::Committed,
-        (_, None) => CommitOutcome::Garbled,
-        // Without a response from the server, all three statements may have run.
-        (_, Some(error)) if number(&error).is_none() => CommitOutcome::Unknown(error),
-        (0, Some(error)) => CommitOutcome::Failed(error),
-        (1, Some(error)) => fence_failed(error),
-        (_, Some(error)) if is_known_rollback(&error) => CommitOutcome::Refused(error),
-        (_, Some(error)) => CommitOutcome::Unknown(error),
+        CommitOutcome::Failed(error)
     }
 }
 

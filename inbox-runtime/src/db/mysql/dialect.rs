@@ -16,7 +16,7 @@ pub(super) const SQL_FILES: &str = sql_files!("mysql");
 templates! {
     /// The statements that are specific to MariaDB and MySQL.
     MySqlSql {
-        claim, history, leased_history, existing, fence, committed_mark,
+        claim, history, leased_history, existing, committed_nonce,
     }
 }
 
@@ -76,8 +76,6 @@ impl Dialect for MySql {
 pub(super) struct Flavor {
     pub(super) is_mariadb: bool,
     version: (u32, u32),
-    /// Whether the account may run [`user_variables`](Self::user_variables).
-    pub(super) has_user_variables: bool,
     /// Whether the server can reject a write to a row that changed after the snapshot.
     pub(super) has_snapshot_isolation: bool,
 }
@@ -96,7 +94,6 @@ impl Flavor {
         Self {
             is_mariadb,
             version: (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)),
-            has_user_variables: false,
             has_snapshot_isolation: false,
         }
     }
@@ -115,22 +112,22 @@ impl Flavor {
         }
     }
 
-    /// Selects the names of the session's user variables. MariaDB needs a default plugin for it, MySQL a grant.
-    pub(super) const fn user_variables(self) -> &'static str {
+    /// Returns the settings that limit an idle transaction and a statement, each with its units per second. On MySQL,
+    /// the first also applies between transactions, and the second only to SELECT.
+    pub(super) const fn limits(self) -> [(&'static str, u64); 2] {
         if self.is_mariadb {
-            "SELECT VARIABLE_NAME FROM information_schema.USER_VARIABLES WHERE VARIABLE_VALUE IS NOT NULL"
+            [("idle_transaction_timeout", 1), ("max_statement_time", 1)]
         } else {
-            "SELECT VARIABLE_NAME FROM performance_schema.user_variables_by_thread \
-             WHERE THREAD_ID = PS_CURRENT_THREAD_ID() AND VARIABLE_VALUE IS NOT NULL"
+            [("wait_timeout", 1), ("max_execution_time", 1000)]
         }
     }
 
-    /// Returns the prefix of the settings `.._isolation` and `.._read_only`.
-    pub(super) fn transaction_prefix(self) -> &'static str {
+    /// Returns the settings for the isolation level and the access mode.
+    pub(super) fn transaction_settings(self) -> [&'static str; 2] {
         if self.is_mariadb && self.version < (11, 1) {
-            "tx"
+            ["tx_isolation", "tx_read_only"]
         } else {
-            "transaction"
+            ["transaction_isolation", "transaction_read_only"]
         }
     }
 }

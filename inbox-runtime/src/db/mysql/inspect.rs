@@ -6,10 +6,10 @@ use std::time::Duration;
 use inbox_core::{Isolation, Tables};
 use sqlx::{MySql, MySqlConnection};
 
-use super::baseline::Baseline;
 use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};
 use super::errors::number;
 use super::session::Xid;
+use super::settings::PoolSettings;
 use crate::db::driver::{all_rows, one_row, run};
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
@@ -74,7 +74,6 @@ pub(super) async fn resolve_database(
 async fn flavor(conn: &mut MySqlConnection) -> sqlx::Result<Flavor> {
     let version = one_row::<MySql>(conn, "SELECT VERSION()").await?.text(0)?;
     let mut flavor = Flavor::of_version(&version);
-    flavor.has_user_variables = run::<MySql>(conn, flavor.user_variables()).await.is_ok();
     let probe = "SELECT @@innodb_snapshot_isolation";
     flavor.has_snapshot_isolation = run::<MySql>(conn, probe).await.is_ok();
     Ok(flavor)
@@ -207,9 +206,9 @@ async fn check_transaction(
     let xid = Xid::new();
     let transaction = format!("{begin}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
     let dry_run = async {
-        let baseline = Baseline::read(conn, statements).await?;
+        let settings = PoolSettings::read(conn, statements.flavor).await?;
         let ran = run::<MySql>(conn, transaction).await;
-        ran.and(baseline.restore(conn, None).await)
+        ran.and(run::<MySql>(conn, settings.restore).await)
     };
     match dry_run.await {
         Err(refusal) if number(&refusal).is_some() => Ok(Some(Finding::problem(format!(

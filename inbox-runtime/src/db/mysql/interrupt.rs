@@ -10,7 +10,7 @@ use crate::db::session::INTERRUPT_TIMEOUT;
 pub(super) struct Interrupt {
     /// Provides the current connect options, because the password may have changed since the session began.
     pub(super) pool: MySqlPool,
-    /// A lock that the session holds during the inbox's transactions.
+    /// A lock that the session holds until it returns to the pool.
     pub(super) lock: String,
     /// The session's id and client address, in case a handler has released all locks.
     pub(super) client: (String, String),

@@ -3,8 +3,14 @@
 //! A handler runs between `XA START` and `XA END`. There, the server rejects COMMIT, ROLLBACK and statements that
 //! commit implicitly. After a deadlock it rejects every write. So only the inbox's `XA COMMIT` can make anything
 //! durable.
+//!
+//! A first delivery costs two round trips in addition to its handler's:
+//!
+//! ```sql
+//! SET ..; XA START ..; INSERT ..; SET ..                   -- claim.rs
+//! XA END ..; XA COMMIT .. ONE PHASE; SET ..; SELECT ..     -- commit.rs and session.rs
+//! ```
 
-mod baseline;
 mod claim;
 mod commit;
 mod dialect;
@@ -14,6 +20,7 @@ mod migrate;
 mod retention;
 mod schema;
 mod session;
+mod settings;
 mod stored;
 
 use inbox_core::__private::errors::mysql as errors;
@@ -28,6 +35,19 @@ impl InboxDatabase for MySql {}
 
 impl Storage for MySql {
     const MIGRATIONS: &[&str] = &migrate::FILES;
+
+    // Only MariaDB runs the first comment, and only MySQL the second. Only releasing named locks counts them.
+    const SESSION_STATE: &str = "
+        SELECT CAST(CONCAT('database ', DATABASE()) AS BINARY)
+        UNION ALL SELECT CAST(CONCAT('role ', CURRENT_ROLE()) AS BINARY)
+        UNION ALL SELECT CAST(IF(RELEASE_ALL_LOCKS() > 0, 'a named lock', NULL) AS BINARY)
+        /*M! UNION ALL SELECT CAST(CONCAT(LOWER(VARIABLE_NAME), ' = ', SESSION_VALUE) AS BINARY)
+            FROM information_schema.SYSTEM_VARIABLES WHERE VARIABLE_SCOPE = 'SESSION' AND SESSION_VALUE <> GLOBAL_VALUE
+        UNION ALL SELECT CAST(CONCAT('@', VARIABLE_NAME, ' = ', VARIABLE_VALUE) AS BINARY)
+            FROM information_schema.USER_VARIABLES */
+        /*!80000 UNION ALL SELECT CAST(CONCAT(own.VARIABLE_NAME, ' = ', own.VARIABLE_VALUE) AS BINARY)
+            FROM performance_schema.session_variables AS own JOIN performance_schema.global_variables AS shared
+            ON shared.VARIABLE_NAME = own.VARIABLE_NAME AND shared.VARIABLE_VALUE <> own.VARIABLE_VALUE */";
 
     async fn migrate(conn: &mut MySqlConnection, tables: &Tables) -> Result<(), MigrationError> {
         migrate::migrate(conn, tables).await

@@ -1,4 +1,4 @@
-//! Sessions on MariaDB and MySQL. One round trip restores the known settings, and any other change closes the session.
+//! Sessions on MariaDB and MySQL. The round trip that ends a transaction also restores the pool's settings.
 
 use std::fmt;
 
@@ -6,12 +6,14 @@ use futures_util::future::BoxFuture;
 use inbox_core::Isolation;
 use sqlx::{MySql, MySqlConnection, MySqlPool};
 
-use super::baseline::Baseline;
 use super::dialect::{Statements, seconds};
 use super::errors::number;
 use super::interrupt::Interrupt;
+use super::settings::PoolSettings;
 use crate::db::dialect::list;
-use crate::db::driver::{begin_counted, check_depth, garbled, one_row, run, unwind_to};
+use crate::db::driver::{
+    QueryResults, begin_counted, check_depth, garbled, one_row, run, unwind_to,
+};
 use crate::db::session::{Sessions, TransactionOptions};
 
 #[derive(Debug)]
@@ -20,10 +22,55 @@ pub(crate) struct State {
     pub(super) transaction: Option<Xid>,
     /// The last transaction whose COMMIT may have been sent.
     pub(super) committing: Option<Xid>,
-    /// Whether no transaction has begun since the last cleanup.
-    is_clean: bool,
-    pub(super) baseline: Baseline,
+    pub(super) settings: PoolSettings,
     interrupt: Interrupt,
+}
+
+impl State {
+    /// Returns the SQL that begins the transaction `xid`, which counts as open from now on.
+    pub(super) fn begin(
+        &mut self,
+        conn: &MySqlConnection,
+        begin: &str,
+        xid: Xid,
+    ) -> sqlx::Result<String> {
+        check_depth::<MySql>(conn)?;
+        self.transaction = Some(xid);
+        Ok(format!("{begin}; XA START {xid}"))
+    }
+
+    /// Commits the transaction `xid`. The first statement fails if the server has rolled that transaction back.
+    pub(super) async fn commit(
+        &mut self,
+        conn: &mut MySqlConnection,
+        statements: &Statements,
+        xid: Xid,
+    ) -> QueryResults<MySql> {
+        self.committing = Some(xid);
+        // No timeout may interrupt a COMMIT. Only MariaDB has one that could.
+        let no_limit = if statements.flavor.is_mariadb {
+            "SET SESSION max_statement_time = 0; "
+        } else {
+            ""
+        };
+        let commit = format!("XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
+        self.end(conn, &commit).await
+    }
+
+    /// Runs statements that end the open transaction, and restores the settings.
+    async fn end(&mut self, conn: &mut MySqlConnection, end: &str) -> QueryResults<MySql> {
+        // If a handler dropped a query halfway, another response can arrive in place of this one.
+        let echo = fastrand::u64(..).to_string();
+        let text = format!("{end}; {}; SELECT '{echo}'", self.settings.restore);
+        let mut results = QueryResults::<MySql>::to(conn, text).await;
+        let last = results.rows.last().and_then(|row| row.text(0).ok());
+        if last == Some(echo) {
+            self.transaction = None;
+        } else {
+            results.error.get_or_insert_with(garbled);
+        }
+        results
+    }
 }
 
 /// The random number of an XA transaction, which its claims store as `claim_nonce`. Displays as its quoted name.
@@ -50,22 +97,24 @@ impl Sessions for MySql {
         statements: &Statements,
         pool: &MySqlPool,
     ) -> sqlx::Result<State> {
-        let baseline = Baseline::read(conn, statements).await?;
+        let settings = PoolSettings::read(conn, statements.flavor).await?;
         // The raw COMMIT below ends this transaction without telling the driver, which keeps counting it.
         begin_counted::<Self>(conn, "START TRANSACTION").await?;
         let process_list = statements.flavor.process_list();
+        let lock = format!("inbox_{:016x}", fastrand::u64(..));
         let client = format!(
-            "COMMIT; SELECT CONNECTION_ID(), (SELECT HOST FROM {process_list} WHERE ID = CONNECTION_ID())"
+            "COMMIT; {}; DO GET_LOCK('{lock}', 0); \
+             SELECT CONNECTION_ID(), (SELECT HOST FROM {process_list} WHERE ID = CONNECTION_ID())",
+            settings.restore
         );
         let client = one_row::<Self>(conn, client).await?;
         Ok(State {
             transaction: None,
             committing: None,
-            is_clean: false,
-            baseline,
+            settings,
             interrupt: Interrupt {
                 pool: pool.clone(),
-                lock: format!("inbox_{:016x}", fastrand::u64(..)),
+                lock,
                 client: (client.text(0)?, client.text(1)?),
                 process_list,
             },
@@ -78,36 +127,16 @@ impl Sessions for MySql {
         state: &mut State,
     ) -> sqlx::Result<()> {
         Self::roll_back(conn, statements, state).await?;
-        state.baseline.restore(conn, None).await?;
+        let (restore, lock) = (&state.settings.restore, &state.interrupt.lock);
+        run::<Self>(conn, format!("{restore}; DO RELEASE_LOCK('{lock}')")).await?;
         unwind_to::<Self>(conn, 0).await
     }
 
-    async fn clean_up(
-        conn: &mut MySqlConnection,
-        _statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<()> {
-        check_depth::<Self>(conn)?;
-        if !state.is_clean && state.transaction.is_none() {
-            state.baseline.restore(conn, None).await?;
-            state.is_clean = true;
-        }
-        Ok(())
-    }
-
     fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
-        let idle = seconds(options.idle_limit);
-        // The second timeout ends the statement of a process that has died. On MySQL it only applies to SELECT.
-        let limits = if statements.flavor.is_mariadb {
-            [
-                ("idle_transaction_timeout", idle),
-                ("max_statement_time", idle),
-            ]
-        } else {
-            [("wait_timeout", idle), ("max_execution_time", idle * 1000)]
-        };
+        // The statement timeout ends the statement of a process that has died.
         // LEAST does not work here. MySQL treats its result as a decimal, which these settings reject.
-        let limits = list(limits, |(name, limit)| {
+        let limits = list(statements.flavor.limits(), |(name, per_second)| {
+            let limit = seconds(options.idle_limit) * per_second;
             format!(
                 "{name} = IF(@@{name} > 0 AND @@{name} < {limit}, @@{name}, CAST({limit} AS UNSIGNED))"
             )
@@ -121,11 +150,11 @@ impl Sessions for MySql {
             Isolation::RepeatableRead => (Isolation::Serializable, ""),
             other => (other, ""),
         };
+        let [level, read_only] = statements.flavor.transaction_settings();
         format!(
-            "SET SESSION innodb_lock_wait_timeout = {wait}, {limits}{check_writes}; \
-             SET SESSION TRANSACTION ISOLATION LEVEL {level}, READ WRITE",
-            wait = seconds(options.claim_timeout),
-            level = isolation.as_sql(),
+            "SET SESSION innodb_lock_wait_timeout = {}, {limits}, {level} = '{}', {read_only} = 0{check_writes}",
+            seconds(options.claim_timeout),
+            isolation.as_sql().replace(' ', "-"),
         )
     }
 
@@ -135,32 +164,23 @@ impl Sessions for MySql {
         state: &mut State,
         begin: &str,
     ) -> sqlx::Result<()> {
-        check_depth::<Self>(conn)?;
-        let xid = *state.transaction.insert(Xid::new());
-        let lock = &state.interrupt.lock;
-        let begin = format!("DO GET_LOCK('{lock}', 0); {begin}; XA START {xid}");
-        if std::mem::take(&mut state.is_clean) {
-            run::<Self>(conn, begin).await
-        } else {
-            state.baseline.restore(conn, Some(&begin)).await
-        }
+        let begin = state.begin(conn, begin, Xid::new())?;
+        run::<Self>(conn, begin).await
     }
 
     async fn commit(
         conn: &mut MySqlConnection,
-        _statements: &Statements,
+        statements: &Statements,
         state: &mut State,
     ) -> sqlx::Result<()> {
         let xid = state.transaction.ok_or_else(garbled)?;
-        state.committing = Some(xid);
-        run::<Self>(conn, format!("XA END {xid}; XA COMMIT {xid} ONE PHASE")).await?;
-        state.transaction = None;
-        Ok(())
+        let results = state.commit(conn, statements, xid).await;
+        results.error.map_or(Ok(()), Err)
     }
 
     async fn roll_back(
         conn: &mut MySqlConnection,
-        statements: &Statements,
+        _statements: &Statements,
         state: &mut State,
     ) -> sqlx::Result<()> {
         unwind_to::<Self>(conn, 1).await?;
@@ -168,15 +188,14 @@ impl Sessions for MySql {
         let Some(xid) = state.transaction else {
             return Ok(());
         };
+        let roll_back = format!("XA ROLLBACK {xid}");
+        let both = format!("XA END {xid}; {roll_back}");
+        let mut error = state.end(conn, &both).await.error;
         // XA END fails after a deadlock or if it was already sent, and both are fine here.
-        match run::<Self>(conn, format!("XA END {xid}")).await {
-            Err(error) if number(&error).is_none() => return Err(error),
-            _ => {}
+        if error.as_ref().and_then(number).is_some() {
+            error = state.end(conn, &roll_back).await.error;
         }
-        run::<Self>(conn, format!("XA ROLLBACK {xid}")).await?;
-        state.transaction = None;
-        // Clean up now, so that if this session must be closed, the handler's failure is counted on another one.
-        Self::clean_up(conn, statements, state).await
+        error.map_or(Ok(()), Err)
     }
 
     fn interrupt(state: &State) -> Option<BoxFuture<'static, ()>> {

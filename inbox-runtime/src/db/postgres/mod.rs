@@ -40,6 +40,23 @@ impl Storage for Postgres {
     const COMMITS_ASYNCHRONOUSLY: bool = true;
     const MIGRATIONS: &[&str] = &FILES;
 
+    // The server does not list custom settings, so this tries every dotted name in the SQL that may set or read one.
+    const SESSION_STATE: &str = r#"
+        WITH texts (sql) AS (
+            SELECT $1::text
+            UNION ALL SELECT statement FROM pg_prepared_statements
+            UNION ALL SELECT prosrc FROM pg_proc WHERE prosrc ~* 'set_config|current_setting|set[[:space:]]'
+            UNION ALL SELECT concat(qual, ' ', with_check) FROM pg_policies
+        ), custom (name) AS (
+            SELECT lower((regexp_matches(replace(sql, '"', ''), '[[:alnum:]_]+(?:[.][[:alnum:]_]+)+', 'g'))[1])
+            FROM texts
+        )
+        SELECT concat(name, ' = ', current_setting(name, true)) FROM custom WHERE current_setting(name, true) <> ''
+        UNION SELECT concat(name, ' = ', setting) FROM pg_settings WHERE source = 'session' AND setting <> reset_val
+        UNION SELECT concat('role ', current_user)
+        UNION SELECT concat('temporary table ', relname) FROM pg_class WHERE relnamespace = pg_my_temp_schema()
+        UNION SELECT 'an advisory lock' FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"#;
+
     async fn migrate(conn: &mut PgConnection, tables: &Tables) -> Result<(), MigrationError> {
         let migrator = migrator::<Self>(FILES, tables);
         Ok(migrator.run_direct(None, conn, false).await?)

@@ -1,4 +1,4 @@
-//! Claims on SQLite. With a single writer there are no races, so the insert also returns the messages' history.
+//! Claims on SQLite. With a single writer there are no races, so the insert can also return the messages' history.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 use super::dialect::Statements;
 use super::session::State;
 use crate::db::claim::{
-    Claim, ClaimKey, ClaimOutcome, Claiming, Claims, ExistingClaim, read_history,
+    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, HistoryLookup,
+    read_history,
 };
 use crate::db::driver::{Query, Row};
 use crate::db::session::Sessions as _;
@@ -22,12 +23,12 @@ impl Claiming for Sqlite {
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
         Self::begin(conn, statements, state, claims.begin).await?;
-        let known_version = state.schema_version;
+        let (mark, known_version) = (ClaimMark::random(), state.schema_version);
         let mut won = HashMap::with_capacity(claims.claims.len());
         for chunk in chunks(claims.claims) {
-            for row in insert(statements, chunk).all(conn).await? {
-                won.insert(row.text(5)?, read_history(&row, row.text(4)?)?);
-                state.schema_version = row.optional_integer(6)?;
+            for row in insert(statements, chunk, mark).all(conn).await? {
+                won.insert(row.text(4)?, read_history(&row, mark)?);
+                state.schema_version = row.optional_integer(5)?;
             }
         }
         // After a schema change SQLite silently prepares statements again, but the driver keeps the old columns. It
@@ -62,23 +63,33 @@ impl Claiming for Sqlite {
             .collect())
     }
 
-    async fn committed_mark(
+    async fn committed_nonce(
         conn: &mut SqliteConnection,
         statements: &Statements,
         _state: &mut State,
         key: ClaimKey<'_>,
-        _awaited: Option<&str>,
-    ) -> sqlx::Result<Option<String>> {
-        let row = select(conn, &statements.sql.committed_mark, &[key])
+        _awaited: Option<ClaimMark>,
+    ) -> sqlx::Result<Option<i64>> {
+        let row = select(conn, &statements.sql.committed_nonce, &[key])
             .await?
             .pop();
-        row.map(|row| row.text(0)).transpose()
+        row.map(|row| row.integer(0)).transpose()
     }
 }
 
-fn insert<'a>(statements: &Statements, claims: &'a [Claim<'_>]) -> Query<'a, Sqlite> {
-    let rows = vec!["(?,?,?,?,?)"; claims.len()].join(",");
-    let insert = Query::new(statements.sql.claim.fill(&[("rows", &rows)]));
+fn insert<'a>(
+    statements: &Statements,
+    claims: &'a [Claim<'_>],
+    mark: ClaimMark,
+) -> Query<'a, Sqlite> {
+    let rows = vec!["(?,?,?,?,?,?)"; claims.len()].join(",");
+    let history = if claims.iter().all(|it| it.lookup == HistoryLookup::None) {
+        "0, 0, 0, 0".to_owned()
+    } else {
+        statements.sql.history.text()
+    };
+    let values = [("rows", rows.as_str()), ("history", history.as_str())];
+    let insert = Query::new(statements.sql.claim.fill(&values));
     claims.iter().fold(insert, |insert, claim| {
         insert
             .id(claim.key.message_id)
@@ -86,11 +97,12 @@ fn insert<'a>(statements: &Statements, claims: &'a [Claim<'_>]) -> Query<'a, Sql
             .text(claim.message_type.as_deref())
             .text(claim.correlation_id.as_deref())
             .bytes(claim.payload_hash.as_bytes())
+            .integer(mark.nonce)
     })
 }
 
 /// Runs a SELECT on the claims with these keys of one consumer, chunk by chunk.
-pub(super) async fn select(
+async fn select(
     conn: &mut SqliteConnection,
     template: &Template,
     keys: &[ClaimKey<'_>],

@@ -1,13 +1,13 @@
-//! The fence on SQLite checks that the claims exist, and that the savepoint from BEGIN still does.
+//! The fence on SQLite runs no statement. A handler cannot commit, and the rollback hook notices every other end of the
+//! transaction.
 
 use inbox_core::__private::{Backend as _, ErrorClass};
-use sqlx::{Sqlite, SqliteConnection};
+use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
-use super::claim::select;
 use super::dialect::Statements;
 use super::errors::{ERROR, READONLY, is_from_commit_hook, is_known_rollback, result_code};
-use super::session::{FENCE, State};
-use crate::db::claim::{ClaimKey, Claims, NextClaimed};
+use super::session::State;
+use crate::db::claim::{Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
 use crate::db::driver::{run, uneven_depth};
 use crate::db::session::Sessions as _;
@@ -23,7 +23,7 @@ impl Committing for Sqlite {
         _next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         state.sent_commit = false;
-        if let Err(outcome) = fence(conn, statements, done.keys).await {
+        if let Err(outcome) = fence(conn, state).await {
             return (outcome, None);
         }
         match StoredRows::<Self>::new(conn, statements)
@@ -44,7 +44,10 @@ impl Committing for Sqlite {
         }
         state.sent_commit = true;
         let outcome = match Self::commit(conn, statements, state).await {
-            Ok(()) => CommitOutcome::Committed,
+            Ok(()) if !state.is_rolled_back() => CommitOutcome::Committed,
+            // A statement that the handler abandoned has ended the transaction since the fence.
+            Ok(()) => CommitOutcome::Gone,
+            Err(error) if result_code(&error) == Some(ERROR) => CommitOutcome::Gone,
             // A reader is blocking the file, which is not the message's fault.
             Err(error) if Self::classify(&error) == ErrorClass::Transient => {
                 CommitOutcome::Failed(error)
@@ -57,11 +60,11 @@ impl Committing for Sqlite {
 
     async fn fence_dry_run(
         conn: &mut SqliteConnection,
-        statements: &Statements,
+        _statements: &Statements,
         state: &mut State,
-        done: &CommitRequest<'_>,
+        _done: &CommitRequest<'_>,
     ) -> Result<(), CommitOutcome> {
-        fence(conn, statements, done.keys).await?;
+        fence(conn, state).await?;
         // Only a COMMIT checks deferred foreign keys. If they hold, the commit hook turns it into a rollback.
         state.set_hooks(conn).await.map_err(CommitOutcome::Failed)?;
         match run::<Self>(conn, "COMMIT").await {
@@ -74,33 +77,20 @@ impl Committing for Sqlite {
     }
 
     fn may_have_committed(state: &State) -> bool {
-        state.sent_commit
+        // The COMMIT may still be queued behind a statement that the handler abandoned. Then it must never succeed.
+        state.sent_commit && !state.revoke_commit()
     }
 }
 
-async fn fence(
-    conn: &mut SqliteConnection,
-    statements: &Statements,
-    keys: &[ClaimKey<'_>],
-) -> Result<(), CommitOutcome> {
-    let counts = select(conn, &statements.sql.fence, keys).await;
-    let count: usize = counts
-        .and_then(|rows| rows.iter().map(|row| row.integer::<usize>(0)).sum())
-        .map_err(CommitOutcome::Unproven)?;
-    if count != keys.len() {
+async fn fence(conn: &mut SqliteConnection, state: &State) -> Result<(), CommitOutcome> {
+    // The rollback of a dropped savepoint may still be in flight.
+    if uneven_depth::<Sqlite>(conn).is_some() {
+        conn.ping().await.map_err(CommitOutcome::Unproven)?;
+    }
+    if state.is_rolled_back() {
         return Err(CommitOutcome::Gone);
     }
-    // Check this only after a response. Until then, the rollback of a dropped savepoint may be in flight.
-    if let Some(depth) = uneven_depth::<Sqlite>(conn) {
-        return Err(CommitOutcome::Uneven(depth));
-    }
-    // After a rollback, the claims that were counted may be those of another process.
-    let released = run::<Sqlite>(conn, format!("RELEASE {FENCE}")).await;
-    released.map_err(|error| match result_code(&error) {
-        // "no such savepoint"
-        Some(ERROR) => CommitOutcome::Gone,
-        _ => CommitOutcome::Unproven(error),
-    })
+    uneven_depth::<Sqlite>(conn).map_or(Ok(()), |depth| Err(CommitOutcome::Uneven(depth)))
 }
 
 /// Classifies the failure of a statement between the fence and COMMIT.

@@ -17,7 +17,7 @@ pub(super) const SQL_FILES: &str = sql_files!("sqlite");
 templates! {
     /// The statements that are specific to SQLite.
     SqliteSql {
-        claim, existing, fence, committed_mark,
+        claim, history, existing, committed_nonce,
     }
 }
 
@@ -29,6 +29,8 @@ pub(crate) struct Statements {
     pub(super) shared_sql: SharedSql,
     pub(super) rowwise_sql: RowwiseSql,
     pub(super) claim_timeout: Duration,
+    /// The pool's `PRAGMA synchronous`.
+    pub(super) synchronous: i64,
 }
 
 impl Dialect for Sqlite {

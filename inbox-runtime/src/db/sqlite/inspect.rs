@@ -38,7 +38,10 @@ pub(super) async fn inspect(
             ));
     }
     findings.extend(check_tables::<Sqlite>(conn, tables, "main").await?);
-    check_settings(conn, &mut findings).await?;
+    let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous")
+        .fetch_one(&mut *conn)
+        .await?;
+    check_settings(conn, synchronous, &mut findings).await?;
     let names = TableNames::new::<Sqlite>(tables, "main");
     // RETURNING can refer to the new row only by the unqualified table name.
     let new_claim = names.processed.split_once('.').map_or("", |(_, name)| name);
@@ -51,6 +54,7 @@ pub(super) async fn inspect(
             rowwise_sql: RowwiseSql::load(&files)?,
             tables: names,
             claim_timeout: options.claim_timeout,
+            synchronous,
         },
         max_payload: (SQLITE_MAX_LENGTH - STATEMENT_OVERHEAD, "the largest row"),
     })
@@ -58,6 +62,7 @@ pub(super) async fn inspect(
 
 async fn check_settings(
     conn: &mut SqliteConnection,
+    synchronous: i64,
     findings: &mut Vec<Finding>,
 ) -> sqlx::Result<()> {
     let journal: String = sqlx::query_scalar("PRAGMA journal_mode")
@@ -81,9 +86,6 @@ async fn check_settings(
             "locking_mode = exclusive: one connection would lock all others out of the file; set it to normal",
             ));
     }
-    let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous")
-        .fetch_one(&mut *conn)
-        .await?;
     if synchronous < 2 {
         let name = if synchronous == 1 { "NORMAL" } else { "OFF" };
         findings.push(Finding::warning(format!(

@@ -1,6 +1,5 @@
 //! SQLite, with a single writer and a commit hook that lets only the inbox commit.
 
-mod baseline;
 mod claim;
 mod commit;
 mod dialect;
@@ -27,6 +26,14 @@ impl Storage for Sqlite {
     const ISOLATION_LEVELS: &[Isolation] = &[Isolation::ReadCommitted];
 
     const MIGRATIONS: &[&str] = &FILES;
+
+    const SESSION_STATE: &str = "
+        SELECT 'temporary ' || type || ' ' || name FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*'
+        UNION ALL SELECT 'database ' || name FROM pragma_database_list WHERE name <> 'temp'
+        UNION ALL SELECT 'query_only' FROM pragma_query_only WHERE query_only
+        UNION ALL SELECT 'recursive_triggers' FROM pragma_recursive_triggers WHERE recursive_triggers
+        UNION ALL SELECT 'ignore_check_constraints' FROM pragma_ignore_check_constraints WHERE ignore_check_constraints
+        UNION ALL SELECT 'locking_mode = exclusive' FROM pragma_locking_mode WHERE locking_mode = 'exclusive'";
 
     async fn migrate(conn: &mut SqliteConnection, tables: &Tables) -> Result<(), MigrationError> {
         if let Some(schema) = tables.schema_name() {

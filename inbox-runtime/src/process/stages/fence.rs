@@ -115,7 +115,7 @@ impl<'a> Fence<'a> {
             CommitOutcome::Failed(error) => Failure::new(FailureKind::Infrastructure, error),
             _ => Failure::bug(
                 "the handler ended the inbox transaction itself (COMMIT, ROLLBACK, PREPARE TRANSACTION, or a \
-                 statement that implies one), or removed or changed its claim; leave both to the inbox",
+                 statement that implies one); leave that to the inbox",
             ),
         }
     }
