@@ -1,10 +1,12 @@
 //! The test kit's queries on its own tables: finding unfinished work, reading outcomes and advancing time.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use inbox_core::{TableKind, Tables};
 
 use super::claim::ClaimKey;
+use super::database::InboxDatabase;
 use super::dialect::{Dialect, age, list};
 use super::driver::{Query, one_row, run};
 use super::tables::TableNames;
@@ -143,6 +145,20 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             run::<Db>(self.conn, update).await?;
         }
         Ok(())
+    }
+}
+
+impl<Db: InboxDatabase> TestRows<'_, Db> {
+    /// Describes the connection's settings, temporary tables and locks. `statements` is the SQL that handlers have run.
+    pub(crate) async fn session_state(
+        &mut self,
+        statements: &str,
+    ) -> sqlx::Result<BTreeSet<String>> {
+        let select = Query::<Db>::new(Db::SESSION_STATE).text(statements);
+        let rows = select.uncached().all(self.conn).await?;
+        rows.iter()
+            .filter_map(|row| row.optional_text(0).transpose())
+            .collect()
     }
 }
 

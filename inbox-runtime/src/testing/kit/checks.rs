@@ -104,12 +104,13 @@ where
     Message: FnMut(i64) -> Envelope,
     Effect: AsyncFnMut() -> sqlx::Result<i64>,
 {
-    /// Runs all four checks.
+    /// Runs all five checks.
     pub async fn all(&mut self) {
         self.duplicate().await;
         self.two_copies_at_once().await;
         self.crash_at_each_fail_point().await;
         self.swallowed_errors().await;
+        self.leaked_session_state().await;
     }
 
     /// Checks that a second delivery of a message has no effect.
@@ -188,7 +189,7 @@ where
                 assert!(
                     passed > 0,
                     "no statement could be made to fail, so nothing was checked\n\
-                     help: run statements on `&mut *tx`, or call the other three checks individually"
+                     help: run statements on `&mut *tx`, or call the other checks individually"
                 );
                 return;
             };
@@ -200,6 +201,21 @@ where
             let what = format!("that failed once at `{statement}`");
             self.expect(&process, &trial, &baseline, &what).await;
         }
+    }
+
+    /// Checks that a handler leaves no state on its connection, where other messages and your application would see it.
+    ///
+    /// This detects settings, such as `SET app.tenant` without `LOCAL`, temporary tables and session locks. See
+    /// [Session state](crate::guide::databases#session-state).
+    pub async fn leaked_session_state(&mut self) {
+        let (process, _) = self.begin().await;
+        let leaked = process.leaked_state().await;
+        assert!(
+            leaked.is_empty(),
+            "a handler changed its connection beyond its transaction: {leaked:?}\n\
+             help: undo the change before the handler returns; on PostgreSQL, use `SET LOCAL`, `set_config(.., true)`, \
+             `ON COMMIT DROP` or `pg_advisory_xact_lock`"
+        );
     }
 
     async fn process(&self) -> Process<Db> {

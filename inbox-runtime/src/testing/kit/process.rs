@@ -1,5 +1,6 @@
 //! A running inbox with its own thread and runtime. Dropping the runtime simulates a crash.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -76,6 +77,8 @@ impl<Db: InboxDatabase> Process<Db> {
                 .map(|receiver| receiver.route.clone());
             drop(started.send(Ok((Arc::clone(&inbox.dispatcher), Vec::from_iter(routes)))));
             inbox.run_until(std::future::pending()).await;
+            // The pool's connections need this runtime after the shutdown too.
+            std::future::pending::<()>().await;
         };
         let end = CancellationToken::new();
         let running = end.clone().run_until_cancelled_owned(running.boxed());
@@ -118,6 +121,25 @@ impl<Db: InboxDatabase> Process<Db> {
                 .await,
         );
         next
+    }
+
+    /// Shuts this process down, and returns the state in which its connections differ from a new one.
+    pub(super) async fn leaked_state(self) -> BTreeSet<String> {
+        let (pool, mut time_limit) = (&self.cx.pool, TimeLimit::new(TIME_LIMIT));
+        self.cx.stop.cancel();
+        while pool.num_idle() < pool.size() as usize {
+            assert!(time_limit.has_time_left(), "the inbox does not shut down");
+            tokio::time::sleep(TICK).await;
+        }
+        let (statements, mut states) = (self.fault.statements().join(" "), Vec::new());
+        // The last round finds the pool empty, and opens a new connection.
+        for _ in 0..=pool.size() {
+            let mut conn = or_panic(pool.acquire().await).detach();
+            let mut rows = TestRows::<Db>::new(&mut conn, self.cx.session_config.statements());
+            states.push(or_panic(rows.session_state(&statements).await));
+        }
+        let new = states.pop().unwrap_or_default();
+        states.iter().flat_map(|used| used ^ &new).collect()
     }
 
     /// Returns the route of the named source, or else of the only source with a handler for the message.

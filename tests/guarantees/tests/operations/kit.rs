@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use inbox_guarantees::script::ScriptDatabase as _;
 use inbox_guarantees::{EventLog, OrderPlaced, Sandbox, TestDatabase, on_each_database, order};
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::handler::HandlerFn;
@@ -45,6 +46,43 @@ async fn check_all<Db: TestDatabase>(
 
 fn typed(id: &str, message_type: &str) -> Envelope {
     order(id).message_type(message_type)
+}
+
+#[derive(Clone)]
+struct Sql(&'static str);
+
+trait Leaking {
+    /// SQL for a handler, and the leak that the kit should report, if any.
+    const CASES: &[(&str, Option<&str>)];
+}
+
+#[rustfmt::skip]
+impl Leaking for sqlx::Postgres {
+    const CASES: &[(&str, Option<&str>)] = &[
+        ("SET app.tenant = 'ada'", Some("app.tenant = ada")),
+        ("SELECT set_config('app.tenant', 'ada', false)", Some("app.tenant = ada")),
+        ("SET search_path = public", Some("search_path = public")),
+        ("CREATE TEMP TABLE scratch ()", Some("temporary table scratch")),
+        ("SELECT pg_advisory_lock(7)", Some("advisory lock")),
+        ("SET LOCAL app.tenant = 'ada'; SET search_path = public; RESET search_path; \
+          CREATE TEMP TABLE scratch () ON COMMIT DROP; SELECT pg_advisory_xact_lock(8)", None),
+    ];
+}
+
+impl Leaking for sqlx::MySql {
+    const CASES: &[(&str, Option<&str>)] = &[
+        ("SET time_zone = '+05:00'", Some("time_zone = +05:00")),
+        ("USE information_schema", Some("information_schema")),
+        ("SET @tenant = 'ada'; SET @tenant = NULL", None),
+    ];
+}
+
+impl Leaking for sqlx::Sqlite {
+    const CASES: &[(&str, Option<&str>)] = &[
+        ("PRAGMA recursive_triggers = ON", Some("recursive_triggers")),
+        ("CREATE TEMP TABLE scratch (id)", Some("table scratch")),
+        ("CREATE TEMP TABLE scratch (id); DROP TABLE scratch", None),
+    ];
 }
 
 on_each_database! {
@@ -152,6 +190,27 @@ on_each_database! {
         let (sandbox, calls) = (Db::fresh(2).await, Calls::default());
         let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || sandbox.ledger_total().await)).await;
         assert!(found.contains("returned Ok although this statement failed: UPDATE accounts SET balance = 7"), "{found}");
+    }
+
+    #[inbox_handler(consumer = "billing")]
+    async fn runs_sql(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(sql): State<Sql>) -> sqlx::Result<()> {
+        Db::bill(tx, &order, id.as_str()).await?;
+        Db::ask(tx, sql.0).await.map(drop)
+    }
+
+    #[tokio::test]
+    async fn session_state_is_reported_only_if_it_outlasts_the_transaction() {
+        let sandbox = Db::fresh(2).await;
+        for &(sql, leak) in Db::CASES {
+            let inbox = TestInbox::start(&sandbox.pool, |inbox| inbox.register(runs_sql::handler()).state(Sql(sql))).await;
+            let mut checks = inbox.checks(|n| order(&format!("m-{n}")), async || Ok(sandbox.ledger_total().await));
+            if let Some(leak) = leak {
+                let found = panic_of(checks.leaked_session_state()).await;
+                assert!(found.contains(leak), "{sql}: {found}");
+            } else {
+                checks.leaked_session_state().await;
+            }
+        }
     }
 
     mod slow {
