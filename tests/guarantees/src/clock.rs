@@ -44,7 +44,7 @@ impl SettableClock for Postgres {
     }
 }
 
-/// Workers reset their sessions, so only the purge and the leases see the fake clock.
+/// Workers reset `timestamp`, so only the purge and the leases see the fake clock.
 impl SettableClock for MySql {
     fn seeing_the_clock() -> PoolOptions<Self> {
         // Zero selects the server's real time.

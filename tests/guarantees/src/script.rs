@@ -259,6 +259,12 @@ impl Stage {
         all_acked(&self.broker).await;
     }
 
+    /// Like [`deliver`](Self::deliver), but marks the message as redelivered.
+    pub async fn redeliver(&self, id: &str) {
+        self.broker.publish_redelivered("orders", order(id));
+        all_acked(&self.broker).await;
+    }
+
     /// Returns how often a message was acked.
     #[must_use]
     pub fn acks(&self, id: &str) -> usize {

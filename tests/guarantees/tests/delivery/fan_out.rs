@@ -272,8 +272,8 @@ on_each_database! {
         }
         healed.0.store(true, Ordering::SeqCst);
         all_acked(&broker).await;
-        // One more copy, after all consumers have finished.
-        broker.publish("orders", order("m-1"));
+        // One more redelivery, after all consumers have finished.
+        broker.publish_redelivered("orders", order("m-1"));
         all_acked(&broker).await;
         running.stop().await;
         assert_eq!(rejections.0.load(Ordering::SeqCst), 1);

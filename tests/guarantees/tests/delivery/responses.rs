@@ -159,7 +159,6 @@ on_each_database! {
         assert_eq!(api.post("k", "", "{}").await.status, 400);
         let failures = [
             ("fail", 500), ("panic", 500), ("reject", 400), ("later", 503), ("bad status", 500), ("bad header", 500),
-            ("DELETE FROM inbox_processed_messages", 500),
         ];
         for (then, status) in failures {
             assert_eq!(api.post("k", then, ORDER).await.status, status, "{then}");

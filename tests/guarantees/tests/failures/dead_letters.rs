@@ -144,19 +144,21 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_second_copy_of_a_dead_message_adds_no_entry_and_does_not_run_the_handler() {
+    async fn a_redelivery_of_a_dead_message_adds_no_entry_and_does_not_run_the_handler() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
         let inbox = build(&sandbox.pool, &broker, &entered).serve(fail::handler());
         let running = Running::start(inbox.build().await.unwrap());
-        for _ in 0..3 {
-            broker.publish("orders", order("m-1"));
+        broker.publish("orders", order("m-1"));
+        all_acked(&broker).await;
+        for _ in 0..2 {
+            broker.publish_redelivered("orders", order("m-1"));
             all_acked(&broker).await;
         }
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-        assert_eq!(entered.count(), 2, "max_attempts runs, and none for the copies");
+        assert_eq!(entered.count(), 2, "max_attempts runs, and none for the redeliveries");
         assert_eq!(sandbox.claims_total().await, 0);
         assert_eq!(sandbox.ledger_total().await, 0);
     }
@@ -203,7 +205,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_different_message_with_the_id_of_an_open_dead_letter_is_stored_separately_and_not_run() {
+    async fn a_different_redelivery_with_the_id_of_an_open_dead_letter_is_stored_separately_and_not_run() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
@@ -212,7 +214,7 @@ on_each_database! {
         broker.publish("orders", Envelope::new("no order").id("m-1").message_type("OrderPlaced"));
         all_acked(&broker).await;
         for _ in 0..2 {
-            broker.publish("orders", order("m-1"));
+            broker.publish_redelivered("orders", order("m-1"));
             all_acked(&broker).await;
         }
         running.stop().await;
@@ -236,7 +238,7 @@ on_each_database! {
         // Simulates another process that recorded many failures after this one succeeded.
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-1', 'billing', 99, 'x')";
         Db::run(&sandbox.pool, sql).await;
-        broker.publish("orders", order("m-1"));
+        broker.publish_redelivered("orders", order("m-1"));
         all_acked(&broker).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
@@ -254,7 +256,7 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-1', 'billing', 2, 'x')";
         Db::run(&sandbox.pool, sql).await;
-        broker.publish("orders", order("m-1"));
+        broker.publish_redelivered("orders", order("m-1"));
         all_acked(&broker).await;
         running.stop().await;
         assert_eq!(entered.count(), 0);

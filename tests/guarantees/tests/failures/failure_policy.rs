@@ -14,7 +14,7 @@ use inbox_guarantees::{
     order, workers,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, DeadLetters, Filter};
+use inbox_runtime::admin::{Admin, DeadLetters, Filter, ReplayOutcome};
 use inbox_runtime::brokers::{LostAck, MemoryBroker};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::Condition;
@@ -124,7 +124,7 @@ on_each_database! {
         broker.publish("orders", order("m-1"));
         eventually("parked", || async { parked(&sandbox).await == 1 }).await;
         all_acked(&broker).await;
-        broker.publish("orders", other("m-1", 7));
+        broker.publish_redelivered("orders", other("m-1", 7));
         all_acked(&broker).await;
         eventually("the second try", || async { sandbox.ledger_rows("m-1").await == 1 }).await;
         eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
@@ -133,13 +133,32 @@ on_each_database! {
         assert_eq!(sandbox.dead_letters().await, ["collision"], "the other message is gone without a trace");
     }
 
+    /// A first delivery reads no history, so a copy runs although its original is a dead letter.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_producers_copy_of_a_dead_letter_has_at_most_one_effect_and_adds_no_entry() {
+        let sandbox = Db::fresh(6).await;
+        let fails = vec![Step::Fail("not today")];
+        let script = Script::default().first("m-1", [fails.clone(), fails, Vec::new()]);
+        let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
+        for effects in [0, 0, 1, 1] {
+            stage.deliver("m-1").await;
+            assert_eq!(sandbox.ledger_rows("m-1").await, effects);
+            assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
+        }
+        let letters = letters(&sandbox).await;
+        let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
+        assert_eq!(letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+        stage.stop().await;
+        sandbox.assert_stored_once("m-1").await;
+    }
+
     #[inbox_handler(consumer = "billing", on = "Refunded")]
     async fn refund_only(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         Ok(())
     }
 
     /// A parked message is dead-lettered if its consumer no longer handles its type. Like any dead letter, it then
-    /// blocks its id, which matters for copies from the broker, replays and discards.
+    /// blocks its id, which matters for redeliveries, replays and discards.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_parked_message_dead_lettered_for_lack_of_a_handler_blocks_its_id() {
         let sandbox = Db::fresh(6).await;
@@ -164,7 +183,7 @@ on_each_database! {
         })
         .await;
         for id in ["m-1", "m-2", "m-1"] {
-            stage.deliver(id).await;
+            stage.redeliver(id).await;
         }
         assert_eq!(stage.script.runs("m-1"), 0, "it ran although its dead letter is open");
         assert_eq!(sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await, 0);
@@ -641,7 +660,15 @@ on_each_database! {
             };
             for round in 0..3 {
                 for number in 0..MANY {
-                    broker.publish_copies("orders", order(&format!("m-{number}")), 1 + u32::from(number % 3 == 0));
+                    // A producer's copy could be processed while the original is a dead letter.
+                    let message = order(&format!("m-{number}"));
+                    if number % 3 == 0 {
+                        broker.publish_redelivered("orders", message.clone());
+                    } else if round == 0 {
+                        broker.publish("orders", message);
+                        continue;
+                    }
+                    broker.publish_redelivered("orders", message);
                 }
                 tokio::time::sleep(Duration::from_secs(4)).await;
                 if round == 1 { broker.disconnect("orders"); }
@@ -983,7 +1010,7 @@ impl Refusing for sqlx::Sqlite {
         SELECT RAISE(ABORT, 'not now'); END";
 }
 
-/// An open dead letter also blocks its id in a shared transaction, even if no attempts are recorded.
+/// An open dead letter blocks a redelivery among messages that share a transaction, even if no attempts are recorded.
 async fn blocked_without_a_count<H: Handler>(handler: H, again: H)
 where
     H::Db: ScriptDatabase + TestDatabase,
@@ -996,7 +1023,8 @@ where
     // Simulates a purge of the attempts.
     H::Db::run(&sandbox.pool, "DELETE FROM inbox_attempts").await;
     let broker = MemoryBroker::new();
-    for number in 1..6 {
+    broker.publish_redelivered("orders", order("m-1"));
+    for number in 2..6 {
         broker.publish("orders", order(&format!("m-{number}")));
     }
     let inbox = Inbox::builder(sandbox.pool.clone())
@@ -1020,7 +1048,7 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_postgres() {
+async fn a_dead_letter_without_a_count_blocks_a_redelivery_on_postgres() {
     blocked_without_a_count(
         postgres::charge_once::handler(),
         postgres::charge_once::handler(),
@@ -1029,12 +1057,12 @@ async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_mysql() {
+async fn a_dead_letter_without_a_count_blocks_a_redelivery_on_mysql() {
     blocked_without_a_count(mysql::charge_once::handler(), mysql::charge_once::handler()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_letter_without_a_count_blocks_its_id_in_a_shared_transaction_on_sqlite() {
+async fn a_dead_letter_without_a_count_blocks_a_redelivery_on_sqlite() {
     blocked_without_a_count(
         sqlite::charge_once::handler(),
         sqlite::charge_once::handler(),
@@ -1154,7 +1182,7 @@ where
     H::Db::end(keeping).await;
     discarding.await.unwrap().unwrap();
     assert_eq!(sandbox.dead_letters().await, ["blocked"]);
-    stage.deliver("m-1").await;
+    stage.redeliver("m-1").await;
     let (ledger, dead) = (
         sandbox.ledger_rows("m-1").await,
         sandbox.dead_letters().await,

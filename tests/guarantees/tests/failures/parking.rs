@@ -208,7 +208,31 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_copy_of_a_parked_message_does_not_run_and_is_acked() {
+    async fn a_producers_copy_of_a_parked_message_has_at_most_one_effect() {
+        let sandbox = Db::fresh(5).await;
+        let broker = MemoryBroker::new();
+        let fails = vec![Step::Fail("not today")];
+        let script = Script::default().first("m-1", [fails.clone(), fails, Vec::new()]);
+        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
+            builder.retry(parks_at_once().first_delay(LONG).max_delay(LONG))
+        })
+        .await;
+        for effects in [0, 0, 1, 1] {
+            broker.publish("orders", order("m-1"));
+            all_acked(&broker).await;
+            assert_eq!((sandbox.ledger_rows("m-1").await, parked(&sandbox).await), (effects, 1));
+        }
+        // The parked original is now a duplicate.
+        Db::run(&sandbox.pool, "UPDATE inbox_messages SET next_attempt_at = stored_at").await;
+        nothing_waits(&sandbox).await;
+        running.stop().await;
+        assert_eq!(script.runs("m-1"), 3);
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
+        sandbox.assert_stored_once("m-1").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_redelivery_of_a_parked_message_does_not_run_and_is_acked() {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
@@ -219,9 +243,9 @@ on_each_database! {
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
         let runs = script.runs("m-1");
-        broker.publish("orders", order("m-1"));
+        broker.publish_redelivered("orders", order("m-1"));
         all_acked(&broker).await;
-        assert_eq!(script.runs("m-1"), runs, "the copy ran");
+        assert_eq!(script.runs("m-1"), runs, "the redelivery ran");
         assert_eq!(parked(&sandbox).await, 1);
         nothing_waits(&sandbox).await;
         sandbox.assert_stored_once("m-1").await;

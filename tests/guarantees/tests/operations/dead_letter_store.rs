@@ -575,8 +575,8 @@ on_each_database! {
             .source("orders", broker.queue("orders"))
             .serve(charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-1"));
-        broker.publish("orders", order("m-2"));
+        broker.publish_redelivered("orders", order("m-1"));
+        broker.publish_redelivered("orders", order("m-2"));
         all_acked(&broker).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;

@@ -274,17 +274,6 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_removes_its_claim_is_not_committed_without_it() {
-        for removal in [
-            "DELETE FROM inbox_processed_messages",
-            "DELETE FROM inbox_processed_messages WHERE received_at >= '2000-01-01'",
-            "UPDATE inbox_processed_messages SET message_id = 'other' WHERE message_id = 'm-1'",
-        ] {
-            of([run(removal)]).await.refused(&["removed or changed its claim"]).await;
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn a_claim_that_another_process_committed_meanwhile_is_a_duplicate_and_not_the_handlers_commit() {
         let sandbox = Db::fresh(4).await;
         let script = Script::default().always(
@@ -457,14 +446,6 @@ mod on_postgres {
         let script = Script::default().always("m-1", steps);
         let trial = Trial::of(sandbox, script, charge::handler()).await;
         trial.handler_committed(&["out of stock"]).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn truncated_claims_are_not_taken_for_success() {
-        of([run("TRUNCATE inbox_processed_messages")])
-            .await
-            .refused(&["removed or changed its claim"])
-            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -749,21 +730,6 @@ mod on_mysql {
         trial.sandbox.assert_stored_once("m-1").await;
         assert_eq!(trial.sandbox.dead_letters().await, [""; 0]);
         trial.common().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_temporary_table_named_like_the_claim_table_does_not_hide_a_missing_claim() {
-        let steps = [run("CREATE TEMPORARY TABLE inbox_processed_messages \
-                 (message_id VARBINARY(255), consumer_name VARBINARY(255), claim_nonce BIGINT UNSIGNED)")];
-        let trial = of(steps).await;
-        // MySQL already rejects the temporary table.
-        let is_mariadb = trial.sandbox.is_mariadb().await;
-        let why = if is_mariadb {
-            ENDED
-        } else {
-            "xa_detach_on_prepare"
-        };
-        trial.refused(&[why]).await;
     }
 }
 

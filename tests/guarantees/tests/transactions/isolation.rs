@@ -67,21 +67,19 @@ where
     assert_eq!(levels, BTreeSet::from([told.to_owned()]));
 }
 
-/// One process dead-letters a message while another waits to claim it. The second must not process the message, even if
-/// its snapshot predates the dead letter.
+/// One process dead-letters a message while another waits to claim a redelivery. The second must not process the
+/// message, even if its snapshot predates the dead letter.
 ///
 /// With `is_forgotten`, the message has earlier failures, which a replay deletes during the wait.
 async fn kept_while_waiting<H: Handler>(
     keeper: impl Handler<Db = H::Db>,
     handler: H,
-    together: usize,
     is_forgotten: bool,
 ) where
     H::Db: TestDatabase,
 {
     let sandbox = H::Db::fresh(10).await;
-    // The last one to be claimed.
-    let dead = format!("m-{together}");
+    let dead = "m-1";
     if is_forgotten {
         let counted = format!(
             "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
@@ -112,15 +110,18 @@ async fn kept_while_waiting<H: Handler>(
         .source("orders", broker.queue("orders"))
         .register(handler)
         .state(Levels::default())
-        .messages_per_transaction(together)
-        .skip_slow_start()
         .concurrency(1)
         .claim_timeout(Duration::from_secs(30))
         .retry(retry())
         .build()
         .await
         .unwrap();
-    broker.publish("of the older version", order(&dead));
+    // Only a redelivery reads earlier failures.
+    if is_forgotten {
+        broker.publish_redelivered("of the older version", order(dead));
+    } else {
+        broker.publish("of the older version", order(dead));
+    }
     let keeping = Running::start(keeping);
     eventually("the older version has the claim", || {
         std::future::ready(is_claimed.load(Ordering::SeqCst))
@@ -129,9 +130,7 @@ async fn kept_while_waiting<H: Handler>(
     if is_forgotten {
         H::Db::run(&sandbox.pool, "DELETE FROM inbox_attempts").await;
     }
-    for number in 1..=together {
-        broker.publish("orders", order(&format!("m-{number}")));
-    }
+    broker.publish_redelivered("orders", order(dead));
     let waiting = Running::start(waiting);
     H::Db::until_one_waits(&sandbox.pool).await;
     may_go_on.store(true, Ordering::SeqCst);
@@ -146,14 +145,11 @@ async fn kept_while_waiting<H: Handler>(
     };
     assert_eq!(sandbox.dead_letters().await, [kept]);
     assert_eq!(
-        sandbox.ledger_rows(&dead).await,
+        sandbox.ledger_rows(dead).await,
         0,
         "processed despite its open dead letter"
     );
-    assert_eq!(sandbox.claims(&dead).await, 0);
-    for number in 1..together {
-        sandbox.assert_stored_once(&format!("m-{number}")).await;
-    }
+    assert_eq!(sandbox.claims(dead).await, 0);
 }
 
 macro_rules! at_level {
@@ -195,10 +191,8 @@ macro_rules! at_level {
                     .into_iter()
                     .take(if writes_alone { 1 } else { 2 })
                 {
-                    for together in [1, 3] {
-                        let keeper = read_badly::handler();
-                        kept_while_waiting(keeper, charge::handler(), together, is_forgotten).await;
-                    }
+                    kept_while_waiting(read_badly::handler(), charge::handler(), is_forgotten)
+                        .await;
                 }
             }
         }

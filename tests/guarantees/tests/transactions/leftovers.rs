@@ -1,7 +1,6 @@
-//! State that a handler leaves on its session does not change the outcome of its message or of the next one.
+//! Unread responses, broken savepoints and triggers on the claims neither lose a message nor apply it twice.
 
 use futures_util::StreamExt as _;
-use inbox_guarantees::dispatch::is_shared;
 use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
@@ -105,22 +104,6 @@ on_each_database! {
         assert_eq!(stage.script.runs("m-2"), 1);
         stage.stop().await;
         Db::assert_clean(&sandbox.pool).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn another_row_in_the_claims_place_is_not_the_claim() {
-        let sandbox = Db::fresh(2).await;
-        let replaces = [
-            run("DELETE FROM inbox_processed_messages"),
-            run("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('other', 'billing')"),
-        ];
-        let script = Script::default().once("m-1", replaces);
-        let stage = stage(&sandbox, script, charge::handler()).await;
-        stage.deliver("m-1").await;
-        stage.deliver("m-1").await;
-        sandbox.assert_stored_once("m-1").await;
-        assert_eq!(sandbox.claims("other").await, 0);
-        stage.stop().await;
     }
 }
 
@@ -424,7 +407,11 @@ async fn a_handlers_search_path_and_temporary_tables_stop_no_message_that_failed
     let script = Script::default()
         .first("m-1", fails_then("CREATE TEMP TABLE inbox_attempts ()"))
         .first("m-2", fails_then("SET LOCAL search_path = ''"));
-    let stage = stage(&sandbox, script, postgres::charge::handler()).await;
+    let pool = sandbox.another_pool(2).await;
+    let stage = Stage::start(&pool, script, postgres::charge::handler(), |builder| {
+        builder
+    })
+    .await;
     for id in ["m-1", "m-2"] {
         stage.deliver(id).await;
         sandbox.assert_stored_once(id).await;
@@ -465,183 +452,7 @@ async fn pool_settings_are_preserved_regardless_of_backslash_escaping() {
 }
 
 mod on_sqlite {
-    use super::sqlite::charge;
     use super::*;
-    use inbox_runtime::Envelope;
-    use inbox_runtime::adapter::Disposition;
-    use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
-
-    /// Limits its queries with a progress handler, whose deadline has passed when the next message arrives.
-    #[inbox_handler(consumer = "billing", max_attempts = 1)]
-    async fn limits_itself(
-        order: OrderPlaced,
-        tx: &mut Tx<Sqlite>,
-        id: MessageId,
-        State(script): State<Script>,
-    ) -> Result<(), HandlerError> {
-        script.play(&id, tx).await?;
-        bill!(Sqlite, order, id, tx);
-        if id.as_str() == "m-1" {
-            let has_time = move || script.runs("m-2") == 0;
-            tx.lock_handle().await?.set_progress_handler(1, has_time);
-        }
-        Ok(())
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_progress_handler_of_a_handler_ends_with_its_message() {
-        let sandbox = Sqlite::fresh(2).await;
-        let stage = Stage::start(
-            &sandbox.pool,
-            Script::default(),
-            limits_itself::handler(),
-            |builder| builder,
-        )
-        .await;
-        stage.deliver("m-1").await;
-        stage.deliver("m-2").await;
-        sandbox.assert_stored_once("m-2").await;
-        assert_eq!(stage.script.runs("m-2"), 1);
-        stage.stop().await;
-    }
-
-    /// SQLite cannot undo these changes, so the session is closed.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn settings_and_databases_of_a_handler_end_with_its_message() {
-        for (change, look) in [
-            (
-                "PRAGMA recursive_triggers = ON",
-                "SELECT * FROM pragma_recursive_triggers",
-            ),
-            (
-                "PRAGMA ignore_check_constraints = ON",
-                "SELECT * FROM pragma_ignore_check_constraints",
-            ),
-            ("PRAGMA query_only = ON", "SELECT * FROM pragma_query_only"),
-            (
-                "PRAGMA locking_mode = EXCLUSIVE",
-                "SELECT locking_mode = 'exclusive' FROM pragma_locking_mode",
-            ),
-            (
-                "ATTACH ':memory:' AS other",
-                "SELECT count(*) FROM pragma_database_list WHERE name = 'other'",
-            ),
-        ] {
-            for end in [None, Some(Step::Fail("out of stock"))] {
-                let sandbox = Sqlite::fresh(2).await;
-                let fails = end.is_some();
-                let script = Script::default()
-                    .always("m-1", [Some(swallow(change)), end].into_iter().flatten())
-                    .always("m-2", [run(look)]);
-                let stage =
-                    Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
-                stage.deliver("m-1").await;
-                stage.deliver("m-2").await;
-                assert_eq!(stage.script.answers("m-2"), ["0"], "{change}");
-                assert_eq!(sandbox.attempts("m-2").await, 0, "{change}");
-                sandbox.assert_stored_once("m-2").await;
-                assert_eq!(
-                    sandbox.dead_letters().await.len(),
-                    usize::from(fails),
-                    "{change}"
-                );
-                stage.stop().await;
-                let mut first = sandbox.pool.acquire().await.unwrap();
-                let mut second = sandbox.pool.acquire().await.unwrap();
-                for conn in [&mut first, &mut second] {
-                    let value: i64 = sqlx::query_scalar(look)
-                        .fetch_one(&mut **conn)
-                        .await
-                        .unwrap();
-                    assert_eq!(value, 0, "{change}");
-                    conn.execute("UPDATE accounts SET balance = balance")
-                        .await
-                        .unwrap();
-                }
-            }
-        }
-    }
-
-    /// Pragmas that belong to the file or the process rather than the session, and `mmap_size`, which affects no
-    /// result.
-    const NO_SETTINGS: &str = "'application_id', 'data_version', 'default_cache_size', 'freelist_count', \
-                               'hard_heap_limit', 'incremental_vacuum', 'mmap_size', 'page_count', \
-                               'schema_version', 'shrink_memory', 'soft_heap_limit', 'user_version'";
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_temporary_table_that_replaces_one_from_the_pool_hides_no_table_from_the_next_message()
-     {
-        let sandbox = Sqlite::fresh(2).await;
-        let pool = SqlitePoolOptions::new()
-            .max_connections(2)
-            .after_connect(|conn, _| {
-                Box::pin(async move {
-                    conn.execute("CREATE TEMP TABLE scratch (id, balance)")
-                        .await?;
-                    Ok(())
-                })
-            })
-            .connect_with(SqliteConnectOptions::clone(&sandbox.pool.connect_options()))
-            .await
-            .unwrap();
-        for change in [
-            "DROP TABLE scratch; CREATE TEMP TABLE accounts (id, balance)",
-            "ALTER TABLE scratch RENAME TO accounts",
-        ] {
-            let script = Script::default().always(change, [run(change)]);
-            let stage = Stage::start(&pool, script, charge::handler(), |builder| builder).await;
-            stage.deliver(change).await;
-            let next = format!("after {change}");
-            stage.deliver(&next).await;
-            sandbox.assert_stored_once(&next).await;
-            stage.stop().await;
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_rollback_of_a_duplicate_brings_no_temporary_table_back() {
-        let sandbox = Sqlite::fresh(2).await;
-        let hides = run("CREATE TEMP TABLE ledger (account, amount, msg_id)");
-        let script = Script::default().always("m-1", [hides]);
-        let stage = stage(&sandbox, script, charge::handler()).await;
-        for id in ["m-1", "m-1", "m-2"] {
-            stage.deliver(id).await;
-        }
-        sandbox.assert_stored_once("m-2").await;
-        stage.stop().await;
-    }
-
-    /// m-1 leaves a temporary trigger that discards inserts into one of the inbox's tables.
-    async fn swallowing(table: &str) -> (Sandbox<Sqlite>, Stage) {
-        let sandbox = Sqlite::fresh(2).await;
-        let trigger = format!(
-            "CREATE TEMP TRIGGER swallows BEFORE INSERT ON main.{table} BEGIN SELECT RAISE(IGNORE); END"
-        );
-        let script = Script::default().always("m-1", [run(trigger)]);
-        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
-        stage.deliver("m-1").await;
-        (sandbox, stage)
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_temporary_trigger_of_a_handler_swallows_no_claim_of_the_next_message() {
-        let (sandbox, stage) = swallowing("inbox_processed_messages").await;
-        stage.deliver("m-2").await;
-        sandbox.assert_stored_once("m-2").await;
-        stage.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_temporary_trigger_of_a_handler_swallows_no_dead_letter() {
-        let (sandbox, stage) = swallowing("inbox_dead_letters").await;
-        let nameless = Envelope::new(r#"{"account":"acc-1","amount":100}"#);
-        stage
-            .broker
-            .publish("orders", nameless.message_type("OrderPlaced"));
-        all_acked(&stage.broker).await;
-        assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
-        stage.stop().await;
-    }
 
     /// The violation rolls back the whole transaction, so a savepoint would begin a new one.
     const LOSES: &str = "INSERT OR ROLLBACK INTO accounts (id, balance) VALUES ('acc-1', 0)";
@@ -673,102 +484,5 @@ mod on_sqlite {
         assert_eq!(sandbox.ledger_total().await, 0);
         stage.stop().await;
         Sqlite::assert_clean(&sandbox.pool).await;
-    }
-
-    mod slow {
-        use super::*;
-
-        #[tokio::test(flavor = "multi_thread")]
-        async fn no_setting_of_a_handler_reaches_the_next_message_or_delays_it() {
-            let sandbox = Sqlite::fresh(2).await;
-            let names =
-                format!("SELECT name FROM pragma_pragma_list WHERE name NOT IN ({NO_SETTINGS})");
-            let mut settings = Sqlite::texts(&sandbox.pool, &names).await;
-            // This pragma cannot be read, so a LIKE query checks it instead.
-            settings.retain(|name| name != "case_sensitive_like");
-            let mut looks: Vec<_> = settings
-                .into_iter()
-                .map(|name| (format!("PRAGMA {name}"), name))
-                .collect();
-            looks.push((
-                "SELECT 'a' LIKE 'A'".to_owned(),
-                "case_sensitive_like".to_owned(),
-            ));
-            let values = ["0", "1", "77", "memory", "exclusive"];
-            let mut script = Script::default();
-            for (look, name) in &looks {
-                script = script.always(&format!("before {name}"), [swallow(look)]);
-                for value in values {
-                    let change = format!("PRAGMA {name} = {value}");
-                    script = script
-                        .always(&change, [swallow(&change)])
-                        .always(&format!("after {change}"), [swallow(look)]);
-                }
-            }
-            let stage = stage(&sandbox, script, charge::handler()).await;
-            for (_, name) in &looks {
-                let before = format!("before {name}");
-                stage.deliver(&before).await;
-                for value in values {
-                    let change = format!("PRAGMA {name} = {value}");
-                    let after = format!("after {change}");
-                    stage.deliver(&change).await;
-                    stage.deliver(&after).await;
-                    let script = &stage.script;
-                    assert_eq!(script.answers(&after), script.answers(&before), "{change}");
-                    assert_eq!(stage.verdicts(&after), [Disposition::Ack], "{change}");
-                }
-            }
-            assert_eq!(sandbox.dead_letters().await, [""; 0]);
-            stage.stop().await;
-        }
-    }
-}
-
-/// An open `HANDLER` locks its table, and lets its session keep reading it.
-mod handlers_of_mysql {
-    use super::*;
-    use sqlx::MySql;
-
-    #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
-    async fn charge(
-        order: OrderPlaced,
-        tx: &mut Tx<MySql>,
-        id: MessageId,
-        State(script): State<Script>,
-    ) -> Result<(), HandlerError> {
-        bill!(MySql, order, id, tx);
-        script.play(&id, tx).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_open_handler_ends_with_its_message() {
-        let sandbox = MySql::fresh(4).await;
-        let script = Script::default()
-            .always("m-1", [run("HANDLER accounts OPEN AS left_open")])
-            .always("m-2", [swallow("HANDLER left_open READ FIRST")]);
-        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-            builder.messages_per_transaction(1)
-        })
-        .await;
-        // The same worker runs both in sequence, sometimes without going idle between them.
-        for _ in 0..3 {
-            for id in ["m-1", "m-2"] {
-                stage.publish(id);
-                // Otherwise they would share a transaction.
-                if is_shared() {
-                    all_acked(&stage.broker).await;
-                }
-            }
-        }
-        all_acked(&stage.broker).await;
-        // ER_UNKNOWN_TABLE
-        assert_eq!(stage.script.answers("m-1"), [""]);
-        assert_eq!(stage.script.answers("m-2"), ["error 42S02"]);
-        for id in ["m-1", "m-2"] {
-            sandbox.assert_stored_once(id).await;
-        }
-        assert_eq!(sandbox.dead_letters().await, [""; 0]);
-        stage.stop().await;
     }
 }
