@@ -1,7 +1,8 @@
 -- Storing messages and leasing them to workers. See ../README.md for the format.
 
 -- name: find_copies
--- Finds the stored messages, open dead letters and claims that the consumer $1 has under these ids.
+-- Finds the stored messages, open dead letters and claims that the consumer $1 has under these ids. The subqueries
+-- hide the number of ids. If the planner sees 500, it scans a table of 50,000 claims, which takes 50 ms instead of 3.
 SELECT message_id, status, payload FROM {messages}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL

@@ -154,8 +154,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 }
 
-/// Returns the condition for these rows, unless another relay has already sent them. COALESCE keeps the server from
-/// using an index that leads to the rows of open transactions.
+/// Returns the condition for these rows, unless another relay has already sent them. `record_sent_unblocked` in
+/// the SQL files explains the COALESCE.
 pub(super) fn unsent(rows: Vec<i64>) -> String {
     format!("{} AND COALESCE(status, '') <> 'sent'", has_id(rows))
 }

@@ -27,19 +27,23 @@ impl Purging for Postgres {
             return Ok(Purged::Elsewhere);
         }
         let (table, time) = batch.rows.table_and_time(&statements.tables);
-        // The DELETE checks the time again in case a row has changed. `+ interval '0'` prevents use of the time index.
+        let key = batch.rows.key();
+        // The DELETE compares the time too, in case a row has changed. `IS TRUE` keeps that comparison from becoming a
+        // join. With stale statistics, a join took 27 s instead of 20 ms to delete 1,000 of 50,000 rows.
         let row = Query::<Self>::new(format!(
             "WITH examined AS MATERIALIZED ( \
-                 SELECT ctid AS place, {time} AS at, {is_needed} AS is_needed FROM {table} AS old \
-                 WHERE {time} >= $1::timestamptz AND {time} < {cutoff} ORDER BY {time} OFFSET $3 LIMIT $4), \
+                 SELECT {key}, {time} AS at, {is_needed} AS is_needed FROM {table} AS old \
+                 WHERE {time} >= $1::timestamptz AND {time} < to_timestamp($2 / 1e6) \
+                 ORDER BY {time} OFFSET $3 LIMIT $4), \
              removed AS ( \
-                 DELETE FROM {table} WHERE ctid = ANY (ARRAY (SELECT place FROM examined WHERE NOT is_needed)) \
-                 AND {time} + interval '0' < {cutoff} RETURNING 1) \
+                 DELETE FROM {table} WHERE {first} = ANY (ARRAY (SELECT {first} FROM examined)) \
+                 AND (({key}, {time}) IN (SELECT {key}, at FROM examined WHERE NOT is_needed)) IS TRUE RETURNING 1) \
              SELECT count(*), (SELECT count(*) FROM removed), max(at)::text, \
                  count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) \
              FROM examined",
             is_needed = is_needed(batch.rows, &statements.tables),
-            cutoff = "to_timestamp($2 / 1e6)",
+            first = key[0],
+            key = key.join(", "),
         ))
         .text(batch.from.map_or("-infinity", |from| &from.at))
         .integer(microseconds(batch.cutoff))

@@ -807,7 +807,7 @@ mod slow {
                 for plan in plans {
                     for step in [
                         format!("Index Scan using {table}_{index} on {table} old"),
-                        format!("Tid Scan on {table}"),
+                        format!("Index Scan using {table}_pkey on {table}"),
                         format!("Index Cond: (({index} >= "),
                     ] {
                         assert!(plan.contains(&step), "{mode}: no {step:?} in {plan}");
