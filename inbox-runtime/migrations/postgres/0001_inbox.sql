@@ -61,7 +61,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (last_failed_at);
 --   stopped     dead-lettered, and blocks its ordering key
 --
 -- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
--- Autovacuum runs early, because each lease scans the dead index entries that earlier leases left.
+-- Autovacuum runs early, because polls scan the dead index entries that leases leave.
 CREATE TABLE inbox_messages (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     consumer_name   text COLLATE "C" NOT NULL,

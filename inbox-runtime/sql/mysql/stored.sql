@@ -30,12 +30,16 @@ VALUES {rows};
 
 -- name: select_due
 -- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
+-- The scan starts at the due time $3, in microseconds since 1970, and the id $4.
 SELECT id, message_id, source, headers, ordering_key, payload,
     TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6)),
     lost_leases,
-    TIMESTAMPDIFF(MICROSECOND, NULLIF(stored_at, received_at), UTC_TIMESTAMP(6))
+    TIMESTAMPDIFF(MICROSECOND, NULLIF(stored_at, received_at), UTC_TIMESTAMP(6)),
+    TIMESTAMPDIFF(MICROSECOND, '1970-01-01', next_attempt_at)
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= UTC_TIMESTAMP(6)
+    AND ($3 = 0 OR next_attempt_at > TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND
+        OR (next_attempt_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND AND id >= $4))
 ORDER BY next_attempt_at, id LIMIT $2
 FOR UPDATE SKIP LOCKED;
 

@@ -40,22 +40,29 @@ SELECT concat(
 -- name: lease
 -- Leases up to $2 due messages of the consumer $1 to the worker $3 for $5 microseconds. $4 is the random part of the
 -- tokens. Texts are returned as bytes, which is how they are read on every database.
-PREPARE {name} (text, bigint, text, text, bigint) AS
+-- The scan starts at the due time $6, in microseconds since 1970, and the id $7. If it reaches the limit, its last row
+-- returns its due time.
+PREPARE {name} (text, bigint, text, text, bigint, bigint, bigint) AS
+WITH due AS MATERIALIZED (
+    SELECT id, next_attempt_at AS at
+    FROM {messages}
+    WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= now()
+        AND (next_attempt_at, id) >=
+            (CASE WHEN $6 = 0 THEN '-infinity' ELSE timestamptz 'epoch' + $6 * interval '1 microsecond' END, $7)
+    ORDER BY next_attempt_at, id LIMIT $2
+    FOR UPDATE SKIP LOCKED
+)
 UPDATE {messages}
 SET status = 'processing', claimed_by = $3, claim_token = concat($4, id),
     claimed_at = now(), next_attempt_at = now() + $5 * interval '1 microsecond'
-WHERE id = ANY (ARRAY (
-    SELECT id
-    FROM {messages}
-    WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= now()
-    ORDER BY next_attempt_at, id LIMIT $2
-    FOR UPDATE SKIP LOCKED
-))
+WHERE id = ANY (ARRAY (SELECT id FROM due))
 RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'),
     convert_to(ordering_key, 'UTF8'), payload,
     (extract(epoch FROM now() - received_at) * 1000000)::bigint,
     lost_leases,
-    (extract(epoch FROM now() - NULLIF(stored_at, received_at)) * 1000000)::bigint;
+    (extract(epoch FROM now() - NULLIF(stored_at, received_at)) * 1000000)::bigint,
+    CASE WHEN id = (SELECT id FROM due OFFSET $2 - 1)
+        THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END;
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it

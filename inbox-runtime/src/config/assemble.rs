@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::values::{Candidate, Config};
 use crate::db::{InboxDatabase, SessionConfig, TransactionOptions};
 use crate::dispatch::{
-    Backlog, Breaker, BrokerReceiver, DIRECT, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
-    Route, SourceChecks, Subscriber, UNROUTED_LANE,
+    Backlog, Breaker, BrokerReceiver, Cursor, DIRECT, Dispatcher, Flag, Job, LaneBacklog,
+    Processor, Queue, Route, SourceChecks, Subscriber, UNROUTED_LANE,
 };
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter, Retentions};
@@ -193,6 +193,7 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
                 .workers_of(consumer)
                 .saturating_mul(batch.unwrap_or(1)),
             is_due: Flag::default(),
+            cursor: Cursor::default(),
         }
     };
     Backlog::new(

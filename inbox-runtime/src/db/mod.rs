@@ -13,6 +13,7 @@
 //! | `attempts`, `dead_letters` | counting failures and dead-lettering messages |
 //! | `stored/` | messages in the database: storing, parking, ordering, leasing, replaying |
 //! | `outbox/` | reading outgoing messages and recording their outcomes |
+//! | `position` | where scans for due rows resume |
 //! | `steps` | the results of external calls |
 //! | `lock` | named locks |
 //! | `consumers` | each consumer's retention, id rules and pause |
@@ -48,6 +49,7 @@ mod migrate;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod outbox;
+mod position;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod reports;
@@ -85,6 +87,7 @@ pub use migrate::MigrationError;
 pub(crate) use migrate::migrations;
 pub use outbox::{OutboxEntry, OutboxSize, OutboxState};
 pub(crate) use outbox::{OutboxMessage, OutboxRows, PublishOutcome, Round, RoundBegin};
+pub(crate) use position::{FullPolls, Position};
 pub(crate) use reports::{Report, ReportRows, Timestamped};
 pub(crate) use retention::{PurgeBatch, PurgePosition, PurgeTarget, Purged};
 pub use session::TransactionOptions;

@@ -1,9 +1,13 @@
 //! Flags for work that is due in the database. Other tasks raise them, and the leaser acts on them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use inbox_core::ConsumerName;
 use tokio::sync::Notify;
+
+use crate::db::Position;
 
 pub(crate) struct Backlog {
     /// One for each lane of the queue.
@@ -13,6 +17,8 @@ pub(crate) struct Backlog {
     pub(crate) wake_leaser: Notify,
     /// Wakes the poller when this process has written a message that is due later.
     pub(crate) scheduled: Notify,
+    /// The horizon of the last poll, and when that poll ended.
+    horizon: Mutex<Option<(Position, Instant)>>,
 }
 
 pub(crate) struct LaneBacklog {
@@ -23,6 +29,7 @@ pub(crate) struct LaneBacklog {
     /// How many messages the lane's workers can handle concurrently.
     pub(crate) capacity: usize,
     pub(crate) is_due: Flag,
+    pub(crate) cursor: Cursor,
 }
 
 impl LaneBacklog {
@@ -39,6 +46,7 @@ impl Backlog {
             has_stale: Flag::default(),
             wake_leaser: Notify::new(),
             scheduled: Notify::new(),
+            horizon: Mutex::new(None),
         }
     }
 
@@ -46,9 +54,14 @@ impl Backlog {
         self.lanes.iter().any(|lane| lane.is_stored)
     }
 
+    /// Returns `None` for a consumer of another process.
+    pub(crate) fn lane(&self, consumer: &str) -> Option<&LaneBacklog> {
+        self.lanes.iter().find(|lane| lane.name() == consumer)
+    }
+
     /// Does nothing for a consumer of another process.
     pub(crate) fn note_due(&self, consumer: &str) {
-        if let Some(lane) = self.lanes.iter().find(|lane| lane.name() == consumer) {
+        if let Some(lane) = self.lane(consumer) {
             lane.is_due.raise();
             self.wake_leaser.notify_one();
         }
@@ -58,6 +71,54 @@ impl Backlog {
         self.has_stale.raise();
         self.wake_leaser.notify_one();
     }
+
+    pub(crate) fn note_horizon(&self, horizon: Position) {
+        *lock(&self.horizon) = Some((horizon, Instant::now()));
+    }
+
+    /// Returns the farthest position that a lease may reach now. Without a poller, leases start at the beginning.
+    pub(crate) fn horizon(&self) -> Position {
+        let polled = *lock(&self.horizon);
+        polled.map_or(Position::START, |(horizon, at)| {
+            // The database's clock may run slightly slower than the local one.
+            horizon.plus(at.elapsed().mul_f64(0.999))
+        })
+    }
+}
+
+/// The position at which a lane's next lease starts. The leaser advances it, and other tasks can rewind it.
+#[derive(Default)]
+pub(crate) struct Cursor {
+    reached: Mutex<Position>,
+    /// Separate from `reached`, so that a running lease does not overwrite it.
+    rewound: Mutex<Option<Position>>,
+}
+
+impl Cursor {
+    /// Returns where the last lease ended.
+    pub(crate) fn reached(&self) -> Position {
+        *lock(&self.reached)
+    }
+
+    pub(crate) fn advance(&self, to: Position) {
+        *lock(&self.reached) = to;
+    }
+
+    /// Makes the next lease start at `to` or earlier.
+    pub(crate) fn rewind(&self, to: Position) {
+        let mut rewound = lock(&self.rewound);
+        *rewound = Some(rewound.map_or(to, |earlier| earlier.min(to)));
+    }
+
+    /// Returns where a lease starts now, and clears the rewind.
+    pub(crate) fn take_start(&self) -> Position {
+        let (reached, rewound) = (self.reached(), lock(&self.rewound).take());
+        rewound.map_or(reached, |rewound| rewound.min(reached))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Signals that there may be work. It is cleared before the work begins, so that new work raises it again.

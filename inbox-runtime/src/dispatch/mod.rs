@@ -25,7 +25,7 @@ mod settle;
 mod source_checks;
 mod worker;
 
-pub(crate) use backlog::{Backlog, Flag, LaneBacklog};
+pub(crate) use backlog::{Backlog, Cursor, Flag, LaneBacklog};
 pub(crate) use breaker::Breaker;
 pub(crate) use direct::DIRECT;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};

@@ -15,7 +15,8 @@ use super::leases::Leases;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
 use crate::db::{
-    FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Session, TransactionOptions,
+    FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Position, Session,
+    TransactionOptions,
 };
 use crate::dispatch::{Dispatcher, Route};
 use crate::process::LeasedRow;
@@ -279,8 +280,13 @@ impl<Db: InboxDatabase> Leaser<Db> {
         consumer: &str,
         turns: &[FinishedHead],
     ) -> sqlx::Result<()> {
+        let lane = self.dispatcher.backlog.lane(consumer);
+        let reached = lane.map_or(Position::START, |lane| lane.cursor.reached());
         session.begin(&self.begin).await?;
-        session.messages().advance_finished(consumer, turns).await?;
+        session
+            .messages()
+            .advance_finished(consumer, turns, reached)
+            .await?;
         session.commit().await?;
         self.dispatcher.backlog.note_due(consumer);
         Ok(())
@@ -305,11 +311,16 @@ impl<Db: InboxDatabase> Leaser<Db> {
             worker: &self.name,
             duration: dispatcher.cx.settings.lease,
             limit,
+            from: backlog.cursor.take_start(),
         };
+        let mut reached = dispatcher.backlog.horizon();
         let leased = session.lease(&terms).await?;
         if leased.len() == limit {
+            let last = leased.iter().map(|message| message.position).max();
+            reached = reached.min(last.unwrap_or_default());
             backlog.is_due.raise();
         }
+        backlog.cursor.advance(reached);
         for message in leased {
             self.deliverer
                 .deliver(dispatcher, &self.leases, lane, message)

@@ -1,14 +1,14 @@
 //! Polls the database for due messages and its clock. When idle, that is one statement that takes no locks.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_core::__private::ErrorClass;
 use inbox_core::ConsumerName;
 
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
-use crate::db::{InboxDatabase, StoredRows};
+use crate::db::{FullPolls, InboxDatabase, Position, StoredRows};
 use crate::dispatch::Dispatcher;
 
 /// The shortest pause between two polls.
@@ -18,6 +18,9 @@ pub(crate) struct Poller<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
     /// One for each lane.
     consumers: Vec<Option<ConsumerName>>,
+    full_polls: FullPolls,
+    /// Where the next poll starts, unless it is a full poll.
+    position: Position,
 }
 
 impl<Db: InboxDatabase> Poller<Db> {
@@ -29,12 +32,14 @@ impl<Db: InboxDatabase> Poller<Db> {
                 .iter()
                 .map(|lane| lane.consumer.clone())
                 .collect(),
+            full_polls: FullPolls::new(Duration::ZERO),
+            position: Position::START,
             dispatcher,
         }
     }
 
     /// Runs until the shutdown, which can safely interrupt a poll.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut failures = 0_u32;
         while let Some(polled) = dispatcher
@@ -71,27 +76,41 @@ impl<Db: InboxDatabase> Poller<Db> {
         }
     }
 
-    /// Flags the lanes that are due, and returns the time until the next message is due.
-    async fn poll(&self) -> sqlx::Result<Duration> {
+    /// Flags the lanes that are due, and returns the time until the next poll is needed.
+    async fn poll(&mut self) -> sqlx::Result<Duration> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let lanes = &dispatcher.backlog.lanes;
         let mut conn = ConnectionGuard::new(dispatcher.cx.pool.acquire().await?);
         let mut rows =
             StoredRows::<Db>::new(&mut conn.conn, dispatcher.cx.session_config.statements());
-        let found = rows.poll(&self.consumers).await?;
+        let (began, is_full) = (Instant::now(), self.full_polls.time_left().is_zero());
+        let from = if is_full {
+            Position::START
+        } else {
+            self.position
+        };
+        let found = rows.poll(&self.consumers, from).await?;
+        let mut pause = found.next_due.unwrap_or(Duration::MAX);
+        if is_full {
+            self.full_polls.note(began.elapsed());
+        } else {
+            // The work that this poll was woken for may be behind its position.
+            pause = pause.min(self.full_polls.time_left());
+        }
+        self.position = found.horizon;
+        dispatcher.backlog.note_horizon(found.horizon);
         dispatcher.cx.clock.note(found.now);
         dispatcher.set_paused(found.paused);
-        for (lane, _) in lanes
-            .iter()
-            .zip(found.are_due)
-            .filter(|(_, is_due)| *is_due)
-        {
-            dispatcher.backlog.note_due(lane.name());
+        for (lane, first_due) in lanes.iter().zip(found.first_due) {
+            if let Some(position) = first_due {
+                lane.cursor.rewind(position);
+                dispatcher.backlog.note_due(lane.name());
+            }
         }
         if found.has_stale {
             dispatcher.backlog.note_stale();
         }
         conn.done();
-        Ok(found.next_due.unwrap_or(Duration::MAX))
+        Ok(pause)
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
-use crate::db::{InboxDatabase, Session, StoredCopy, StoredKey};
+use crate::db::{InboxDatabase, Position, Session, StoredCopy, StoredKey};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
 use crate::observe::FailPoint;
@@ -116,7 +116,11 @@ async fn enqueue<Db: InboxDatabase>(
 /// Stores a batch, then acks and removes the finished jobs. A failed batch is retried in halves.
 async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
     let (dispatcher, count) = (settler.dispatcher, batch.len());
-    let results = transact(&mut settler.conn, batch).await;
+    let cursor = &dispatcher.backlog.lanes[batch[0].placement.subscriber.lane].cursor;
+    let reached = cursor.reached();
+    let results = transact(&mut settler.conn, batch, reached).await;
+    // Leases may have passed the new rows before they were committed.
+    cursor.rewind(reached);
     for (position, arrival) in batch.iter_mut().enumerate() {
         let outcome = match results.as_ref().map(|results| results[position]) {
             Ok(None) => {
@@ -156,11 +160,12 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
 async fn transact<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     batch: &mut [Arrival<Db>],
+    reached: Position,
 ) -> Result<Vec<Option<StoredCopy>>, Retry> {
     let cx = conn.cx;
     let mut session = conn.session().await?;
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
-    let error = match limited(limit, STORING, insert(cx, &mut session, batch)).await {
+    let error = match limited(limit, STORING, insert(cx, &mut session, batch, reached)).await {
         Ok(results) => return conn.commit(session).await.and(Ok(results)),
         Err(error) => error,
     };
@@ -184,6 +189,7 @@ async fn insert<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
     batch: &[Arrival<Db>],
+    reached: Position,
 ) -> sqlx::Result<Vec<Option<StoredCopy>>> {
     let consumer = batch[0].placement.key().consumer;
     let received: Vec<_> = batch.iter().map(Arrival::received).collect();
@@ -199,7 +205,7 @@ async fn insert<Db: InboxDatabase>(
     }
     let results = rows.store(&received).await?;
     if !keys.is_empty() {
-        rows.advance(consumer, &keys).await?;
+        rows.advance(consumer, &keys, reached).await?;
     }
     if cx.settings.listen_notify && results.contains(&None) {
         Db::notify(rows, consumer).await?;

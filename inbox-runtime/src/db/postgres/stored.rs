@@ -56,12 +56,13 @@ impl Leasing for Postgres {
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         let (consumer, worker, nonce) = (text(terms.consumer), text(terms.worker), Nonce::new());
         let (limit, duration) = (terms.limit, terms.duration.as_micros());
+        let (time, id) = (terms.from.time, terms.from.row);
         let mut pipeline = between_transactions(conn, statements, state)?;
         push_begin(&mut pipeline, terms.begin);
         pipeline.execute(Prepared::LeaseSettings, "'500ms'");
         let lease = pipeline.execute(
             Prepared::Lease,
-            format_args!("{consumer},{limit},{worker},'{nonce}',{duration}"),
+            format_args!("{consumer},{limit},{worker},'{nonce}',{duration},{time},{id}"),
         );
         pipeline.push("COMMIT");
         let results = pipeline.run(conn).await?;

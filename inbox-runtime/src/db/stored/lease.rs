@@ -11,6 +11,7 @@ use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::{Query, Row, run};
 use crate::db::lock::lock;
+use crate::db::position::Position;
 use crate::db::session::Sessions;
 use crate::db::sql::RowwiseSql;
 
@@ -32,6 +33,8 @@ pub(crate) struct LeaseTerms<'a> {
     pub(crate) worker: &'a str,
     pub(crate) duration: Duration,
     pub(crate) limit: usize,
+    /// Where the scan for due rows starts. SQLite ignores it, because it keeps no old index entries.
+    pub(crate) from: Position,
 }
 
 /// The lease of one message. Displays as its token, which is unique across all rows and leases.
@@ -92,6 +95,8 @@ pub(crate) struct LeasedMessage {
     pub(crate) lost_leases: u32,
     /// The time since it was parked, released or replayed, if it ever was.
     pub(crate) waited: Option<Duration>,
+    /// Its position among the due rows, or an earlier position if the statement does not return the due time.
+    pub(crate) position: Position,
 }
 
 impl LeasedMessage {
@@ -122,6 +127,7 @@ impl LeasedMessage {
             age: row.optional_integer(6)?.map(time),
             lost_leases: row.integer(7)?,
             waited: row.optional_integer(8)?.map(time),
+            position: Position::new(row.integer(9)?, row.integer(0)?),
         })
     }
 }
@@ -162,6 +168,8 @@ pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
     let rows = select
         .id(terms.consumer)
         .integer(terms.limit)
+        .integer(terms.from.time)
+        .integer(terms.from.row)
         .all(conn)
         .await?;
     let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));

@@ -8,6 +8,7 @@
 //! `claimed_at` as a *reminder* until the ack advances the key, or the reaper does after a crash.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use inbox_core::__private::storable_key;
 
@@ -15,6 +16,7 @@ use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::Query;
 use crate::db::lock::lock;
+use crate::db::position::Position;
 
 /// The condition that a row no longer blocks its ordering key.
 const IS_OVER: &str = "status IN ('done', 'dead')";
@@ -81,18 +83,30 @@ impl<Db: Advancing> StoredRows<'_, Db> {
 
     /// Gives each of these keys a head if it has none. Requires [the lock](Self::lock_order).
     ///
+    /// Leases have already `reached` a position, so a head that was due earlier is placed right after it.
+    ///
     /// Returns `false` if a key got no head because its next row is locked.
-    pub(crate) async fn advance(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<bool> {
+    pub(crate) async fn advance(
+        &mut self,
+        consumer: &str,
+        keys: &[&str],
+        reached: Position,
+    ) -> sqlx::Result<bool> {
         let mut keys = keys.to_vec();
         keys.sort_unstable();
         keys.dedup();
         let heads = Db::next_heads(self, consumer, &keys).await?;
         let count = heads.len();
+        let now = Db::CURRENT_TIME;
+        let next = (reached.time > 0).then(|| reached.plus(Duration::from_micros(1)));
+        let or_next = next
+            .and_then(Position::timestamp::<Db>)
+            .map(|next| format!("WHEN next_attempt_at < {next} AND {next} <= {now} THEN {next}"))
+            .unwrap_or_default();
         // The clock may have been set back while the row waited.
         let changes = format!(
-            "status = 'pending', \
-             next_attempt_at = CASE WHEN stored_at > {now} THEN COALESCE(not_before, {now}) ELSE next_attempt_at END",
-            now = Db::CURRENT_TIME
+            "status = 'pending', next_attempt_at = CASE WHEN stored_at > {now} THEN COALESCE(not_before, {now}) \
+             {or_next} ELSE next_attempt_at END"
         );
         Ok(count == 0 || self.update_unlocked(&changes, &has_id(heads)).await? == count)
     }
@@ -109,10 +123,10 @@ impl<Db: Advancing> StoredRows<'_, Db> {
                 self.update("status = 'waiting'", &head).await?;
             }
         }
-        if !self.advance(consumer, keys).await? {
+        if !self.advance(consumer, keys, Position::START).await? {
             let heads = has_id(Db::next_heads(self, consumer, keys).await?);
             self.ids(&format!("{heads} {}", Db::FOR_UPDATE)).await?;
-            self.advance(consumer, keys).await?;
+            self.advance(consumer, keys, Position::START).await?;
         }
         Ok(())
     }
@@ -122,6 +136,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         &mut self,
         consumer: &str,
         heads: &[FinishedHead],
+        reached: Position,
     ) -> sqlx::Result<()> {
         let now = Db::CURRENT_TIME;
         let ended = format!(
@@ -137,7 +152,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         let passed =
             format!("claimed_at = NULL, done_at = CASE WHEN status = 'done' THEN {now} END");
         self.update_unlocked(&passed, &ended).await?;
-        if !self.advance(consumer, &keys).await? {
+        if !self.advance(consumer, &keys, reached).await? {
             self.update_unlocked(&format!("claimed_at = {now}, done_at = NULL"), &ended)
                 .await?;
         }

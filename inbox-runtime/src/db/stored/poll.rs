@@ -9,6 +9,7 @@ use super::lease::{is_due, is_expired};
 use super::rows::StoredRows;
 use crate::db::dialect::{Dialect, list};
 use crate::db::driver::one_row;
+use crate::db::position::{Position, due_time};
 use crate::db::time::moment;
 
 /// The condition for leases and reminders. MySQL's index begins with the status.
@@ -19,10 +20,12 @@ const IS_CLAIMED: &str = "status IN ('processing', 'done', 'dead') AND claimed_a
 pub(crate) struct Poll {
     /// The database's time.
     pub(crate) now: SystemTime,
+    /// Where the next poll can resume.
+    pub(crate) horizon: Position,
     /// Whether the reaper has work: an expired lease, or an ordering key that was not advanced.
     pub(crate) has_stale: bool,
-    /// For each consumer, whether it has a due message.
-    pub(crate) are_due: Vec<bool>,
+    /// For each consumer, the position of its first due message.
+    pub(crate) first_due: Vec<Option<Position>>,
     /// The consumers that an operator has paused.
     pub(crate) paused: BTreeSet<String>,
     /// The time until the next message of any of the consumers is due.
@@ -32,7 +35,14 @@ pub(crate) struct Poll {
 // These queries have no parameters, so they are planned for the table's current size and are safe behind a pooler.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Checks for work without taking locks. A consumer of `None` stands for messages that are routed by their type.
-    pub(crate) async fn poll(&mut self, consumers: &[Option<ConsumerName>]) -> sqlx::Result<Poll> {
+    ///
+    /// Only messages that became due since `from` are found. Only a full poll looks for the reaper's work.
+    pub(crate) async fn poll(
+        &mut self,
+        consumers: &[Option<ConsumerName>],
+        from: Position,
+    ) -> sqlx::Result<Poll> {
+        let (due_time, since) = (due_time::<Db>(), from.since::<Db>());
         let (table, now, is_due) = (self.table, Db::CURRENT_TIME, is_due::<Db>());
         let records = &Db::table_names(self.statements).consumers;
         // An operator may have postponed a row to a time that cannot be converted to a number, such as 'infinity'.
@@ -42,26 +52,32 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             let pending =
                 format!("FROM {table} WHERE status = 'pending' AND consumer_name = {name}");
             format!(
-                "(SELECT 1 {pending} AND {is_due} ORDER BY next_attempt_at LIMIT 1), \
+                "(SELECT {due_time} {pending} AND {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
                   ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL)",
                 time = Db::epoch_microseconds("next_attempt_at"),
             )
         });
+        let has_stale = match from == Position::START {
+            true => format!(
+                "(SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {} ORDER BY claimed_at LIMIT 1)",
+                is_expired::<Db>()
+            ),
+            false => "0".to_owned(),
+        };
         // The last column makes the query fail on a read-only database, which then counts as unavailable.
         let select = format!(
-            "SELECT {time}, (SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {is_expired} ORDER BY claimed_at LIMIT 1), \
-             {of_each}, (SELECT 1 FROM {table} WHERE FALSE {for_update})",
-            is_expired = is_expired::<Db>(),
+            "SELECT {time}, {has_stale}, {of_each}, (SELECT 1 FROM {table} WHERE FALSE {for_update})",
             for_update = Db::FOR_UPDATE,
             time = Db::epoch_microseconds(now),
         );
         let row = one_row::<Db>(self.conn, select).await?;
-        let (mut are_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let (mut first_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (consumer, column) in consumers.iter().zip((2..).step_by(3)) {
             let is_paused = row.flag(column + 2)?;
-            are_due.push(row.flag(column)? && !is_paused);
+            let due = row.optional_integer(column)?.filter(|_| !is_paused);
+            first_due.push(due.map(Position::at));
             times.extend(row.optional_integer(column + 1)?.map(moment));
             paused.extend(
                 consumer
@@ -73,8 +89,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let now = moment(row.integer(0)?);
         Ok(Poll {
             now,
+            horizon: Position::horizon(row.integer(0)?),
             has_stale: row.flag(1)?,
-            are_due,
+            first_due,
             paused,
             next_due: times
                 .iter()

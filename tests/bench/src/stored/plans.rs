@@ -24,7 +24,7 @@ const SETTINGS: [&str; 6] = [
 ];
 
 /// A statement is named after the first fragment that it contains, or `other`.
-const NAMES: [(&str, &str); 11] = [
+const NAMES: [(&str, &str); 10] = [
     ("inbox_lease", "lease"),
     ("inbox_done", "handler: mark as done"),
     ("inbox_history", "handler: history"),
@@ -38,7 +38,6 @@ const NAMES: [(&str, &str); 11] = [
     ("INSERT INTO", "receive: insert"),
     ("ORDER BY next_attempt_at LIMIT 1", "poll"),
     ("ORDER BY claimed_at", "reaper"),
-    ("AND stored_at >", "startup: find future timestamps"),
 ];
 
 /// Executions by statement name.

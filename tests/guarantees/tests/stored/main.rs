@@ -13,6 +13,8 @@ mod failing;
 #[cfg(feature = "servers")]
 mod groups;
 #[cfg(feature = "servers")]
+mod history;
+#[cfg(feature = "servers")]
 mod kills;
 mod leases;
 #[cfg(feature = "servers")]
