@@ -2,6 +2,7 @@
 
 -- name: take_pending
 -- Reads the oldest new messages, with payloads of up to {small} bytes. One is ready unless its ordering key is blocked.
+-- The scan starts at the id $1.
 -- The status is a range so that only the index on (status, id) has this order. With `=`, the planner can choose the
 -- primary key and read the sent rows first: 707 pages instead of 3 for 50,000 of them.
 -- With EXISTS the planner could read all blocked rows first.
@@ -11,17 +12,17 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.held_key = taken.ordering_key LIMIT 1) IS NULL
         THEN 1 ELSE 0 END AS is_ready
 FROM {outbox} AS taken
-WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
+WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
--- Reads delayed and failed messages that are due.
+-- Reads delayed and failed messages that are due. {since} is the condition at which the scan starts.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM now() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, held_key,
     1 AS is_ready
 FROM {outbox} AS taken
-WHERE next_attempt_at <= now()
+WHERE next_attempt_at <= now() AND {since}
 ORDER BY next_attempt_at LIMIT {limit};
 
 -- name: take_blocked

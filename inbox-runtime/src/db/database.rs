@@ -83,6 +83,13 @@ pub(crate) trait Storage:
         std::future::ready(Ok(false))
     }
 
+    /// Returns a SELECT of the open transactions that may have taken an id for `table`, if the server can list them.
+    /// Each row has a text that identifies one until it ends, or NULL if there is no such text.
+    #[must_use]
+    fn select_writers(_table: &str) -> Option<String> {
+        None
+    }
+
     /// Returns `true` if this error from COMMIT proves a rollback. Otherwise the commit is in doubt.
     fn is_known_rollback(error: &sqlx::Error) -> bool;
 

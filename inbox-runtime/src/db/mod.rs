@@ -86,7 +86,9 @@ pub(crate) use inspect::{Finding, InspectOptions, Inspection, Severity};
 pub use migrate::MigrationError;
 pub(crate) use migrate::migrations;
 pub use outbox::{OutboxEntry, OutboxSize, OutboxState};
-pub(crate) use outbox::{OutboxMessage, OutboxRows, PublishOutcome, Round, RoundBegin};
+pub(crate) use outbox::{
+    OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, Round, RoundBegin,
+};
 pub(crate) use position::{FullPolls, Position};
 pub(crate) use reports::{Report, ReportRows, Timestamped};
 pub(crate) use retention::{PurgeBatch, PurgePosition, PurgeTarget, Purged};

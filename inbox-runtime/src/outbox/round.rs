@@ -46,12 +46,17 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             return Ok(Duration::ZERO);
         }
 
-        let reading = async { session.outbox().take(self.has_due).await };
+        let (from, with_due) = (self.cursor.position, self.has_due);
+        let reading = async { session.outbox().take(from, with_due).await };
         let (mut round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
         let taken = messages.len();
         let sent = self.send(&mut session, &mut round, messages).await?;
         let has_advanced = self.end(session, &round, &sent).await?;
 
+        // Only a poll moves the cursor.
+        if round.is_full {
+            self.schedule.poll_by(Instant::now());
+        }
         let has_more = round.is_full || sent.tried.len() + sent.postponed.len() < taken;
         self.has_pending = has_more;
         self.has_due = has_advanced || (self.has_due && has_more);

@@ -10,11 +10,14 @@ use inbox_core::{Isolation, Publisher, Tables};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::cursor::Cursor;
 use super::schedule::Schedule;
 use super::send::Sender;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
-use crate::db::{FailureText, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions};
+use crate::db::{
+    FailureText, FullPolls, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions,
+};
 use crate::observe::RelayTracker;
 use crate::process::Context;
 
@@ -70,6 +73,8 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) release_at: Option<Instant>,
     pub(super) idle_at: Instant,
     pub(super) schedule: Schedule,
+    pub(super) cursor: Cursor,
+    full_polls: FullPolls,
     measure_at: Instant,
     pub(super) has_pending: bool,
     pub(super) has_due: bool,
@@ -95,6 +100,9 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             session: None,
             release_at: None,
             idle_at: Instant::now(),
+            cursor: Cursor::default(),
+            // Every regular poll can be full, but not the frequent ones that follow a write.
+            full_polls: FullPolls::new(cx.settings.poll_interval / 2),
             measure_at: Instant::now(),
             has_pending: false,
             has_due: false,
@@ -209,13 +217,17 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
 
     async fn poll_rows(&mut self, mut rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
         let cx = self.cx;
-        let status = rows.status().await?;
+        let (began, is_full) = (Instant::now(), self.full_polls.time_left().is_zero());
+        let status = self.cursor.poll(&mut rows, is_full).await?;
         cx.monitor.database().record_up();
-        self.has_pending |= status.has_pending;
-        self.has_due |= status.has_due;
-        if self.measure_at <= Instant::now() {
+        self.has_pending |= status.first_pending.is_some();
+        self.has_due |= status.first_due.is_some();
+        if is_full && self.measure_at <= Instant::now() {
             self.relay.watch.note_size(rows.size().await?);
             self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;
+        }
+        if is_full {
+            self.full_polls.note(began.elapsed());
         }
         Ok(())
     }

@@ -26,4 +26,5 @@ pub(crate) use record::PublishOutcome;
 pub use rows::OutboxState;
 pub(crate) use rows::{OutboxRows, RoundBegin};
 pub use status::OutboxSize;
+pub(crate) use status::{OutboxPosition, OutboxStatus};
 pub(crate) use take::{OutboxMessage, Round};

@@ -3,16 +3,31 @@
 use std::time::Duration;
 
 use super::rows::{OutboxRows, OutboxState, is_due};
+use crate::db::database::Storage;
 use crate::db::dialect::{Dialect, age, count_up_to, list};
-use crate::db::driver::one_row;
+use crate::db::driver::{all_rows, one_row};
+use crate::db::position::{Position, due_time};
+
+/// Where a relay's scans start. The default is the beginning.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct OutboxPosition {
+    /// The lowest id of a pending row. It stays zero unless the database can list the outbox's writers.
+    pub(crate) pending: i64,
+    /// The position among the delayed and failed rows.
+    pub(crate) due: Position,
+}
 
 /// Whether there is work for a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OutboxStatus {
-    /// Whether there are new messages.
-    pub(crate) has_pending: bool,
-    /// Whether any delayed or failed message is due.
-    pub(crate) has_due: bool,
+    /// The id of the first new message.
+    pub(crate) first_pending: Option<i64>,
+    /// The position of the first delayed or failed message that is due.
+    pub(crate) first_due: Option<Position>,
+    /// The highest id in the table, or zero if it is empty.
+    pub(crate) last_id: i64,
+    /// The farthest position that the scan for due messages may reach.
+    pub(crate) horizon: Position,
 }
 
 /// The number of unsent outbox messages in each state. Each count stops at [`OutboxSize::MAX_COUNT`].
@@ -46,20 +61,45 @@ impl OutboxSize {
     pub const MAX_COUNT: u64 = 100_000;
 }
 
+impl<Db: Storage> OutboxRows<'_, Db> {
+    /// Lists the open transactions that may have written to the outbox, or returns `None` if they are unknown.
+    pub(crate) async fn writers(&mut self) -> sqlx::Result<Option<Vec<String>>> {
+        let Some(select) = Db::select_writers(self.table) else {
+            return Ok(None);
+        };
+        match all_rows::<Db>(self.conn, select).await {
+            // An administrator may have revoked access to the server's locks.
+            Err(sqlx::Error::Database(_)) => Ok(None),
+            rows => rows?.iter().map(|row| row.optional_text(0)).collect(),
+        }
+    }
+}
+
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Checks for work without taking locks.
-    pub(crate) async fn status(&mut self) -> sqlx::Result<OutboxStatus> {
+    pub(crate) async fn status(&mut self, from: OutboxPosition) -> sqlx::Result<OutboxStatus> {
+        let pending = match from.pending {
+            0 => OutboxState::Pending.oldest_first(""),
+            id => format!(
+                "(status, id) >= ('pending', {id}) AND status <= 'pending' AND status <> 'sent' ORDER BY status, id"
+            ),
+        };
         let select = format!(
-            "SELECT (SELECT 1 FROM {table} WHERE {pending} LIMIT 1), \
-             (SELECT 1 FROM {table} WHERE {is_due} ORDER BY next_attempt_at LIMIT 1)",
+            "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1), \
+             (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1), \
+             (SELECT max(id) FROM {table}), {now}",
             table = self.table,
-            pending = OutboxState::Pending.oldest_first(""),
+            due_time = due_time::<Db>(),
             is_due = is_due::<Db>(),
+            since = from.due.since::<Db>(),
+            now = Db::epoch_microseconds(Db::CURRENT_TIME),
         );
         let row = one_row::<Db>(self.conn, select).await?;
         Ok(OutboxStatus {
-            has_pending: row.flag(0)?,
-            has_due: row.flag(1)?,
+            first_pending: row.optional_integer(0)?,
+            first_due: row.optional_integer(1)?.map(Position::at),
+            last_id: row.integer(2)?,
+            horizon: Position::horizon(row.integer(3)?),
         })
     }
 

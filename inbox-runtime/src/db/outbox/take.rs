@@ -6,8 +6,10 @@ use std::time::Duration;
 use inbox_core::{Envelope, InvalidDocument};
 
 use super::rows::OutboxRows;
+use super::status::OutboxPosition;
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
+use crate::db::position::Position;
 use crate::db::sql::Template;
 
 /// The maximum number of rows that one query reads.
@@ -90,22 +92,22 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// ordering key, it returns the next messages in order.
     pub(crate) async fn take(
         &mut self,
+        from: OutboxPosition,
         with_due: bool,
     ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
         let mut round = Round::default();
         if with_due {
-            self.take_due(&mut round).await?;
+            self.take_due(from.due, &mut round).await?;
         }
-        self.take_pending(&mut round).await?;
+        self.take_pending(from.pending, &mut round).await?;
         self.read_large_payloads(&mut round).await?;
         let messages = std::mem::take(&mut round.messages);
         Ok((round, messages))
     }
 
-    async fn take_pending(&mut self, round: &mut Round) -> sqlx::Result<()> {
-        let messages = self
-            .read(&Db::sql(self.statements).take_pending, round)
-            .await?;
+    async fn take_pending(&mut self, from: i64, round: &mut Round) -> sqlx::Result<()> {
+        let select = Query::<Db>::new(fill(&Db::sql(self.statements).take_pending, ""));
+        let messages = self.read(select.integer(from), round).await?;
         round.has_more_new = messages.len() == ROWS;
         for message in messages {
             if message.is_ready {
@@ -121,10 +123,11 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(())
     }
 
-    async fn take_due(&mut self, round: &mut Round) -> sqlx::Result<()> {
+    async fn take_due(&mut self, from: Position, round: &mut Round) -> sqlx::Result<()> {
         let sql = Db::sql(self.statements);
         let mut queued = BTreeSet::new();
-        for message in self.read(&sql.take_due, round).await? {
+        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>()));
+        for message in self.read(due.uncached(), round).await? {
             if message.is_queued {
                 queued.insert(message.row);
                 round.queues.extend(message.key);
@@ -155,11 +158,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     async fn read(
         &mut self,
-        select: &Template,
+        select: Query<'_, Db>,
         round: &mut Round,
     ) -> sqlx::Result<Vec<OutboxMessage>> {
-        let select = select.fill(&[("small", &SMALL.to_string()), ("limit", &ROWS.to_string())]);
-        let rows = Query::<Db>::new(select).all(self.conn).await?;
+        let rows = select.all(self.conn).await?;
         round.is_full |= rows.len() == ROWS;
         rows.iter().map(OutboxMessage::read).collect()
     }
@@ -194,4 +196,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         }
         Ok(())
     }
+}
+
+/// Fills in the placeholders of `take_pending` or `take_due`.
+fn fill(select: &Template, since: &str) -> String {
+    let (small, limit) = (SMALL.to_string(), ROWS.to_string());
+    select.fill(&[("small", &small), ("limit", &limit), ("since", since)])
 }

@@ -12,7 +12,7 @@ use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::MemoryBroker;
 use crate::config::InboxBuilder;
-use crate::db::{InboxDatabase, PublishOutcome, Session};
+use crate::db::{InboxDatabase, OutboxPosition, PublishOutcome, Session};
 use crate::observe::Monitor;
 
 /// An inbox for tests, with an in-memory broker and a simulated clock.
@@ -221,7 +221,8 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         let mut session =
             or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.session_config)).await);
         or_panic(session.begin(&cx.begin).await);
-        while let (round, messages) = or_panic(session.outbox().take(true).await)
+        let from = OutboxPosition::default();
+        while let (round, messages) = or_panic(session.outbox().take(from, true).await)
             && !messages.is_empty()
         {
             let fates = Vec::from_iter(

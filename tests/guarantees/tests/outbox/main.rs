@@ -7,6 +7,8 @@ mod post;
 mod scene;
 
 #[cfg(feature = "servers")]
+mod history;
+#[cfg(feature = "servers")]
 mod permanent_failures;
 mod publishing;
 mod relay;

@@ -1,0 +1,83 @@
+//! On PostgreSQL, the relay's scans skip the sent rows, but never a row that is still to be sent.
+
+use inbox_guarantees::{TestDatabase as _, eventually};
+use sqlx::{Executor as _, Postgres};
+
+use crate::scene::{HOUR, Scene, several_polls, start, write};
+
+const SENT: i64 = 2000;
+
+/// Adds rows that were pending and are now sent.
+async fn add_history(scene: &Scene<Postgres>) {
+    let history = format!(
+        "INSERT INTO inbox_outbox (message_id, destination, headers, payload, status) \
+         SELECT n, 'past', '', '', 'pending' FROM generate_series(1, {SENT}) AS n; \
+         UPDATE inbox_outbox SET status = 'sent', sent_at = now() WHERE destination = 'past'"
+    );
+    scene.run(&history).await;
+}
+
+/// Sends messages one after another, each of which causes a round and a poll.
+async fn send_one_by_one(scene: &Scene<Postgres>, count: usize) {
+    for number in 0..count {
+        let name = format!("x{number}");
+        scene.publish(&[&name]).await;
+        scene.post.until_tried(&name, 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rounds_behind_an_old_transaction_do_not_read_the_sent_rows_again() {
+    let scene = Scene::<Postgres>::new().await;
+    let pool = &scene.sandbox.pool;
+    let mut old = pool.begin().await.unwrap();
+    old.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await
+        .unwrap();
+    add_history(&scene).await;
+    let running = start(scene.relay().poll_interval(HOUR).report_interval(None)).await;
+    send_one_by_one(&scene, 50).await;
+    running.stop().await;
+    old.rollback().await.unwrap();
+
+    let updates = "SELECT n_tup_upd FROM pg_stat_user_tables WHERE relname = 'inbox_outbox'";
+    eventually("the server has counted the rounds", || async {
+        Postgres::number(pool, updates).await >= SENT + 50
+    })
+    .await;
+    let read =
+        "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_outbox_unsent'";
+    let read = Postgres::number(pool, read).await;
+    assert!(read < 40 * SENT, "{read} index entries were read");
+}
+
+/// The relay makes no full poll here, so a row that it had passed would stay unsent.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_commits_after_many_later_ones_is_not_overtaken() {
+    let scene = Scene::<Postgres>::new().await;
+    let mut late = scene.sandbox.pool.begin().await.unwrap();
+    write(&mut late, "a-1").await;
+    add_history(&scene).await;
+    let running = start(scene.relay().poll_interval(HOUR)).await;
+    send_one_by_one(&scene, 5).await;
+    late.commit().await.unwrap();
+    scene.publish(&["a-2"]).await;
+    let names = ["a-1", "a-2", "x0", "x1", "x2", "x3", "x4"];
+    scene.post.expect(&names).await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_is_made_pending_by_hand_behind_the_position_is_sent() {
+    let scene = Scene::<Postgres>::new().await;
+    scene.publish(&["again"]).await;
+    add_history(&scene).await;
+    let running = start(scene.relay()).await;
+    scene.until_rows(0, "status = 'pending'").await;
+    several_polls().await;
+    scene
+        .run("UPDATE inbox_outbox SET status = 'pending', sent_at = NULL WHERE destination = 'events'")
+        .await;
+    scene.post.until_tried("again", 2).await;
+    running.stop().await;
+}
