@@ -36,8 +36,9 @@ SELECT * FROM (
 
 -- name: record_sent_unblocked
 -- Marks confirmed messages as sent, except those of blocked ordering keys. Most rounds need no other update.
--- COALESCE and length() keep these updates off the indexes on `status` and `held_key`. Without them, MariaDB updated 100
--- of 1,100 rows through the status index, and waited there for a transaction that had published and not yet committed.
+-- COALESCE and length() keep these updates off the indexes on `status` and `held_key`. Without them, MariaDB updated
+-- 100 of 1,100 rows through the status index, and waited there for a transaction that had published and not yet
+-- committed.
 UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), held_key = NULL, next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND length(held_key) IS NULL;
 

@@ -38,7 +38,8 @@ SELECT * FROM (
 
 -- name: record_sent_unblocked
 -- Marks confirmed messages as sent, except those of blocked ordering keys. Most rounds need no other update.
--- COALESCE keeps these updates on the primary key. After ANALYZE, an update of 1,024 ids otherwise scans all unsent rows.
+-- COALESCE keeps these updates on the primary key. After ANALYZE, an update of 1,024 ids otherwise scans all unsent
+-- rows.
 UPDATE {outbox} SET status = 'sent', sent_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), held_key = NULL,
     next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND held_key IS NULL;

@@ -1,8 +1,8 @@
 //! Positions at which scans for due rows resume, so that their cost does not depend on the number of finished rows.
 //!
 //! While an old transaction is open, the server cannot remove the index entries of finished rows, and a scan from the
-//! beginning reads them all. Most scans therefore resume at a position. A row can still appear behind that position, for
-//! example if it commits late. An occasional *full* poll, which starts at the beginning, finds it.
+//! beginning reads them all. Most scans therefore resume at a position. A row can still appear behind that position,
+//! for example if it commits late. An occasional *full* poll, which starts at the beginning, finds it.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! Decides where the relay's scans start, so that they skip the index entries of sent rows.
 //!
-//! Skipping a pending row would let a later message with its key overtake it. The scan for pending rows therefore passes
-//! an id only when it is *final*: every transaction that may have taken this id or a lower one has ended.
+//! Skipping a pending row would let a later message with its key overtake it. The scan for pending rows therefore
+//! passes an id only when it is *final*: every transaction that may have taken this id or a lower one has ended.
 
 use crate::db::{InboxDatabase, OutboxPosition, OutboxRows, OutboxStatus};
 

@@ -5,8 +5,8 @@ use sqlx::{PgConnection, Postgres};
 use crate::db::driver::Query;
 use crate::db::schema::{Catalog, Column, Content, Index, Table};
 
-/// Only plain tables are accepted. The other checks do not inspect partitions or child tables, and a unique key does not
-/// cover the rows of child tables.
+/// Only plain tables are accepted. The other checks do not inspect partitions or child tables, and a unique key does
+/// not cover the rows of child tables.
 const TABLE: &str = "
     SELECT c.oid::bigint,
         CASE WHEN relkind = 'p' THEN 'partitioned'
