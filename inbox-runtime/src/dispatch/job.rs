@@ -100,6 +100,7 @@ impl<Db: InboxDatabase> Job<Db> {
             is_redelivered: self.receipt.is_redelivered,
             earlier_deliveries: self.receipt.earlier_deliveries,
             is_request: self.receipt.peer == Peer::Client,
+            is_from_broker: self.receipt.peer == Peer::Broker,
             is_probe: self.is_probe,
             revocation: Some(&*self.receipt),
             ..self

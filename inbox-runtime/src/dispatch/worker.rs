@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::Mode;
+use inbox_core::{Mode, Peer};
 
 use super::dispatcher::Dispatcher;
 use super::gather::{JobGroup, Work, gather};
@@ -162,8 +162,12 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
         let next = &*self.next.insert(next);
         let (handler, entries) = (&next.subscriber.handler, next.entries.iter());
         let messages = entries.map(|entry| (&entry.id, &entry.job.envelope, entry.job.row()));
+        let is_from_broker = next
+            .entries
+            .iter()
+            .all(|it| it.job.receipt.peer == Peer::Broker);
         Some(NextGroup {
-            claims: claims(cx, handler, messages, next.is_fresh),
+            claims: claims(cx, handler, messages, next.is_fresh && is_from_broker),
             may_defer_flush: self.unflushed < MAX_UNFLUSHED,
         })
     }

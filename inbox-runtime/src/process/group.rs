@@ -110,12 +110,13 @@ impl Lookahead for NoLookahead {
 
 /// Builds the claims of a group from each message's id, envelope and leased row.
 ///
-/// They are sorted by id, so that two transactions never deadlock on their claims.
+/// They are sorted by id, so that two transactions never deadlock on their claims. `is_first_delivery` says that a
+/// broker sent all of the messages for the first time, and that none has been tried.
 pub(crate) fn claims<'a, Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &'a Registered<Db>,
     messages: impl Iterator<Item = (&'a MessageId, &'a Envelope, Option<&'a LeasedRow>)>,
-    is_fresh: bool,
+    is_first_delivery: bool,
 ) -> GroupClaims<'a> {
     let mut messages: SmallVec<[_; 4]> = messages.collect();
     messages.sort_unstable_by_key(|(id, ..)| id.as_str());
@@ -123,7 +124,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
         cx.hook.reach(FailPoint::BeforeClaim, id.as_str());
         Claim::new(handler.key(id), envelope).looking_up(match row {
             // Steps make external calls before the real claim, so a copy of a dead letter must not get that far.
-            None if is_fresh && !handler.spec.has_steps => HistoryLookup::None,
+            None if is_first_delivery && !handler.spec.has_steps => HistoryLookup::None,
             Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
             _ => HistoryLookup::All,
         })
@@ -285,7 +286,8 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     pub(super) fn claims(&self, cx: &Context<Db>) -> GroupClaims<'a> {
         let members = self.members.iter();
         let messages = members.map(|it| (it.id, it.message.envelope, it.message.row));
-        claims(cx, self.handler, messages, self.is_fresh)
+        let is_from_broker = self.members.iter().all(|it| it.message.is_from_broker);
+        claims(cx, self.handler, messages, self.is_fresh && is_from_broker)
     }
 
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].

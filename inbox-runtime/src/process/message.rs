@@ -25,6 +25,8 @@ pub(crate) struct Message<'a> {
     /// Whether an earlier attempt may have started, and may have killed its process.
     pub(crate) is_redelivered: bool,
     pub(crate) earlier_deliveries: u32,
+    /// Whether the source flags its redeliveries. The sender of a webhook does not.
+    pub(crate) is_from_broker: bool,
     /// The sender waits for the handler's response and acts on it, so only a success may be recorded.
     pub(crate) is_request: bool,
     /// The message tests whether its handler works. If it fails, no attempt is counted and no dead letter is written.
@@ -56,6 +58,7 @@ impl<'a> Message<'a> {
             blocks_ordering_key: false,
             is_redelivered: false,
             earlier_deliveries: 0,
+            is_from_broker: false,
             is_request: false,
             is_probe: false,
             revocation: None,
