@@ -83,6 +83,13 @@ impl Verdict {
         is_claimed: bool,
     ) {
         let what = format!("{} ({:?}): {found:?}", named(key), message.task.act);
+        // A first delivery reads no history, so a producer's copy of a dead letter may still be processed.
+        let is_processed_late = matches!(expected, Expected::ProcessedOrExhausted)
+            && found.amounts == [message.task.order.amount]
+            && found.reasons == ["attempts_exhausted"];
+        if is_processed_late && is_claimed {
+            return;
+        }
         match found.amounts.len() + found.reasons.len() {
             0 => return self.lost.push(what),
             1 => {}
