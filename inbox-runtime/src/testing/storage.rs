@@ -6,8 +6,8 @@ use inbox_core::Tables;
 use sqlx::Pool;
 
 pub use crate::db::{
-    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter, ExistingEntry,
-    FailureText, Session, SessionConfig, TransactionOptions,
+    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter,
+    ExistingEntry, FailureText, HistoryLookup, Session, SessionConfig, TransactionOptions,
 };
 use crate::db::{DeadLetterRows, InboxDatabase, InspectOptions};
 

@@ -338,7 +338,7 @@ impl Publisher for MemoryBroker {
         if destination.is_empty() {
             return Err(Unpublished::Unroutable.at(destination));
         }
-        self.put(destination, envelope.clone(), 1, 0);
+        self.put(destination, envelope.clone(), 1, 0, 0);
         Ok(())
     }
 }

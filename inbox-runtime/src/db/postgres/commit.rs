@@ -16,7 +16,7 @@ use super::session::{between_transactions, if_same_session};
 use crate::db::claim::{self, ClaimKey, Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing, ROLL_BACK_MESSAGE};
 use crate::db::dialect::Hex;
-use crate::db::driver::{garbled, run, uneven_depth};
+use crate::db::driver::{run, uneven_depth};
 use crate::db::response::encode;
 
 /// COMMIT runs the query of a WITH HOLD cursor, and rolls back if it fails. `concat` keeps this query from failing
