@@ -103,7 +103,8 @@ impl<'s> Pipeline<'s> {
 
     /// Adds a PREPARE, unless the session has the statement.
     pub(super) fn prepare(&mut self, statement: Prepared) {
-        if !self.state.prepared.contains(&statement) {
+        let is_preparing = self.preparing.iter().any(|(_, it)| *it == statement);
+        if !is_preparing && !self.state.prepared.contains(&statement) {
             let name = self.state.name_of(statement).to_string();
             let template = statement.template(&self.statements.sql);
             let position = self.push(template.fill(&[("name", &name)]));
