@@ -44,12 +44,12 @@ pub use handler::{
     SingleMessage, State, StateMap, StateRequirement, Steps, StepsTx,
 };
 pub use message::{
-    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdFrom, IdProblem,
-    IdSource, InvalidConsumerName, InvalidDocument, InvalidMessageId, InvalidTime, MAX_ID_BYTES,
-    MessageId, NotBefore, OrderBy, PayloadHash, Response, UnreadablePayload,
-    broker_side_identifier,
+    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, CreatedAt, Envelope, Headers, IdFrom,
+    IdProblem, IdSource, InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId,
+    InvalidTime, MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, Response,
+    UnreadablePayload, broker_side_identifier,
 };
-pub use outgoing::CAUSATION_ID;
+pub use outgoing::{CAUSATION_ID, CREATED_AT};
 pub use publish::{MAX_DESTINATION_BYTES, Publish, Publishing};
 pub use tables::{InvalidTableNames, TableKind, Tables};
 pub use tx::{Savepoint, Tx};

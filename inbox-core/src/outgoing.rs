@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+use jiff::Timestamp;
 
 use crate::broker::Publisher;
 use crate::database::Database;
@@ -15,6 +17,11 @@ use crate::tables::{TableKind, Tables};
 
 /// The header that holds the id of the message whose handler published this one.
 pub const CAUSATION_ID: &str = "causation-id";
+
+/// The header that holds the [creation time](crate::Publishing#creation-times) of a published message, in RFC 3339.
+///
+/// A receiver reads it with `created_at = "header:created-at"`.
+pub const CREATED_AT: &str = "created-at";
 
 /// The headers of W3C Trace Context.
 const TRACE: [&str; 2] = ["traceparent", "tracestate"];
@@ -215,6 +222,7 @@ impl Causes {
 #[derive(Debug)]
 pub struct Cause {
     id: MessageId,
+    created_at: Option<SystemTime>,
     rerun: String,
     correlation_id: Option<String>,
     trace: [Option<String>; TRACE.len()],
@@ -223,10 +231,17 @@ pub struct Cause {
 impl Cause {
     /// Creates a cause. `rerun` names the operator's request to run a processed message again, and is otherwise empty.
     #[must_use]
-    pub fn new(id: &MessageId, rerun: &str, envelope: &Envelope, trace: &Headers) -> Self {
+    pub fn new(
+        id: &MessageId,
+        created_at: Option<SystemTime>,
+        rerun: &str,
+        envelope: &Envelope,
+        trace: &Headers,
+    ) -> Self {
         let correlation_id = envelope.correlation_id.as_deref();
         Self {
             id: id.clone(),
+            created_at,
             rerun: rerun.to_owned(),
             correlation_id: correlation_id.and_then(portable),
             trace: TRACE.map(|name| trace.get_str(name).and_then(portable)),
@@ -242,6 +257,9 @@ impl Cause {
         if let (None, Some(id)) = (headers.get(CAUSATION_ID), id) {
             headers.push(CAUSATION_ID, id);
         }
+        if let Some(time) = self.created_at {
+            default_created_at(headers, time);
+        }
         // `tracestate` is only valid with its own `traceparent`, so inherit both or neither.
         if TRACE.iter().all(|name| headers.get(name).is_none()) {
             for (name, value) in TRACE.into_iter().zip(self.trace.clone()) {
@@ -251,6 +269,18 @@ impl Cause {
             }
         }
     }
+}
+
+/// Sets the creation time unless the message has one.
+pub(crate) fn default_created_at(headers: &mut Headers, time: SystemTime) {
+    if let (None, Ok(time)) = (headers.get(CREATED_AT), rfc_3339(time)) {
+        headers.push(CREATED_AT, time);
+    }
+}
+
+/// Formats a creation time with the precision that receivers use.
+pub(crate) fn rfc_3339(time: SystemTime) -> Result<String, jiff::Error> {
+    Ok(format!("{:.3}", Timestamp::try_from(time)?))
 }
 
 /// Returns the text if every broker accepts it. An inherited value must not make our own message fail.
@@ -264,8 +294,30 @@ mod tests {
     use super::*;
 
     fn passed_on(id: &str, cause: &Envelope, mut effect: Envelope) -> Envelope {
-        Cause::new(&MessageId::new(id).unwrap(), "", cause, &cause.headers).propagate(&mut effect);
+        Cause::new(
+            &MessageId::new(id).unwrap(),
+            None,
+            "",
+            cause,
+            &cause.headers,
+        )
+        .propagate(&mut effect);
         effect
+    }
+
+    #[test]
+    fn the_creation_time_is_inherited_unless_it_is_set() {
+        let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_645_557_742_250);
+        let (id, plain) = (MessageId::new("m").unwrap(), Envelope::new(""));
+        let cause = Cause::new(&id, Some(time), "rerun", &plain, &plain.headers);
+        for (mut effect, expected) in [
+            (plain.clone(), "2022-02-22T19:22:22.250Z"),
+            (plain.header("Created-At", "own"), "own"),
+        ] {
+            cause.propagate(&mut effect);
+            let values = Vec::from_iter(effect.headers.get_all(CREATED_AT));
+            assert_eq!(values, [expected.as_bytes()]);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
@@ -16,7 +16,7 @@ use crate::broker::PublishError;
 use crate::database::Database;
 use crate::error::BoxError;
 use crate::message::{Envelope, MessageId};
-use crate::outgoing::{Sequence, Target};
+use crate::outgoing::{CREATED_AT, Sequence, Target, default_created_at, rfc_3339};
 use crate::tables::{TableKind, Tables};
 use crate::tx::Tx;
 
@@ -139,6 +139,13 @@ impl<Db: Database> Publish<Db> for Transaction<'_, Db> {
 /// Outside a handler, the id is a new UUIDv7. Use [`id`](Self::id) to set your own in either case. The id stays the
 /// same if the relay sends the message more than once.
 ///
+/// # Creation times
+///
+/// Every message has a [`created-at`](CREATED_AT) header, which also stays the same if the relay sends it again. A
+/// handler with the `created_at` option passes on the time of the message being handled, so it publishes the same time
+/// after a restore. Otherwise, the header holds the current time plus the [`delay`](Self::delay). Use
+/// [`created_at`](Self::created_at) to set your own.
+///
 /// # Errors
 ///
 /// Returns the database's error if the insert fails. If the outbox table itself rejects the row, for example because
@@ -208,6 +215,9 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     /// its own id, built from values that are the same whenever this code runs again. Generated row ids can differ
     /// after a restore. The id is used unchanged, even when an operator reruns the handler.
     ///
+    /// If the same id can be published twice, give it the same [`created_at`](Self::created_at) each time. **Otherwise,
+    /// a receiver that reads the creation time can process both copies.**
+    ///
     /// # Examples
     ///
     /// ```no_run
@@ -217,6 +227,27 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     /// ```
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.envelope.id = Some(id.into());
+        self
+    }
+
+    /// Sets the [`created-at`](CREATED_AT) header, instead of the [default](Self#creation-times).
+    ///
+    /// Use a time that is the same whenever this code runs again. **Publishing one id with two different times can
+    /// double its effects** in a receiver that reads the header.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::SystemTime;
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64, paid_at: SystemTime) -> sqlx::Result<()> {
+    /// tx.publish("payments", &order).id(format!("order-{order}-paid")).created_at(paid_at).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn created_at(mut self, time: SystemTime) -> Self {
+        match rfc_3339(time) {
+            Ok(time) => self.envelope.headers.set(CREATED_AT, time),
+            Err(error) => self.problem = Some(format!("invalid creation time: {error}").into()),
+        }
         self
     }
 
@@ -321,6 +352,9 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     ///
     /// A delayed message is not ordered with other messages that have the same key.
     ///
+    /// The delay is not added to an inherited [creation time](Self#creation-times). If the receiver reads that time,
+    /// its retention must cover the delay, or you must set a later time with [`created_at`](Self::created_at).
+    ///
     /// # Examples
     ///
     /// ```no_run
@@ -423,6 +457,9 @@ impl<'t, Db: Database> Publishing<'t, Db> {
                 .map_err(invalid)?,
             Writer::Application(_) => None,
         };
+        // `check` rejects a longer delay, which could overflow here.
+        let due_at = SystemTime::now() + self.delay.min(MAX_DELAY);
+        default_created_at(&mut envelope.headers, due_at);
         let id = envelope
             .id
             .get_or_insert_with(|| Uuid::now_v7().to_string());

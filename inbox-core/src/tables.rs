@@ -18,6 +18,8 @@ const MAX_PREFIX_BYTES: usize = Tables::MAX_BYTES - "_dead_letters".len();
 pub enum TableKind {
     /// Claims of processed messages. Defaults to `inbox_processed_messages`.
     Processed,
+    /// Claims that are partitioned by creation time, on PostgreSQL only. Defaults to `inbox_partitioned_claims`.
+    Partitioned,
     /// Dead letters. Defaults to `inbox_dead_letters`.
     DeadLetters,
     /// Failed attempts. Defaults to `inbox_attempts`.
@@ -46,6 +48,7 @@ impl TableKind {
     /// Every table, in the order of the variants.
     pub const ALL: &[Self] = &[
         Self::Processed,
+        Self::Partitioned,
         Self::DeadLetters,
         Self::Attempts,
         Self::Messages,
@@ -63,6 +66,7 @@ impl TableKind {
     const fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Processed => ("inbox_processed_messages", "processed"),
+            Self::Partitioned => ("inbox_partitioned_claims", "partitioned"),
             Self::DeadLetters => ("inbox_dead_letters", "dead_letters"),
             Self::Attempts => ("inbox_attempts", "attempts"),
             Self::Messages => ("inbox_messages", "messages"),

@@ -9,7 +9,7 @@ pub use crate::handler::{
     HandlerSteps, HandlerTx, Incoming, Isolation, Message, Messages, Mode, OnDeadLetter, Rejected,
     Requirements, RetryDelays, SingleMessage,
 };
-pub use crate::message::{IdFrom, NotBefore, OrderBy};
+pub use crate::message::{CreatedAt, IdFrom, NotBefore, OrderBy};
 pub use crate::tx::Tx;
 
 // For `inbox-runtime`.
@@ -19,6 +19,7 @@ pub use crate::database::outbox::{channel, storable_key};
 pub use crate::error::{chain, with_causes};
 pub use crate::fault::StatementFault;
 pub use crate::handler::{StepRequest, StepResult, lend_tx, worker_steps};
+pub use crate::message::broker_side_time;
 pub use crate::outgoing::{Cause, Target};
 pub use crate::publish::application_writes;
 pub use crate::tx::WorkerTx;

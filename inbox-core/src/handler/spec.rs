@@ -5,7 +5,7 @@ use std::panic::Location;
 use std::time::Duration;
 
 use super::isolation::Isolation;
-use crate::message::{IdFrom, NotBefore, OrderBy};
+use crate::message::{CreatedAt, IdFrom, NotBefore, OrderBy};
 
 /// The options of a handler, with defaults filled in.
 ///
@@ -40,6 +40,8 @@ pub struct HandlerSpec {
     pub from: &'static [&'static str],
     /// Where the message id comes from.
     pub id: IdFrom,
+    /// Where the message's creation time comes from, if it has one.
+    pub created_at: Option<CreatedAt>,
     /// How long one call may take. Defaults to 30 seconds.
     pub timeout: Duration,
     /// The number of failed attempts after which a message is dead-lettered. If this is `None` (the default), a message
@@ -83,6 +85,7 @@ impl HandlerSpec {
             on: &[],
             from: &[],
             id: IdFrom::MessageId,
+            created_at: None,
             timeout: Duration::from_secs(30),
             max_attempts: None,
             retry: RetryDelays::new(),
@@ -123,6 +126,15 @@ impl HandlerSpec {
     #[must_use]
     pub const fn id(mut self, id: IdFrom) -> Self {
         self.id = id;
+        self
+    }
+
+    /// Sets where the message's creation time comes from. By default, messages have none.
+    ///
+    /// A producer that sets a new time when it retries gets doubled effects. See [`CreatedAt`].
+    #[must_use]
+    pub const fn created_at(mut self, from: CreatedAt) -> Self {
+        self.created_at = Some(from);
         self
     }
 

@@ -1,5 +1,6 @@
 //! Reads a message's due time from its envelope.
 
+use std::borrow::Cow;
 use std::time::SystemTime;
 
 use jiff::Timestamp;
@@ -11,7 +12,7 @@ use super::place::NotBefore;
 use super::pointer::Found;
 
 /// September 2001. A smaller number is probably a delay or a date without hyphens, and would be due immediately.
-const MIN_SECONDS: i64 = 1_000_000_000;
+pub(super) const MIN_SECONDS: i64 = 1_000_000_000;
 
 /// The error returned when a message's due time is invalid. Its text names the header or pointer, but not the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,7 +23,7 @@ pub struct InvalidTime {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-enum Problem {
+pub(super) enum Problem {
     #[error("is not a time")]
     NoTime,
     #[error("has no offset from UTC")]
@@ -64,29 +65,30 @@ impl Envelope {
             NotBefore::Header(name) => self.time_in_header(name),
             NotBefore::Payload(pointer) => self.time_in_payload(pointer),
         }
+        .and_then(|text| text.as_deref().map(parse).transpose())
         .map_err(|problem| InvalidTime { from, problem })
     }
 
-    fn time_in_header(&self, name: &str) -> Result<Option<SystemTime>, Problem> {
+    pub(super) fn time_in_header(&self, name: &str) -> Result<Option<Cow<'_, str>>, Problem> {
         let mut values = self.headers.get_all(name);
         match values.next() {
             None => Ok(None),
             Some(first) if values.any(|other| other != first) => Err(Problem::Several),
-            Some(only) => parse(&String::from_utf8_lossy(only)).map(Some),
+            Some(only) => Ok(Some(String::from_utf8_lossy(only))),
         }
     }
 
-    fn time_in_payload(&self, pointer: &str) -> Result<Option<SystemTime>, Problem> {
+    pub(super) fn time_in_payload(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, Problem> {
         match self.find(pointer)? {
             None | Some(Found::Null) => Ok(None),
-            Some(Found::Text(text)) => parse(&text).map(Some),
+            Some(Found::Text(text)) => Ok(Some(text.into())),
             Some(Found::Several) => Err(Problem::Several),
             Some(_) => Err(Problem::NoTime),
         }
     }
 }
 
-fn parse(text: &str) -> Result<SystemTime, Problem> {
+pub(super) fn parse(text: &str) -> Result<SystemTime, Problem> {
     let text = text.trim();
     let time = match text.parse::<i64>() {
         Ok(1..MIN_SECONDS) => return Err(Problem::TooSmall),

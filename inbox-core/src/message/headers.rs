@@ -46,6 +46,13 @@ impl Headers {
         self.0.push((name.into(), None));
     }
 
+    /// Replaces all values of `name`.
+    pub(crate) fn set(&mut self, name: &str, value: impl Into<Bytes>) {
+        self.0
+            .retain(|(other, _)| !other.eq_ignore_ascii_case(name));
+        self.push(name, value);
+    }
+
     /// Returns the first value of `name`.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&[u8]> {

@@ -187,7 +187,7 @@ impl Envelope {
     }
 
     /// Returns a CloudEvents attribute. The content type alone selects structured or binary mode.
-    fn attribute(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
+    pub(super) fn attribute(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
         let name = pointer.strip_prefix('/').unwrap_or(pointer);
         let place = Place::Attribute(name);
         if self.is_structured_cloud_event() {

@@ -3,6 +3,7 @@
 mod body;
 mod cloud_event;
 mod consumer;
+mod created;
 mod document;
 mod due;
 mod encoding;
@@ -21,6 +22,7 @@ mod tests;
 
 pub use cloud_event::CLOUD_EVENTS_JSON;
 pub use consumer::{ConsumerName, InvalidConsumerName};
+pub use created::InvalidCreatedAt;
 pub use document::InvalidDocument;
 pub use due::InvalidTime;
 pub use encoding::CONTENT_ENCODING;
@@ -31,5 +33,7 @@ pub use identify::IdProblem;
 pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;
 pub(crate) use payload_hash::hex;
-pub use place::{IdFrom, IdSource, NotBefore, OrderBy, broker_side_identifier};
+pub use place::{
+    CreatedAt, IdFrom, IdSource, NotBefore, OrderBy, broker_side_identifier, broker_side_time,
+};
 pub use response::Response;

@@ -2,32 +2,30 @@
 
 use sha2::{Digest as _, Sha256};
 
-/// The SHA-256 hash of a payload, prefixed with a byte that identifies the algorithm so that it can be changed later.
+/// The first 8 bytes of the SHA-256 hash of a payload.
+///
+/// It is only compared between messages that have the same id, so 64 bits are enough to detect a reused id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PayloadHash([u8; 33]);
+pub struct PayloadHash([u8; 8]);
 
 impl PayloadHash {
-    const SHA_256: u8 = 1;
-
     /// Computes the hash of a payload.
     #[must_use]
     pub fn of(payload: &[u8]) -> Self {
-        let mut bytes = [Self::SHA_256; 33];
-        let (_, digest) = bytes.split_at_mut(1);
-        digest.copy_from_slice(&Sha256::digest(payload));
-        Self(bytes)
+        let digest = Sha256::digest(payload);
+        Self(std::array::from_fn(|index| digest[index]))
     }
 
-    /// Returns the algorithm byte and the digest, as they are stored.
+    /// Returns the hash as it is stored.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Returns `true` if `stored` uses the same algorithm and is the hash of a different payload.
+    /// Returns `true` if `stored` is the hash of a different payload. A value of another length never differs.
     #[must_use]
     pub fn differs_from(&self, stored: Option<&[u8]>) -> bool {
-        stored.is_some_and(|stored| stored.first() == self.0.first() && stored != self.0)
+        stored.is_some_and(|stored| stored.len() == self.0.len() && stored != self.0)
     }
 }
 
@@ -44,13 +42,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_from_different_algorithms_never_conflict() {
+    fn hashes_of_different_lengths_never_conflict() {
         let hash = PayloadHash::of(b"a");
+        assert_eq!(hex(hash.as_bytes()), "ca978112ca1bbdca");
         assert!(!hash.differs_from(None));
         assert!(!hash.differs_from(Some(hash.as_bytes())));
         assert!(hash.differs_from(Some(PayloadHash::of(b"b").as_bytes())));
-        let mut newer = PayloadHash::of(b"b").as_bytes().to_vec();
-        newer[0] = 2;
-        assert!(!hash.differs_from(Some(&newer)));
+        assert!(!hash.differs_from(Some(&[1; 33])));
     }
 }

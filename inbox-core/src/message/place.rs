@@ -1,6 +1,7 @@
-//! The places in a message that can hold its id, its ordering key or its due time.
+//! The places in a message that can hold its id, its creation time, its ordering key or its due time.
 
 use std::fmt;
+use std::time::Duration;
 
 use super::no_identity;
 
@@ -30,6 +31,52 @@ impl fmt::Display for IdFrom {
             Self::Header(name) => write!(f, "header:{name}"),
             Self::Payload(pointer) => write!(f, "payload:{pointer}"),
             Self::CloudEvents => f.write_str("cloudevents"),
+        }
+    }
+}
+
+/// The place from which a handler reads a message's *creation time*, which must be the same in every copy.
+///
+/// The inbox uses the time to dead-letter messages that are too old to be checked for duplicates, and to choose the
+/// partition of a claim. **A producer that sets a new time when it retries gets doubled effects**, because the copies
+/// can count as different messages. Only [`Id`](Self::Id) rules that out.
+///
+/// [`Envelope::created_at`](crate::Envelope::created_at) lists the accepted time formats. `Display` uses the
+/// attribute's syntax, such as `header:created-at`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::{CreatedAt, HandlerSpec};
+/// let spec = HandlerSpec::new("billing", "charge").created_at(CreatedAt::Id);
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CreatedAt {
+    /// The time in the UUIDv7 or ULID with which the message id ends.
+    ///
+    /// The id may have a prefix that ends with a separator, such as `evt_`, a scope or a CloudEvents source.
+    Id,
+    /// The `time` attribute of a CloudEvent, in binary or structured mode.
+    CloudEvents,
+    /// The value of a header that the producer sets. The outbox sets [`CREATED_AT`](crate::CREATED_AT).
+    Header(&'static str),
+    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
+    Payload(&'static str),
+}
+
+impl CreatedAt {
+    /// How far a creation time may be ahead of the local clock: one hour.
+    pub const MAX_AHEAD: Duration = Duration::from_hours(1);
+}
+
+impl fmt::Display for CreatedAt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Id => f.write_str("id"),
+            Self::CloudEvents => f.write_str("cloudevents"),
+            Self::Header(name) => write!(f, "header:{name}"),
+            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
         }
     }
 }
@@ -131,9 +178,30 @@ pub fn broker_side_identifier(name: &str) -> Option<&'static str> {
     no_identity::why(name)
 }
 
+/// Returns the reason why a header with this name cannot hold a message's creation time, or `None` if it can.
+#[must_use]
+pub fn broker_side_time(header: &str) -> Option<&'static str> {
+    no_identity::why_no_time(header)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn broker_timestamps_are_known_in_any_spelling() {
+        for name in [
+            "SentTimestamp",
+            "timestamp_in_ms",
+            "Nats-Time-Stamp",
+            "Date",
+        ] {
+            assert!(broker_side_time(name).is_some(), "{name}");
+        }
+        for name in [crate::CREATED_AT, "ce-time", "x-occurred-at"] {
+            assert!(broker_side_time(name).is_none(), "{name}");
+        }
+    }
 
     #[test]
     fn broker_side_names_are_known_in_any_spelling() {

@@ -1,5 +1,5 @@
-//! Messages travel from an outbox through each broker to another inbox, and keep their ids, trace context and order. A
-//! message that the broker can never accept does not block others.
+//! Messages travel from an outbox through each broker to another inbox, and keep their ids, creation times, trace
+//! context and order. A message that the broker can never accept does not block others.
 
 use inbox_guarantees::{
     Running, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
@@ -14,7 +14,11 @@ use sqlx::Sqlite;
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-#[inbox_handler(consumer = "receipts", on = "Charged")]
+#[inbox_handler(
+    consumer = "receipts",
+    on = "Charged",
+    created_at = "header:created-at"
+)]
 async fn note(
     number: i64,
     tx: &mut Tx<Sqlite>,

@@ -153,7 +153,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_claim_without_a_hash_or_with_one_of_another_version_collides_with_nothing() {
+    async fn a_claim_without_a_hash_or_with_one_of_another_length_collides_with_nothing() {
         for dispatch in Dispatch::ALL {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
@@ -202,7 +202,7 @@ on_each_database! {
         bill!(Db, order, id, tx);
         let mut session = elsewhere.0.acquire().await?;
         tokio::spawn(async move {
-            let hash = if <Db as sqlx::Database>::NAME == "PostgreSQL" { "'\\x01ff'" } else { "x'01ff'" };
+            let hash = if <Db as sqlx::Database>::NAME == "PostgreSQL" { "'\\x01020304050607ff'" } else { "x'01020304050607ff'" };
             let claim = format!("INSERT INTO inbox_processed_messages (message_id, consumer_name, payload_hash) VALUES ('m-1', 'billing', {hash})");
             sqlx::raw_sql(sqlx::AssertSqlSafe(claim)).execute(&mut *session).await.unwrap();
         });

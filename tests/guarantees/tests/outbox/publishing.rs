@@ -2,12 +2,14 @@
 //! message being handled.
 
 use std::collections::HashMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, all_acked, bill, on_each_database, order};
 use inbox_runtime::brokers::PublishError;
-use inbox_runtime::outbox::CAUSATION_ID;
+use inbox_runtime::handler::CreatedAt;
+use inbox_runtime::outbox::{CAUSATION_ID, CREATED_AT};
 use inbox_runtime::{
-    Attempt, Batch, HandlerError, MessageId, Publish as _, Tables, Tx, inbox_handler,
+    Attempt, Batch, Envelope, HandlerError, MessageId, Publish as _, Tables, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 
@@ -80,6 +82,35 @@ on_each_database! {
         assert!(arrived.iter().map(|(_, one)| &one.payload).eq(&payloads));
         assert_eq!((&*arrived[0].0, arrived[0].1.headers.get("odd")), ("größe", Some(&b"\xff\0"[..])));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_without_a_cause_is_dated_when_it_is_due_unless_its_time_is_set() {
+    let scene = Scene::<Sqlite>::new().await;
+    let (delay, own) = (
+        Duration::from_mins(30),
+        UNIX_EPOCH + Duration::from_secs(1 << 30),
+    );
+    let earliest = SystemTime::now() + delay - Duration::from_millis(1);
+    let mut tx = scene.sandbox.pool.begin().await.unwrap();
+    let id = tx.publish("events", &1).delay(delay).await.unwrap();
+    let copied = tx.publish("events", &2).header(CREATED_AT, "copied");
+    copied.created_at(own).delay(delay).await.unwrap();
+    tx.commit().await.unwrap();
+
+    let rows = Sqlite::texts(
+        &scene.sandbox.pool,
+        "SELECT headers FROM inbox_outbox ORDER BY id",
+    )
+    .await;
+    let time = |row: &str| {
+        let envelope = Envelope::from_document(row, "").unwrap();
+        envelope
+            .created_at(CreatedAt::Header(CREATED_AT), &id)
+            .unwrap()
+    };
+    assert!((earliest..=SystemTime::now() + delay).contains(&time(&rows[0])));
+    assert_eq!(time(&rows[1]), own);
 }
 
 #[inbox_handler(consumer = "single")]

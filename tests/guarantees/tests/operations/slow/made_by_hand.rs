@@ -125,7 +125,7 @@ impl ByHand for MySql {
         (&[Edit("VARBINARY(255)", "VARCHAR(255)")], "collation utf8mb4_bin"),
         (&[Edit("VARBINARY(255)", "BINARY(255)")], "type binary(255)"),
         (&[Edit("VARBINARY(255)", "VARBINARY(36)")], "make it VARBINARY(255)"),
-        (&[Edit("VARBINARY(33)", "VARBINARY(32)")], "payload_hash"),
+        (&[Edit("VARBINARY(8)", "VARBINARY(7)")], "payload_hash"),
         (&[Edit("LONGBLOB", "BLOB")], "make it LONGBLOB"),
         (&[Edit("LONGBLOB", "LONGTEXT")], "make it LONGBLOB"),
         (&[Edit("LONGTEXT", "LONGTEXT CHARACTER SET latin1")], "latin1"),
