@@ -1,6 +1,6 @@
 //! Generates the `HandlerSpec` from the attribute's options.
 
-use crate::parse::{Args, IdFrom, Isolation, Mode, OnDeadLetter, OrderBy, Place, Root};
+use crate::parse::{Args, CreatedAt, IdFrom, Isolation, Mode, OnDeadLetter, OrderBy, Place, Root};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use std::time::Duration;
@@ -31,6 +31,10 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         };
         quote_spanned!(place=> .id(#root::__private::IdFrom::#variant))
     });
+    let created_at = args
+        .created_at
+        .as_ref()
+        .map(|from| created_at(from, &root, place));
     let timeout = set_duration("timeout", args.timeout, place);
     let max_attempts = args
         .max_attempts
@@ -70,8 +74,18 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
     let stored = stored(args, &root, place);
     quote_spanned! {place=>
         #root::__private::HandlerSpec::of::<Self>(#consumer)
-        #on #from #id #timeout #max_attempts #retry #isolation #order_by #batch #own_transaction #stored
+        #on #from #id #created_at #timeout #max_attempts #retry #isolation #order_by #batch #own_transaction #stored
     }
+}
+
+/// Output: `.created_at(CreatedAt::Id)`
+fn created_at(from: &CreatedAt, root: &impl ToTokens, place: Span) -> TokenStream {
+    let variant = match from {
+        CreatedAt::Id => quote_spanned!(place=> Id),
+        CreatedAt::CloudEvents => quote_spanned!(place=> CloudEvents),
+        CreatedAt::At(at) => variant(at, place),
+    };
+    quote_spanned!(place=> .created_at(#root::__private::CreatedAt::#variant))
 }
 
 /// Output: `.mode(Mode::Stored).not_before(NotBefore::Header("x-not-before"))`
@@ -97,7 +111,7 @@ fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
     quote!(#mode #on_dead_letter #not_before)
 }
 
-/// Generates the variant of `IdFrom`, `OrderBy` or `NotBefore` for a place in the message.
+/// Generates the variant of `IdFrom`, `CreatedAt`, `OrderBy` or `NotBefore` for a place in the message.
 fn variant(place: &Place, span: Span) -> TokenStream {
     match place {
         Place::Header(name) => quote_spanned!(span=> Header(#name)),

@@ -6,7 +6,9 @@ use super::reader::{self, SeenOptions, Target};
 use super::retry::Retry;
 use super::unknown;
 use super::values::{
-    consumer, duration, flag,
+    consumer,
+    created_at::CreatedAt,
+    duration, flag,
     id::IdFrom,
     isolation::Isolation,
     names, number,
@@ -29,6 +31,7 @@ pub(crate) struct Args {
     pub(crate) on: Option<Vec<LitStr>>,
     pub(crate) from: Option<Vec<LitStr>>,
     pub(crate) id: Option<IdFrom>,
+    pub(crate) created_at: Option<CreatedAt>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) max_attempts: Option<u32>,
     pub(crate) retry: Option<Retry>,
@@ -129,6 +132,7 @@ impl Target for Args {
             "on" => self.on = Some(names::read(option, value)?),
             "from" => self.from = Some(names::read(option, value)?),
             "id" => self.id = Some(IdFrom::read(option, value)?),
+            "created_at" => self.created_at = Some(CreatedAt::read(option, value)?),
             "timeout" => self.timeout = Some(duration::read(option, value, &duration::TIMEOUT)?),
             "max_attempts" => {
                 self.max_attempts = Some(number::read(option, value, &number::ATTEMPTS)?)

@@ -13,6 +13,7 @@ mod values;
 pub(crate) use args::Args;
 pub(crate) use item::HandlerFn;
 pub(crate) use values::{
+    created_at::CreatedAt,
     id::IdFrom,
     isolation::Isolation,
     order::OrderBy,

@@ -81,6 +81,19 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
         parts: &[],
     },
     AttrOption {
+        name: "created_at",
+        example: r#"created_at = "id""#,
+        default: "no creation time",
+        words: &[
+            "created",
+            "creation_time",
+            "timestamp",
+            "event_time",
+            "occurred_at",
+        ],
+        parts: &[],
+    },
+    AttrOption {
         name: "timeout",
         example: r#"timeout = "30s""#,
         default: "`\"30s\"`",

@@ -1,5 +1,7 @@
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{Handler as _, IdFrom, Isolation, OrderBy, RetryDelays, Tx, inbox_handler};
+use inbox_core::{
+    CreatedAt, Handler as _, IdFrom, Isolation, OrderBy, RetryDelays, Tx, inbox_handler,
+};
 use sqlx::Postgres;
 use std::time::Duration;
 
@@ -8,6 +10,7 @@ use std::time::Duration;
     on = ["OrderPlaced", "OrderChanged"],
     from = "orders",
     id = "payload:/order/id~0a~1b",
+    created_at = "payload:/at",
     timeout = "1500ms",
     max_attempts = 1000,
     retry(first = "200ms", max_delay = "24h"),
@@ -22,6 +25,7 @@ async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
 #[inbox_handler(
     on = "OrderPlaced",
     id = "header:x-event-id",
+    created_at = "header:created-at",
     timeout = "2h",
     consumer = "b",
     retry(max_delay = "2m",),
@@ -37,6 +41,7 @@ async fn by_header(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     consumer = "c",
     from = ["a", "b"],
     id = "cloudevents",
+    created_at = "cloudevents",
     isolation = "read committed",
     max_attempts = 1,
     order_by = "key",
@@ -53,6 +58,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.on, ["OrderPlaced", "OrderChanged"]);
     assert_eq!(spec.from, ["orders"]);
     assert_eq!(spec.id, IdFrom::Payload("/order/id~0a~1b"));
+    assert_eq!(spec.created_at, Some(CreatedAt::Payload("/at")));
     assert_eq!(spec.timeout, Duration::from_millis(1500));
     assert_eq!(spec.max_attempts, Some(1000));
     let (millis, seconds) = (Duration::from_millis, Duration::from_secs);
@@ -68,6 +74,7 @@ fn the_handler_knows_its_options() {
     let spec = by_header::handler().spec();
     assert_eq!(spec.on, ["OrderPlaced"]);
     assert_eq!(spec.id, IdFrom::Header("x-event-id"));
+    assert_eq!(spec.created_at, Some(CreatedAt::Header("created-at")));
     assert_eq!(spec.timeout, Duration::from_secs(7200));
     assert_eq!(spec.retry, delays.max_delay(seconds(120)));
     assert_eq!(spec.isolation, Isolation::Serializable);
@@ -77,6 +84,7 @@ fn the_handler_knows_its_options() {
     let spec = by_cloud_event::handler().spec();
     assert_eq!(spec.from, ["a", "b"]);
     assert_eq!(spec.id, IdFrom::CloudEvents);
+    assert_eq!(spec.created_at, Some(CreatedAt::CloudEvents));
     assert_eq!(spec.isolation, Isolation::ReadCommitted);
     assert_eq!(spec.max_attempts, Some(1));
     assert_eq!(spec.retry, delays.first(seconds(86_400)));

@@ -1,6 +1,7 @@
 //! The values of the options, each with its rules.
 
 pub(super) mod consumer;
+pub(super) mod created_at;
 pub(super) mod duration;
 pub(super) mod flag;
 pub(super) mod id;

@@ -1,4 +1,4 @@
-//! The names that cannot identify a message.
+//! The names that cannot identify a message or hold its creation time.
 //!
 //! The attribute and `build()` must agree, and the macros cannot import the core, so both crates have this file.
 //! A test in the macros compares the two. It is not a symbolic link, because Git on Windows does not check those out.
@@ -102,12 +102,57 @@ const NO_IDENTITY: [(&str, &[&str]); 6] = [
     ),
 ];
 
+/// Names of timestamps that differ between copies of a message, in the same format.
+const NO_CREATION_TIME: [(&str, &[&str]); 2] = [
+    (
+        "the broker sets it, so it changes when the producer retries",
+        &[
+            "brokertimestamp",
+            "kafkatimestamp",
+            "logappendtime",
+            "timestampinms",
+            "xoptrabbitmqreceivedtime",
+            "natstimestamp",
+            "senttimestamp",
+            "approximatefirstreceivetimestamp",
+            "enqueuedtime",
+            "enqueuedtimeutc",
+            "xoptenqueuedtime",
+            "publishtime",
+            "receivedat",
+            "entryid",
+        ],
+    ),
+    (
+        "it is the time of sending, so it changes when the producer retries",
+        &[
+            "timestamp",
+            "jmstimestamp",
+            "date",
+            "xamzdate",
+            "xrequeststart",
+            "webhooktimestamp",
+            "svixtimestamp",
+            "xslackrequesttimestamp",
+        ],
+    ),
+];
+
 /// Returns the reason why a header or property with this name cannot identify a message, if there is one.
 pub(super) fn why(name: &str) -> Option<&'static str> {
+    find(&NO_IDENTITY, name)
+}
+
+/// Returns the reason why a header or property with this name cannot hold a creation time, if there is one.
+pub(super) fn why_no_time(name: &str) -> Option<&'static str> {
+    find(&NO_CREATION_TIME, name)
+}
+
+fn find(groups: &[(&'static str, &[&str])], name: &str) -> Option<&'static str> {
     let plain = name
         .to_lowercase()
         .replace(|letter: char| !letter.is_alphanumeric(), "");
-    let found = NO_IDENTITY
+    let found = groups
         .iter()
         .find(|(_, names)| names.contains(&plain.as_str()));
     found.map(|(why, _)| *why)

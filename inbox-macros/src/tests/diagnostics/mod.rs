@@ -2,6 +2,7 @@
 
 mod batch;
 mod consumer;
+mod created_at;
 mod definition;
 mod id;
 mod option_list;

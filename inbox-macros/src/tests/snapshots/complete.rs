@@ -3,7 +3,7 @@
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
     timeout = "2m", max_attempts = 3, retry(first = "200ms", max_delay = "5m"), isolation = "serializable",
     order_by = "payload:/account", own_transaction = true, mode = "stored", on_dead_letter = "continue",
-    not_before = "header:x-due", crate = crate::facade
+    not_before = "header:x-due", created_at = "id", crate = crate::facade
 )]
 #[cfg(unix)]
 #[cfg_attr(feature = "a", inline, cfg(feature = "b"))]
@@ -41,6 +41,7 @@ const _: () = {
                     .on(&["OrderPlaced", "OrderChanged"])
                     .from(&["orders"])
                     .id(__inbox::__private::IdFrom::Header("x-event-id"))
+                    .created_at(__inbox::__private::CreatedAt::Id)
                     .timeout(::core::time::Duration::from_millis(120000u64))
                     .max_attempts(3u32)
                     .retry(
