@@ -1,10 +1,11 @@
 //! The actions that the CLI and the dashboard offer, with their confirmation prompts and `Admin` calls.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use super::format;
 use crate::admin::{
-    Admin, AdminError, BulkReport, Expired, Filter, OutboxSize, Progress, ReplayOutcome,
-    ReplayRequest,
+    Admin, AdminError, BulkReport, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
+    ReplayOutcome, ReplayRequest,
 };
 use crate::db::InboxDatabase;
 
@@ -51,6 +52,8 @@ pub(super) enum Action {
     },
     ResetRetention(String),
     ResetOutboxRetention,
+    StartPartitioning(String),
+    CreatePartitions(Duration),
     Purge,
 }
 
@@ -95,16 +98,17 @@ impl Action {
         admin: &Admin<Db>,
     ) -> Result<Option<Confirmation>, AdminError> {
         let count = self.count(admin).await?;
-        let counted = |noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        let counted = |noun| format!("{count} {noun}{}", plural(count));
         let text = match self {
             Self::Replay(_)
             | Self::RetryNow { is_bulk: false, .. }
             | Self::Resume(_)
             | Self::PauseConsumer(_)
             | Self::ResumeConsumer(_)
+            | Self::CreatePartitions(_)
             | Self::RetryOutbox(_) => return Ok(None),
             Self::ForceReplay { id, .. } => format!(
-                "replay dead letter {id} even if its id was processed, which may apply it twice"
+                "replay dead letter {id} although its message may have been processed, which may apply it twice"
             ),
             Self::ReplayAll(filter) => format!("replay {} ({filter})", counted("dead letter")),
             Self::Discard(id) => format!("permanently delete dead letter {id} and its message"),
@@ -149,7 +153,11 @@ impl Action {
                 "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
             ),
             Self::ResetOutboxRetention => "reset the retention of sent messages".to_owned(),
-            Self::Purge => return Ok(Some(admin.count_expired().await?.into())),
+            Self::StartPartitioning(name) => format!(
+                "permanently partition the claims of `{name}`, which applies messages twice if an instance without \
+                 `created_at` is still running"
+            ),
+            Self::Purge => return purge_confirmation(admin).await.map(Some),
         };
         Ok(Some(Confirmation { text, count }))
     }
@@ -240,18 +248,43 @@ impl Action {
                 .reset_retention(by)
                 .await
                 .map(|()| total(1, "reset"))?,
+            Self::StartPartitioning(name) => {
+                let start = format::timestamp(admin.start_partitioning(name, by).await?);
+                Outcome::new(
+                    1,
+                    format!("messages created at or after {start} are claimed in partitions"),
+                )
+            }
+            Self::CreatePartitions(ahead) => {
+                total(admin.create_partitions(*ahead, by).await?, "created")
+            }
             Self::Purge => total(admin.purge(by, progress).await?, "deleted"),
         })
     }
 }
 
-impl From<Expired> for Confirmation {
-    fn from(expired: Expired) -> Self {
-        let (count, more) = (expired.rows, or_more(expired.is_capped));
-        let rows = if count == 1 { "row" } else { "rows" };
-        let text = format!("purge {count}{more} expired {rows}");
-        Self { text, count }
+/// Returns `true` if the reason of an open dead letter rules out a normal replay.
+pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
+    let reason = entry.reason.parse::<DeadLetterReason>();
+    reason.is_ok_and(|reason| reason.keeps_claim() || reason == DeadLetterReason::Late)
+}
+
+async fn purge_confirmation<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+) -> Result<Confirmation, AdminError> {
+    let (expired, now) = (admin.count_expired().await?, admin.now().await?);
+    let (rows, more) = (expired.rows, or_more(expired.is_capped));
+    let partitions = admin.partitions().await?;
+    let expiries = partitions.iter().filter_map(|one| one.expires_at);
+    let drops = expiries.filter(|time| *time <= now).count() as u64;
+    let mut text = format!("purge {rows}{more} expired row{}", plural(rows));
+    if drops > 0 {
+        text += &format!(" and {drops} expired partition{}", plural(drops));
     }
+    Ok(Confirmation {
+        text,
+        count: rows + drops,
+    })
 }
 
 impl Outcome {
@@ -289,6 +322,10 @@ impl From<BulkReport> for Outcome {
 
 fn total(changed: u64, verb: &str) -> Outcome {
     Outcome::new(changed, format!("{changed} {verb}"))
+}
+
+const fn plural(count: u64) -> &'static str {
+    if count == 1 { "" } else { "s" }
 }
 
 const fn or_more(is_capped: bool) -> &'static str {

@@ -1,7 +1,7 @@
 //! Formats values for display. Text from a message is escaped, so it cannot control a terminal or hide other text.
 
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::Envelope;
 
@@ -145,6 +145,11 @@ pub(super) fn span(time: Duration) -> String {
     unit.map_or(format!("{seconds} s"), |(size, name)| {
         format!("{} {name}", seconds / size)
     })
+}
+
+/// Formats a time like `2026-12-24T02:00:00Z`.
+pub(super) fn timestamp(time: SystemTime) -> String {
+    jiff::Timestamp::try_from(time).map_or_else(|_| format!("{time:?}"), |time| time.to_string())
 }
 
 #[cfg(test)]

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use inbox_core::Envelope;
 
+use super::format;
 use super::table::Cell::{self, Bytes, Count, Empty, Id, Number, Rate, Span, State, Time};
 use super::table::Table;
 use crate::admin::{
-    AuditEntry, BlockedKey, DeadLetterEntry, DeadLetterReason, OutboxEntry, OutboxState,
+    AuditEntry, BlockedKey, DeadLetterEntry, DeadLetterReason, OutboxEntry, OutboxState, Partition,
     ProcessState, Status, StoredEntry, TableStats, Unfinished, WaitingEntry,
 };
 
@@ -74,6 +75,7 @@ pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Tabl
                 "stored retention",
                 record.stored_retention.map_or(Empty, Span),
             ),
+            ("watermark", record.watermark.map_or(Empty, Time)),
             ("paused at", record.paused_at.map_or(Empty, Time)),
             ("paused by", record.paused_by.as_ref().into()),
         ]
@@ -161,6 +163,26 @@ pub(super) fn table_stats(tables: &[TableStats]) -> Table {
     Table::new("Tables", "", rows)
 }
 
+pub(super) fn partitions(partitions: &[Partition]) -> Table {
+    let rows = partitions.iter().map(|partition| {
+        let state = match partition.is_attached {
+            true => State("attached", true),
+            false => State("detached", false),
+        };
+        [
+            ("consumer", Cell::text(&partition.consumer)),
+            ("start", Cell::text(format::timestamp(partition.start))),
+            ("end", Cell::text(format::timestamp(partition.end))),
+            ("rows", Number(partition.rows)),
+            ("size", Bytes(partition.bytes)),
+            ("expires", partition.expires_at.map_or(Empty, Time)),
+            ("state", state),
+            ("table", Cell::text(&partition.name)),
+        ]
+    });
+    Table::new("Partitions", "No partitions.", rows)
+}
+
 pub(super) fn audit_log(entries: &[AuditEntry]) -> Table {
     let rows = entries.iter().map(|entry| {
         let result = entry.result.as_deref().unwrap_or("running or interrupted");
@@ -209,6 +231,7 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
         ("type", entry.message_type.as_ref().into()),
         ("handler", entry.handler.as_ref().into()),
         ("attempts", Number(entry.attempts.into())),
+        ("created", entry.created_at.map_or(Empty, Time)),
         ("first failed", Time(entry.first_failed_at)),
         ("last failed", Time(entry.last_failed_at)),
         ("replayed", entry.replayed_at.map_or(Empty, Time)),
@@ -241,6 +264,14 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
         Ok(R::Collision) => {
             "A different message with the same id was processed. Fix the producer, then force a replay or discard \
              this message."
+        }
+        Ok(R::Late) => {
+            "This message is too old to be checked for duplicates. If your data shows that it was never processed, \
+             force a replay. Otherwise, discard it."
+        }
+        Ok(R::InvalidCreatedAt) => {
+            "Fix the handler's `created_at` option and replay the message, or resend it with a valid time and discard \
+             this dead letter. A forced replay runs it without a time, so a corrected copy may be applied as well."
         }
         _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",
     }

@@ -34,7 +34,7 @@ fn command(url: &str, arguments: &str) -> Command {
 }
 
 /// Runs the CLI and returns its output. Asserts the exit status, and that the output has no control sequences.
-async fn inbox(url: &str, arguments: &str, status: i32) -> String {
+pub(crate) async fn inbox(url: &str, arguments: &str, status: i32) -> String {
     let output = command(url, arguments).output().await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(
@@ -49,7 +49,7 @@ async fn inbox(url: &str, arguments: &str, status: i32) -> String {
     text
 }
 
-async fn asked(url: &str, arguments: &str, status: i32) -> Value {
+pub(crate) async fn asked(url: &str, arguments: &str, status: i32) -> Value {
     serde_json::from_str(&inbox(url, &format!("{arguments} --json"), status).await).unwrap()
 }
 

@@ -13,7 +13,7 @@ use crate::browser::Browser;
 use crate::scene::Scene;
 
 /// Serves the dashboard and returns its URL.
-async fn serve(pool: &PgPool) -> String {
+pub(crate) async fn serve(pool: &PgPool) -> String {
     let page = Dashboard::new(Admin::open(pool.clone(), &Tables::default()).await.unwrap());
     let page = page.allow_changes(|request| {
         (!request.headers.contains_key("x-guest")).then(|| "ada".to_owned())

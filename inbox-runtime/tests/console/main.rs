@@ -5,4 +5,5 @@
 mod browser;
 mod cli;
 mod dashboard;
+mod partitions;
 mod scene;

@@ -1,6 +1,6 @@
 //! The CLI's arguments. The doc comments in this file are the help text.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, Parser, Subcommand};
 use inbox_core::Tables;
@@ -98,6 +98,9 @@ pub(super) enum CliCommand {
     /// List, retry, redirect and discard unsent outbox messages, accept a moved broker, and reset retention
     #[command(subcommand)]
     Outbox(Outbox),
+    /// Move a consumer to partitioned claims, and create partitions (PostgreSQL only)
+    #[command(subcommand)]
+    Partitions(Partitions),
     /// Serve the dashboard on localhost
     Dashboard {
         /// The port to listen on
@@ -107,9 +110,9 @@ pub(super) enum CliCommand {
         #[arg(long)]
         allow_changes: bool,
     },
-    /// Show the size, daily growth and expected final size of each table
+    /// Show the size, daily growth and expected final size of each table, and list the partitions
     Size,
-    /// Delete rows that are older than their retention
+    /// Delete rows and drop partitions that are older than their retention
     Purge,
     /// Run the startup checks on this database
     Check,
@@ -134,7 +137,7 @@ pub(super) enum CliCommand {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Consumers {
-    /// List each consumer's retention, id rules and pause state
+    /// List each consumer's retention, watermark, id rules and pause state
     List,
     /// Pause a consumer in all processes. Pausing an inline consumer also stops the other consumers of its sources
     Pause { consumer: String },
@@ -148,6 +151,18 @@ pub(super) enum Consumers {
     },
     /// Shorten a consumer's recorded retention to the longest one among its running processes
     ResetRetention { consumer: String },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Partitions {
+    /// Start to partition an existing consumer's claims. All of its instances must have `created_at`. Cannot be undone
+    Start { consumer: String },
+    /// Create the missing partitions of all partitioned consumers. Run this as the owner of the tables
+    Create {
+        /// How far into the future to create them, in days or hours, such as 7d or 36h
+        #[arg(long, default_value = "7d", value_parser = days_or_hours, value_name = "DURATION")]
+        ahead: Duration,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -178,7 +193,8 @@ pub(super) enum DeadLetters {
     Replay {
         #[command(flatten)]
         target: Target,
-        /// Replay even if the message was or may have been processed. This may apply the message twice
+        /// Replay even if the message was or may have been processed, is late, or has no valid creation time. This may
+        /// apply the message twice
         #[arg(long, conflicts_with = "all")]
         force: bool,
     },
@@ -394,6 +410,16 @@ fn time(text: &str) -> Result<SystemTime, &'static str> {
     time.or(Err(
         "expected a timestamp with a time zone, such as 2026-12-24T02:00Z or 2026-12-24T03:00+01:00",
     ))
+}
+
+fn days_or_hours(text: &str) -> Result<Duration, &'static str> {
+    let parse = |unit: char, hours: u64| {
+        let count: u16 = text.strip_suffix(unit)?.parse().ok()?;
+        Some(Duration::from_hours(hours * u64::from(count)))
+    };
+    parse('d', 24)
+        .or_else(|| parse('h', 1))
+        .ok_or("expected whole days or hours, such as 7d or 36h")
 }
 
 fn dead_letter_id(text: &str) -> Result<i64, &'static str> {

@@ -12,12 +12,13 @@ use sqlx::{Connection as _, Pool};
 use tokio::net::TcpListener;
 
 use super::arguments::{
-    Blocked, CliCommand, Consumers, DeadLetters, Options, Outbox, Stored, Waiting,
+    Blocked, CliCommand, Consumers, DeadLetters, Options, Outbox, Partitions, Stored, Waiting,
 };
 use super::output::{Output, confirm, print_error, write};
 use crate::admin::{Admin, DeadLetterState, Filter, Progress};
-use crate::console::action::Action;
+use crate::console::action::{Action, needs_force};
 use crate::console::dashboard::Dashboard;
+use crate::console::table::Cell;
 use crate::console::{format, tables};
 use crate::db::InboxDatabase;
 use crate::maintenance::{migrate_tables, migration_sql};
@@ -208,19 +209,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.value("id_rules", rules);
                 return Ok(true);
             }
-            CliCommand::Size => {
-                let stats = admin.table_stats().await?;
-                output.list("tables", &tables::table_stats(&stats));
-                output.print(
-                    "Growth is averaged over the age of the oldest row, which must be at least ten minutes old.",
-                );
-                if stats.iter().all(|table| table.retention.is_none()) {
-                    output.print(
-                        "No inbox has recorded its retention, so the steady-state size is unknown.",
-                    );
-                }
-                return Ok(true);
-            }
+            CliCommand::Size => return self.size().await,
             CliCommand::DeadLetters(DeadLetters::Replay { target, force }) => match target.id {
                 Some(id) if force => {
                     let replayed_at = admin.dead_letters().get(id).await?.entry.replayed_at;
@@ -279,6 +268,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Outbox(Outbox::AcceptBroker { name }) => Action::AcceptBroker(name),
             CliCommand::Outbox(Outbox::ResetRetention) => Action::ResetOutboxRetention,
+            CliCommand::Partitions(Partitions::Start { consumer }) => {
+                Action::StartPartitioning(consumer)
+            }
+            CliCommand::Partitions(Partitions::Create { ahead }) => Action::CreatePartitions(ahead),
             CliCommand::Purge => Action::Purge,
             // These need no tables, and were handled earlier.
             CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {
@@ -325,6 +318,37 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         Ok(alerts.is_empty())
     }
 
+    async fn size(&mut self) -> CommandResult {
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let stats = admin.table_stats().await?;
+        output.list("tables", &tables::table_stats(&stats));
+        output.print(
+                    "Growth is averaged over the age of the oldest row, which must be at least ten minutes old.",
+                );
+        if stats.iter().all(|table| table.retention.is_none()) {
+            output
+                .print("No inbox has recorded its retention, so the steady-state size is unknown.");
+        }
+        let partitions = admin.partitions().await?;
+        if self.options.json || !partitions.is_empty() {
+            output.print("");
+            output.list("partitions", &tables::partitions(&partitions));
+        }
+        let next_drop = partitions.iter().filter_map(|one| one.expires_at).min();
+        output.value(
+            "next_drop",
+            next_drop.map(|time| Cell::Time(time).to_json()),
+        );
+        if let Some(time) = next_drop {
+            output.print(&format!(
+                "Next drop: due {} ({}).",
+                Cell::Time(time).to_text(),
+                format::timestamp(time)
+            ));
+        }
+        Ok(true)
+    }
+
     async fn show(&mut self, id: i64, is_raw: bool) -> CommandResult {
         let (letter, output) = (self.admin.dead_letters().get(id).await?, &mut *self.output);
         if is_raw {
@@ -354,7 +378,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         output.value("payload", str::from_utf8(&letter.payload).ok());
         if entry.is_open() {
             output.print(tables::remedy(entry));
-            output.print(&format!("  inbox dead-letters replay {id}"));
+            let force = if needs_force(entry) { " --force" } else { "" };
+            output.print(&format!("  inbox dead-letters replay {id}{force}"));
             output.print(&format!("  inbox dead-letters discard {id}"));
         }
         Ok(true)

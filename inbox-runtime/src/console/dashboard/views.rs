@@ -8,6 +8,7 @@ use super::chart::{chart, legend};
 use super::components::{button, cell, frame, section, table};
 use super::request::{PageError, PageRequest, Params};
 use crate::admin::{Admin, DeadLetterReason, Filter};
+use crate::console::action::needs_force;
 use crate::console::format::{self, line, lines};
 use crate::console::table::Cell;
 use crate::console::tables;
@@ -170,15 +171,14 @@ async fn dead_letter<Db: InboxDatabase>(
     let is_processed = admin.dead_letters().is_processed(entry).await?;
     let facts = tables::dead_letter(entry, is_processed);
     let facts = facts.columns.iter().zip(facts.rows.iter().flatten());
-    let reason = entry.reason.parse::<DeadLetterReason>().ok();
-    let keeps_claim = reason.is_some_and(DeadLetterReason::keeps_claim);
+    let has_invalid_time = entry.reason == DeadLetterReason::InvalidCreatedAt.as_str();
     let content = html! {
         div.heading {
             h1 { (title) }
-            @if entry.is_open() && !keeps_claim {
+            @if entry.is_open() && !needs_force(entry) {
                 (button(request, "Replay", "replay", Some(id)))
             }
-            @if entry.is_open() && (keeps_claim || is_processed.is_none()) {
+            @if entry.is_open() && (needs_force(entry) || has_invalid_time || is_processed.is_none()) {
                 (button(request, "Force replay…", "force-replay", Some(id)))
             }
             (button(request, "Discard…", "discard", Some(id)))
