@@ -34,10 +34,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The claim of a trial commit. It is deleted before the commit, and no consumer can have this name.
-const TRIAL: ClaimKey<'static> = ClaimKey {
-    consumer: " inbox",
-    message_id: "trial commit",
-};
+const TRIAL: ClaimKey<'static> = ClaimKey::new(" inbox", "trial commit");
 
 /// Waits for standbys on behalf of all tasks of an inbox, with one poll at a time.
 pub(crate) struct Barrier<Db: InboxDatabase> {

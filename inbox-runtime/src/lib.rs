@@ -153,7 +153,7 @@ pub use dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
 pub use inbox::{Inbox, ShutdownReport};
 pub use maintenance::{migrate, migrate_tables, migration_sql};
 pub use observe::{LOG_FILTER, Monitor};
-pub use settings::{CircuitBreaker, Durability, PurgePolicy, Retention, RetryPolicy};
+pub use settings::{CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy};
 pub use signal::shutdown_signal;
 
 #[doc(hidden)]
@@ -183,12 +183,13 @@ pub mod adapter {
 pub mod handler {
     #[doc(inline)]
     pub use inbox_core::{
-        BatchLimits, Batched, CallError, ConsumerName, Database, DecodeError, ExtractError,
-        FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome,
-        HandlerSpec, HandlerSteps, HandlerTx, IdFrom, IdProblem, Incoming, IntoHandlerError,
-        InvalidConsumerName, InvalidMessageId, InvalidTime, Isolation, Message, Messages, Mode,
-        NotBefore, OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint,
-        SharedState, SingleMessage, StateMap, StateRequirement, StepsTx, UnreadablePayload,
+        BatchLimits, Batched, CallError, ConsumerName, CreatedAt, Database, DecodeError,
+        ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn,
+        HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, IdFrom, IdProblem, Incoming,
+        IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId, InvalidTime,
+        Isolation, Message, Messages, Mode, NotBefore, OnDeadLetter, OrderBy, Requirements,
+        RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage, StateMap,
+        StateRequirement, StepsTx, UnreadablePayload,
     };
 }
 

@@ -1,6 +1,7 @@
 -- MariaDB and MySQL commit each of these statements separately, so each one must be safe to run again.
 
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
+-- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE IF NOT EXISTS inbox_processed_messages (
@@ -9,7 +10,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     received_at    DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     message_type   TEXT,
     correlation_id TEXT,
-    payload_hash   VARBINARY(33),
+    payload_hash   VARBINARY(8),
     claim_nonce    BIGINT UNSIGNED,
     response       LONGBLOB,
     PRIMARY KEY (message_id, consumer_name),
@@ -19,6 +20,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
 -- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
 -- goes into the ids of the messages that the handler publishes.
+-- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -38,6 +40,7 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     last_failed_at  DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     replayed_at     DATETIME(6),
     replays         INT NOT NULL DEFAULT 0,
+    created_at      DATETIME(6),
     rerun           TEXT,
     replayed_by     TEXT,
     KEY inbox_dead_letters_open (message_id(255), consumer_name, replayed_at)
@@ -87,6 +90,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     not_before      DATETIME(6),
     done_at         DATETIME(6),
     lost_leases     INT NOT NULL DEFAULT 0,
+    created_at      DATETIME(6),
     rerun           TEXT,
     UNIQUE (message_id, consumer_name),
     KEY inbox_messages_due (status, consumer_name, next_attempt_at),
@@ -155,7 +159,7 @@ CREATE TABLE IF NOT EXISTS inbox_steps (
     step          VARBINARY(255) NOT NULL,
     signature     TEXT,
     result        LONGBLOB,
-    payload_hash  VARBINARY(33),
+    payload_hash  VARBINARY(8),
     leased_by     VARCHAR(32) NOT NULL,
     leased_until  DATETIME(6) NOT NULL,
     written_at    DATETIME(6) NOT NULL,
@@ -179,6 +183,8 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
 -- One row per consumer, written when an inbox starts. The row with an empty name belongs to the outbox.
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
+-- The claim of a message that was created before `watermark` may have been purged.
+-- Only PostgreSQL uses `partitioned_from` and `partition_secs`.
 CREATE TABLE IF NOT EXISTS inbox_consumers (
     consumer_name            VARBINARY(255) NOT NULL PRIMARY KEY,
     id_rules                 LONGTEXT NOT NULL,
@@ -186,6 +192,9 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
     stored_retention_secs    BIGINT,
     sent_retention_secs      BIGINT,
     retention_reset_at       DATETIME(6),
+    watermark                DATETIME(6),
+    partitioned_from         DATETIME(6),
+    partition_secs           BIGINT,
     brokers                  TEXT,
     paused_at                DATETIME(6),
     paused_by                TEXT

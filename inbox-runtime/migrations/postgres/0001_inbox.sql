@@ -1,14 +1,16 @@
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
+-- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
+-- The columns of fixed size come first, so that rows need no padding.
 CREATE TABLE inbox_processed_messages (
+    received_at    timestamptz NOT NULL DEFAULT statement_timestamp(),
+    claim_nonce    bigint,
     message_id     text COLLATE "C" NOT NULL CHECK (message_id <> ''),
     consumer_name  text COLLATE "C" NOT NULL CHECK (consumer_name <> ''),
-    received_at    timestamptz NOT NULL DEFAULT statement_timestamp(),
     message_type   text,
     correlation_id text,
     payload_hash   bytea,
-    claim_nonce    bigint,
     response       bytea,
     PRIMARY KEY (message_id, consumer_name)
 );
@@ -17,9 +19,26 @@ CREATE TABLE inbox_processed_messages (
 CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (consumer_name, received_at)
     WHERE received_at IS NOT NULL;
 
+-- The claims of partitioned consumers. Every copy of a message has the same creation time, so the key is still exact.
+-- Each consumer has its own partitions, which the inbox creates and drops. Never add a default partition: it would
+-- accept the copy of a message whose partition was dropped.
+CREATE TABLE inbox_partitioned_claims (
+    created_at     timestamptz NOT NULL,
+    received_at    timestamptz NOT NULL DEFAULT statement_timestamp(),
+    claim_nonce    bigint,
+    message_id     text COLLATE "C" NOT NULL,
+    consumer_name  text COLLATE "C" NOT NULL,
+    message_type   text,
+    correlation_id text,
+    payload_hash   bytea,
+    response       bytea,
+    PRIMARY KEY (created_at, message_id, consumer_name)
+) PARTITION BY RANGE (consumer_name, created_at);
+
 -- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
 -- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
 -- goes into the ids of the messages that the handler publishes.
+-- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE inbox_dead_letters (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -39,6 +58,7 @@ CREATE TABLE inbox_dead_letters (
     last_failed_at  timestamptz NOT NULL DEFAULT statement_timestamp(),
     replayed_at     timestamptz,
     replays         integer NOT NULL DEFAULT 0,
+    created_at      timestamptz,
     rerun           text,
     replayed_by     text
 );
@@ -92,6 +112,7 @@ CREATE TABLE inbox_messages (
     not_before      timestamptz,
     done_at         timestamptz,
     lost_leases     integer NOT NULL DEFAULT 0,
+    created_at      timestamptz,
     rerun           text,
     UNIQUE (message_id, consumer_name)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
@@ -187,6 +208,8 @@ CREATE TABLE inbox_reports (
 -- One row per consumer, written when an inbox starts. The row with an empty name belongs to the outbox.
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
+-- The claim of a message that was created before `watermark` may have been purged.
+-- Messages that were created at or after `partitioned_from` are claimed in partitions of `partition_secs` each.
 CREATE TABLE inbox_consumers (
     consumer_name            text COLLATE "C" NOT NULL PRIMARY KEY,
     id_rules                 text NOT NULL,
@@ -194,6 +217,9 @@ CREATE TABLE inbox_consumers (
     stored_retention_secs    bigint,
     sent_retention_secs      bigint,
     retention_reset_at       timestamptz,
+    watermark                timestamptz,
+    partitioned_from         timestamptz,
+    partition_secs           bigint,
     brokers                  text,
     paused_at                timestamptz,
     paused_by                text

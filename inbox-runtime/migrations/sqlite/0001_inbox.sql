@@ -1,4 +1,5 @@
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
+-- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 CREATE TABLE inbox_processed_messages (
@@ -17,6 +18,7 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
 -- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
 -- goes into the ids of the messages that the handler publishes.
+-- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE inbox_dead_letters (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -36,6 +38,7 @@ CREATE TABLE inbox_dead_letters (
     last_failed_at  TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     replayed_at     TEXT,
     replays         INTEGER NOT NULL DEFAULT 0,
+    created_at      TEXT,
     rerun           TEXT,
     replayed_by     TEXT
 );
@@ -86,6 +89,7 @@ CREATE TABLE inbox_messages (
     not_before      TEXT,
     done_at         TEXT,
     lost_leases     INTEGER NOT NULL DEFAULT 0,
+    created_at      TEXT,
     rerun           TEXT,
     UNIQUE (message_id, consumer_name)
 );
@@ -181,6 +185,8 @@ CREATE TABLE inbox_reports (
 -- One row per consumer, written when an inbox starts. The row with an empty name belongs to the outbox.
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
+-- The claim of a message that was created before `watermark` may have been purged.
+-- Only PostgreSQL uses `partitioned_from` and `partition_secs`.
 CREATE TABLE inbox_consumers (
     consumer_name            TEXT NOT NULL PRIMARY KEY,
     id_rules                 TEXT NOT NULL,
@@ -188,6 +194,9 @@ CREATE TABLE inbox_consumers (
     stored_retention_secs    INTEGER,
     sent_retention_secs      INTEGER,
     retention_reset_at       TEXT,
+    watermark                TEXT,
+    partitioned_from         TEXT,
+    partition_secs           INTEGER,
     brokers                  TEXT,
     paused_at                TEXT,
     paused_by                TEXT

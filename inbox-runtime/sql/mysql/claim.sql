@@ -3,7 +3,8 @@
 -- name: claim
 -- Claims messages. If one is a duplicate, the statement fails with error 1062, which does not abort the transaction.
 -- {rows} is a list of literals for each message. The nonce is the number of the XA transaction.
-INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
+INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce,
+    received_at)
 VALUES {rows};
 
 -- name: history
@@ -12,7 +13,7 @@ SELECT
     (SELECT attempts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
     (SELECT starts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
     EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2
-        AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')),
+        AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
     EXISTS (SELECT 1 FROM {messages} WHERE message_id = $1 AND consumer_name = $2
         AND status IN ('waiting', 'pending', 'processing'));
 
@@ -23,7 +24,7 @@ SELECT
     (SELECT attempts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
     (SELECT starts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
     EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2
-        AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')),
+        AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
     1;
 
 -- name: existing
@@ -35,3 +36,8 @@ FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE
 -- name: committed_nonce
 -- Reads which transaction committed a claim, to resolve an in-doubt commit.
 SELECT CAST(claim_nonce AS SIGNED) FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;
+
+-- name: watermark
+-- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
+-- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
+SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', watermark) FROM {consumers} WHERE consumer_name = $1;

@@ -15,13 +15,16 @@ ON DUPLICATE KEY UPDATE
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended. `status` comes last, because
 -- the server assigns from left to right.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, owners)
-VALUES ($1, $2, $3, $4, $5, UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND, $7, $8)
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, owners,
+    created_at)
+VALUES ($1, $2, $3, $4, $5, UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND, $7, $8,
+    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $9 MICROSECOND)
 ON DUPLICATE KEY UPDATE
     source = IF(status IN ('done', 'dead', 'stopped'), VALUES(source), source),
     headers = IF(status IN ('done', 'dead', 'stopped'), VALUES(headers), headers),
     payload = IF(status IN ('done', 'dead', 'stopped'), VALUES(payload), payload),
     message_type = IF(status IN ('done', 'dead', 'stopped'), VALUES(message_type), message_type),
+    created_at = IF(status IN ('done', 'dead', 'stopped'), VALUES(created_at), created_at),
     stored_at = IF(status IN ('done', 'dead', 'stopped'), UTC_TIMESTAMP(6), stored_at),
     next_attempt_at = IF(status IN ('done', 'dead', 'stopped'), VALUES(next_attempt_at), next_attempt_at),
     claimed_at = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_at),
@@ -35,8 +38,8 @@ ON DUPLICATE KEY UPDATE
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
 -- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, owners, first_failed_at)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12,
+    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at)
+VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $13 MICROSECOND,
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)))
 ON DUPLICATE KEY UPDATE
     {dead_letters}.reason = IF({reopens}, VALUES(reason), {dead_letters}.reason),

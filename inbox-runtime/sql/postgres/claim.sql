@@ -24,9 +24,42 @@ FROM unnest($1, $3, $4, $5) AS claim (id, type, correlation, hash)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING message_id;
 
+-- name: claim_timed
+-- Like `claim_many`, for messages with the creation times $7, in microseconds since 1970. The consumer's record decides
+-- which table gets each claim. If the record has just changed, the partition is missing and the statement fails.
+--
+-- Above READ COMMITTED, `watermark` has this statement's snapshot, and misses a purge that has committed since. That
+-- snapshot still shows the purged claim, so the last condition looks for it. Recent messages skip that lookup, because
+-- it makes serializable transactions conflict.
+PREPARE {name} (text[], text, text[], text[], text[], bigint, bigint[]) AS
+WITH claim AS (
+    SELECT id, type, correlation, decode(hash, 'hex') AS hash, to_timestamp(created / 1e6) AS created_at,
+        partitioned_from, processed_retention_secs
+    FROM unnest($1, $3, $4, $5, $7) AS claim (id, type, correlation, hash, created)
+        LEFT JOIN {consumers} ON consumer_name = $2
+), partitioned AS (
+    INSERT INTO {partitioned} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce,
+        created_at)
+    SELECT id, $2, type, correlation, hash, $6, created_at FROM claim WHERE created_at >= partitioned_from
+    ON CONFLICT (created_at, message_id, consumer_name) DO NOTHING
+    RETURNING message_id
+), unpartitioned AS (
+    INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce,
+        received_at)
+    SELECT id, $2, type, correlation, hash, $6, GREATEST(statement_timestamp(), created_at) FROM claim
+    WHERE (created_at >= partitioned_from) IS NOT TRUE AND (
+        current_setting('transaction_isolation') = 'read committed'
+        OR created_at > statement_timestamp() - processed_retention_secs * interval '0.5 seconds'
+        OR (SELECT 1 FROM {processed} WHERE message_id = claim.id AND consumer_name = $2) IS NULL
+    )
+    ON CONFLICT (message_id, consumer_name) DO NOTHING
+    RETURNING message_id
+)
+SELECT message_id FROM partitioned UNION ALL SELECT message_id FROM unpartitioned;
+
 -- name: claimed
--- Follows `claim_many`. Identifies the transaction for the fence, and replaces the claim's lock timeout with the
--- handler's: $1, or else the pool's.
+-- Follows `claim_many` and `claim_timed`. Identifies the transaction for the fence, and replaces the claim's lock
+-- timeout with the handler's: $1, or else the pool's.
 PREPARE {name} (text) AS
 SELECT pg_current_xact_id_if_assigned(), pg_backend_pid(),
     set_config('lock_timeout', COALESCE($1, {lock_timeout}), true);
@@ -70,7 +103,7 @@ WHERE message_id = ANY ($1) AND consumer_name = $2
 UNION ALL
 SELECT message_id, 'dead', 0, 0 FROM {dead_letters}
 WHERE message_id = ANY ($1) AND consumer_name = $2
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
 UNION ALL
 SELECT message_id, 'parked', 0, 0 FROM {messages}
 WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status IN ('waiting', 'pending', 'processing');
@@ -86,11 +119,37 @@ SELECT message_id, encode(payload_hash, 'hex'),
 FROM {processed}
 WHERE message_id = ANY ($1) AND consumer_name = $2;
 
+-- name: existing_timed
+-- Like `existing`, for messages with the creation times {times}, which range from {first} to {last}. It is not prepared,
+-- because a generic plan locks every partition.
+SELECT id, encode(payload_hash, 'hex'),
+    (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint,
+    (SELECT pg_logical_emit_message(true, 'inbox', '') IS NULL WHERE current_setting('synchronous_standby_names') <> '')
+FROM unnest({ids}::text[], {times}::bigint[]) AS message (id, created), LATERAL (
+    SELECT payload_hash, received_at FROM {partitioned}
+    WHERE message_id = message.id AND consumer_name = {consumer} AND created_at = to_timestamp(message.created / 1e6)
+        AND created_at BETWEEN {first} AND {last}
+    UNION ALL
+    SELECT payload_hash, received_at FROM {processed} WHERE message_id = message.id AND consumer_name = {consumer}
+    LIMIT 1
+) AS claim;
+
 -- name: response
 -- Saves the response $3, in hex, with a claim.
 PREPARE {name} (text, text, text) AS
 UPDATE {processed} SET response = decode($3, 'hex') WHERE message_id = $1 AND consumer_name = $2;
 
--- name: committed_nonce
--- Shows which transaction wrote a claim, to resolve an in-doubt commit.
-SELECT claim_nonce FROM {processed} WHERE message_id = $1 AND consumer_name = $2;
+-- name: partitioned_response
+-- Like `response`, for a claim that may be in a partition.
+UPDATE {partitioned} SET response = decode('{response}', 'hex')
+WHERE message_id = {id} AND consumer_name = {consumer} AND created_at = {created_at};
+
+-- name: watermark
+-- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
+-- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
+SELECT (extract(epoch FROM watermark) * 1000000)::bigint FROM {consumers} WHERE consumer_name = $1;
+
+-- name: prepared_watermark
+-- The same, in the round trip of `claim_timed`.
+PREPARE {name} (text) AS
+SELECT (extract(epoch FROM watermark) * 1000000)::bigint FROM {consumers} WHERE consumer_name = $1;

@@ -8,7 +8,7 @@ WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL
 SELECT message_id, 'dead', payload FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
 UNION ALL
 SELECT message_id, NULL, payload_hash FROM {processed}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
@@ -16,12 +16,13 @@ WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
 -- name: store
 -- Stores new messages. The values are arrays, because the server takes longer to plan a list than to run it.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, status, stored_at, received_at, not_before, next_attempt_at)
-SELECT id, consumer, source, headers, payload, type, key,
+    ordering_key, created_at, status, stored_at, received_at, not_before, next_attempt_at)
+SELECT id, consumer, source, headers, payload, type, key, to_timestamp(created / 1e6),
     CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, statement_timestamp(), statement_timestamp(),
     timestamptz 'epoch' + due * interval '1 microsecond',
     GREATEST(statement_timestamp(), timestamptz 'epoch' + due * interval '1 microsecond')
-FROM unnest($1, $2, $3, $4, $5, $6, $7, $8) AS new (id, consumer, source, headers, payload, type, key, due);
+FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9)
+    AS new (id, consumer, source, headers, payload, type, key, due, created);
 
 -- name: lease_settings
 -- Runs before `lease`, in its transaction. The statistics of a queue are always stale, so the plan must not depend on
@@ -64,7 +65,8 @@ RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), conver
     (extract(epoch FROM statement_timestamp() - NULLIF(stored_at, received_at)) * 1000000)::bigint,
     CASE WHEN id = (SELECT id FROM due OFFSET $2 - 1)
         THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END,
-    convert_to(rerun, 'UTF8');
+    convert_to(rerun, 'UTF8'),
+    (extract(epoch FROM created_at) * 1000000)::bigint;
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it

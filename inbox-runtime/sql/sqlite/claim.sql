@@ -2,8 +2,9 @@
 
 -- name: claim
 -- Claims messages, and returns a row for each new one.
--- {rows} is `(?,?,?,?,?,?)` for each message. {history} is the expressions below, or four zeros for first deliveries.
-INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
+-- {rows} has the values of each message. {history} is the expressions below, or four zeros for first deliveries.
+INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce,
+    received_at)
 VALUES {rows}
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING {history}, message_id, (SELECT schema_version FROM pragma_schema_version);
@@ -17,7 +18,7 @@ RETURNING {history}, message_id, (SELECT schema_version FROM pragma_schema_versi
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name),
 EXISTS (SELECT 1 FROM {dead_letters}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')),
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
 EXISTS (SELECT 1 FROM {messages}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name
     AND status IN ('waiting', 'pending', 'processing'))
@@ -31,3 +32,8 @@ FROM {processed} WHERE consumer_name = ? AND message_id IN ({ids});
 -- name: committed_nonce
 -- Reads which transaction committed a claim, to resolve an in-doubt commit.
 SELECT claim_nonce FROM {processed} WHERE consumer_name = ? AND message_id IN ({ids});
+
+-- name: watermark
+-- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
+-- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
+SELECT CAST(round(unixepoch(watermark, 'subsec') * 1000) AS INTEGER) * 1000 FROM {consumers} WHERE consumer_name = $1;

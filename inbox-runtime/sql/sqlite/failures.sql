@@ -15,13 +15,16 @@ RETURNING attempts, starts;
 
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, owners)
-VALUES ($1, $2, $3, $4, $5, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)), $7, $8)
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, owners,
+    created_at)
+VALUES ($1, $2, $3, $4, $5, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)), $7, $8,
+    strftime('%Y-%m-%dT%H:%M:%fZ', $9 / 1e6, 'unixepoch'))
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
     payload = excluded.payload,
     message_type = excluded.message_type,
+    created_at = excluded.created_at,
     stored_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     next_attempt_at = excluded.next_attempt_at,
     claimed_at = NULL,
@@ -36,8 +39,8 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
 -- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, owners, first_failed_at)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12,
+    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at)
+VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, strftime('%Y-%m-%dT%H:%M:%fZ', $13 / 1e6, 'unixepoch'),
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
         strftime('%Y-%m-%dT%H:%M:%fZ', 'now')))
 ON CONFLICT (entry_key) DO UPDATE SET

@@ -7,7 +7,7 @@ WHERE consumer_name = $1 AND message_id IN ({ids})
 UNION ALL
 SELECT message_id, 'dead', payload FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id IN ({ids})
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision')
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
 UNION ALL
 SELECT message_id, NULL, payload_hash FROM {processed}
 WHERE consumer_name = $1 AND message_id IN ({ids});
@@ -15,7 +15,7 @@ WHERE consumer_name = $1 AND message_id IN ({ids});
 -- name: store
 -- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, status, stored_at, received_at, not_before, next_attempt_at)
+    ordering_key, created_at, status, stored_at, received_at, not_before, next_attempt_at)
 VALUES {rows};
 
 -- name: store_row
@@ -37,7 +37,8 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     lost_leases,
     CAST((unixepoch('subsec') - unixepoch(NULLIF(stored_at, received_at), 'auto', 'subsec')) * 1e6 AS INTEGER),
     0,
-    rerun
+    rerun,
+    CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND {is_owned}
     AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')

@@ -30,6 +30,9 @@ pub struct ConsumerRecord {
     pub processed_retention: Option<Duration>,
     /// How long finished stored messages are kept, or `None` if no process with a source has run this consumer.
     pub stored_retention: Option<Duration>,
+    /// The creation time before which a message is [late](super::DeadLetterReason::Late), or `None` before the first
+    /// purge. It applies only to handlers with `created_at`.
+    pub watermark: Option<SystemTime>,
     /// When the consumer was paused, according to the database's clock, or `None` if it is not paused.
     pub paused_at: Option<SystemTime>,
     /// The operator who paused the consumer.
@@ -44,6 +47,7 @@ impl ConsumerRecord {
             id_rules: entries.iter().map(ToString::to_string).collect(),
             processed_retention: row.retention.processed,
             stored_retention: row.retention.stored,
+            watermark: row.watermark,
             paused_at: row.paused_at,
             paused_by: row.paused_by,
         }

@@ -157,6 +157,21 @@ pub enum AdminError {
         /// The requested name.
         name: String,
     },
+    /// No inbox has run this consumer with [`Retention::partitioned`](crate::Retention::partitioned).
+    #[error(
+        "the consumer `{name}` is not configured for partitions; first deploy it with `created_at` on its handlers and \
+         `Retention::partitioned`"
+    )]
+    NotPartitioned {
+        /// The consumer's name.
+        name: String,
+    },
+    /// Partitions were requested for more than a year ahead.
+    #[error("cannot create partitions {} ahead; choose at most 366 days", crate::wording::in_words(*ahead))]
+    TooFarAhead {
+        /// The requested time.
+        ahead: std::time::Duration,
+    },
     /// A statement failed or timed out.
     #[error("a database operation failed")]
     Database(#[from] sqlx::Error),

@@ -10,6 +10,7 @@ mod error;
 mod handle;
 mod messages;
 mod outbox;
+mod partitions;
 mod purge;
 mod results;
 mod status;
@@ -31,7 +32,7 @@ pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status};
 #[doc(inline)]
 pub use crate::db::{
     AuditEntry, BlockedKey, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter,
-    OutboxEntry, OutboxSize, OutboxState, ReplayRecord, ReplayRequest, StoredDeadLetter,
+    OutboxEntry, OutboxSize, OutboxState, Partition, ReplayRecord, ReplayRequest, StoredDeadLetter,
     StoredEntry, Unfinished, UnknownReason, WaitingEntry,
 };
 pub use crate::maintenance::reports::MessageCounts;

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::{Admin, AdminError, Progress};
 use crate::connection::{ConnectionGuard, limited};
 use crate::db::{ConsumerRows, Expiry, InboxDatabase, StatisticsRows};
+use crate::maintenance::partitions;
 use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
 use crate::observe::Clock;
 use crate::settings::PurgePolicy;
@@ -52,6 +53,12 @@ impl<Db: InboxDatabase> Admin<Db> {
             expired.rows += count;
             expired.is_capped |= count == MAX_COUNT;
         }
+        let now = SystemTime::now();
+        for partition in self.partitions().await? {
+            if partition.expires_at.is_some_and(|time| time <= now) {
+                expired.rows += partition.rows;
+            }
+        }
         Ok(expired)
     }
 
@@ -59,6 +66,9 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// Each consumer's rows expire after its own recorded retention, and rows of a consumer without one are kept. So
     /// are rows that an open dead letter or a waiting message needs. `progress` is called between batches.
+    ///
+    /// Expired [partitions](Self::partitions) are dropped, which only the owner of the tables may do. The number of
+    /// their rows is an estimate.
     ///
     /// # Errors
     ///
@@ -87,11 +97,12 @@ impl<Db: InboxDatabase> Admin<Db> {
         let work = async {
             let (policy, total, mut removed) =
                 (PurgePolicy::default(), self.count_expired().await?.rows, 0);
-            for (expiry, cutoff) in self.cutoffs().await? {
-                let mut sweep = Sweep::new(expiry, policy);
+            let cutoffs = self.cutoffs().await?;
+            for (expiry, cutoff) in &cutoffs {
+                let mut sweep = Sweep::new(expiry.clone(), policy);
                 loop {
                     let mut conn = ConnectionGuard::new(self.pool.acquire().await?);
-                    let batch = sweep.batch(cutoff);
+                    let batch = sweep.batch(*cutoff);
                     let purged = limited(
                         BATCH_LIMIT,
                         "the purge",
@@ -108,6 +119,10 @@ impl<Db: InboxDatabase> Admin<Db> {
                     tokio::time::sleep(policy.pause).await;
                 }
                 removed += sweep.removed;
+            }
+            for (expiry, _) in cutoffs.iter().filter(|(expiry, _)| expiry.has_partitions) {
+                removed +=
+                    partitions::drop_expired(&self.pool, self.statements(), &expiry.owner).await?;
             }
             Ok(removed)
         };

@@ -29,6 +29,12 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     let inspection = inspect_database(&config, &clock).await;
     match &inspection {
         Ok(inspection) => {
+            if config.settings.retention.partitions.is_some()
+                && !Db::supports_partitions(&inspection.statements)
+            {
+                problems.push("`Retention::partitioned` requires PostgreSQL 14 or later; remove it, since `created_at` also works \
+                     without partitions".to_owned());
+            }
             for finding in &inspection.findings {
                 match finding.severity {
                     Severity::Problem => problems.push(finding.text.clone()),
@@ -93,6 +99,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                 .iter()
                 .map(|change| format!("{change}{cli_options}"))
                 .collect(),
+            NotRegistered::Untimed(problems) => problems,
             NotRegistered::Database(error) => vec![format!(
                 "the consumer records cannot be written: {}",
                 with_causes(&error)
@@ -145,8 +152,9 @@ async fn inspect_database<Db: InboxDatabase>(
         behind_pooler: settings.behind_pooler,
         waits_for_standbys: config.durability.has_standbys(),
     };
-    let consumer = config.specs().next().map(|spec| spec.consumer);
-    inspect(pool, tables, &options, clock, consumer)
+    // A claim with a creation time uses more tables.
+    let handler = config.specs().min_by_key(|spec| spec.created_at.is_none());
+    inspect(pool, tables, &options, clock, handler.as_ref())
         .await
         .map_err(|error| vec![not_inspected(&error)])
 }

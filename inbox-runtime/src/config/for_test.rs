@@ -32,6 +32,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         config.broker_name = None;
         config.durability = Durability::primary();
         config.settings.retention.purge = None;
+        config.settings.retention.partitions = None;
         config.fault = Some(fault);
         let settings = &mut config.settings;
         // Parks every retry in the database, where the kit can advance its time.

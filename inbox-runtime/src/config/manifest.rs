@@ -22,12 +22,12 @@ impl<Db: InboxDatabase> Config<Db> {
         for (name, source) in &self.sources {
             if listens_to(spec, name) {
                 let scope = self.scope_of(name, &**source);
-                let rule = IdRule::new(spec.id, Some(&**source), scope);
+                let rule = IdRule::new(spec, Some(&**source), scope);
                 sources.push((Some(name.clone()), Some(rule)));
             }
         }
         if sources.is_empty() {
-            let rule = (!spec.is_stored()).then(|| IdRule::new(spec.id, None, None));
+            let rule = (!spec.is_stored()).then(|| IdRule::new(spec, None, None));
             sources.extend(names_or_any(spec.from).map(|name| (name, rule.clone())));
         }
         let mut entries = Vec::new();

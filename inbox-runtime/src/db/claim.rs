@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{Envelope, MessageId, PayloadHash};
 
-use super::dialect::Dialect;
+use super::dialect::{Dialect, time_literal};
 use super::driver::{Driver, Query, Row};
 use super::session::Sessions;
+use super::tables::TableNames;
+use super::time::moment;
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason, FailureText};
 
 /// The columns that identify a message in each table.
@@ -74,9 +76,52 @@ pub(crate) async fn delete<Db: Dialect>(
     statements: &Db::Statements,
     key: ClaimKey<'_>,
 ) -> sqlx::Result<bool> {
-    let processed = &Db::table_names(statements).processed;
-    let delete = key.query::<Db>(format!("DELETE FROM {processed} WHERE {BY_KEY}"));
-    Ok(delete.execute(conn).await? > 0)
+    for rows in key.locations::<Db>(Db::table_names(statements)) {
+        let delete = key.query::<Db>(format!("DELETE FROM {rows}"));
+        if delete.uncached().execute(conn).await? > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Reads a column of a claim, if the claim exists.
+pub(super) async fn select<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    key: ClaimKey<'_>,
+    column: &str,
+) -> sqlx::Result<Option<Row<Db>>> {
+    for rows in key.locations::<Db>(tables) {
+        // Not cached, because a plan made for a small table would become slow as it grows.
+        let select = key.query::<Db>(format!("SELECT {column} FROM {rows}"));
+        if let Some(row) = select.uncached().optional(conn).await? {
+            return Ok(Some(row));
+        }
+    }
+    Ok(None)
+}
+
+/// Reads the watermark for a key with a creation time, if there is one. Call it after inserting or looking up claims.
+pub(super) async fn watermark<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    timed: Option<ClaimKey<'_>>,
+) -> sqlx::Result<Option<SystemTime>> {
+    let Some(key) = timed else {
+        return Ok(None);
+    };
+    let select = Query::<Db>::new(Db::sql(statements).watermark.text());
+    read_watermark(&select.id(key.consumer).all(conn).await?)
+}
+
+/// Reads the result of the `watermark` statement.
+pub(super) fn read_watermark<Db: Driver>(rows: &[Row<Db>]) -> sqlx::Result<Option<SystemTime>> {
+    let time = rows
+        .first()
+        .map(|row| row.optional_integer(0))
+        .transpose()?;
+    Ok(time.flatten().map(moment))
 }
 
 /// Deletes the open transaction's claim, or fails. A leftover claim would make an unprocessed message a duplicate.
@@ -102,6 +147,7 @@ pub(super) fn read_history<Db: Driver>(
     Ok(ClaimOutcome::Won {
         counted: AttemptCounts::new(row.integer(0)?, row.integer(1)?),
         kept: dead.or(parked),
+        is_below_watermark: false,
         mark,
     })
 }
@@ -113,17 +159,55 @@ pub struct ClaimKey<'a> {
     pub consumer: &'a str,
     /// The message's id.
     pub message_id: &'a str,
+    /// The message's creation time, if its consumer reads one. It selects the claim's partition.
+    pub created_at: Option<SystemTime>,
 }
 
 impl<'a> ClaimKey<'a> {
-    /// Returns the claim key of a dead letter's message, or `None` if it has no consumer or no valid id.
+    /// Creates the key of a message without a creation time.
+    #[must_use]
+    pub const fn new(consumer: &'a str, message_id: &'a str) -> Self {
+        Self {
+            consumer,
+            message_id,
+            created_at: None,
+        }
+    }
+
+    pub(super) const fn is_timed(&self) -> bool {
+        self.created_at.is_some()
+    }
+
+    /// Returns `true` if the purge may have deleted an earlier claim of this message.
+    pub(super) fn is_below(&self, watermark: Option<SystemTime>) -> bool {
+        self.is_timed() && self.created_at < watermark
+    }
+
+    /// Returns the SQL after FROM for each table that may hold this claim, for use with [`query`](Self::query).
+    fn locations<Db: Dialect>(self, tables: &TableNames) -> impl Iterator<Item = String> + use<Db> {
+        let partitioned = self.created_at.filter(|_| Db::HAS_PARTITIONS).map(|time| {
+            let (table, time) = (&tables.partitioned, time_literal::<Db>(time));
+            format!("{table} WHERE {BY_KEY} AND created_at = {time}")
+        });
+        let unpartitioned = format!("{} WHERE {BY_KEY}", tables.processed);
+        partitioned.into_iter().chain([unpartitioned])
+    }
+
+    /// Returns the claim key of a dead letter's message, or `None` if its consumer, id or creation time is unknown.
     pub(crate) fn of_dead_letter(entry: &'a DeadLetterEntry) -> Option<Self> {
+        Self::of_forced_replay(entry)
+            .filter(|_| entry.reason != DeadLetterReason::InvalidCreatedAt.as_str())
+    }
+
+    /// Like [`of_dead_letter`](Self::of_dead_letter), but a message with an invalid creation time is claimed without one.
+    pub(crate) fn of_forced_replay(entry: &'a DeadLetterEntry) -> Option<Self> {
         let is_usable = |id: &&str| {
             entry.reason != DeadLetterReason::InvalidId.as_str() && MessageId::new(id).is_ok()
         };
         Some(Self {
             consumer: entry.consumer.as_deref()?,
             message_id: entry.message_id.as_deref().filter(is_usable)?,
+            created_at: entry.created_at,
         })
     }
 
@@ -225,6 +309,29 @@ pub struct Claims<'a> {
     pub gives_way: bool,
 }
 
+impl<'a> Claims<'a> {
+    /// Returns one of the keys that have a creation time.
+    pub(super) fn timed(&self) -> Option<ClaimKey<'a>> {
+        self.claims.iter().map(Claim::key).find(ClaimKey::is_timed)
+    }
+
+    /// Marks the won claims whose messages were created before the watermark.
+    pub(super) fn apply_watermark(
+        &self,
+        watermark: Option<SystemTime>,
+        outcomes: &mut [ClaimOutcome],
+    ) {
+        for (claim, outcome) in self.claims.iter().zip(outcomes) {
+            if let ClaimOutcome::Won {
+                is_below_watermark, ..
+            } = outcome
+            {
+                *is_below_watermark = claim.key.is_below(watermark);
+            }
+        }
+    }
+}
+
 /// The row found under a key that could not be claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -250,6 +357,8 @@ pub enum ClaimOutcome {
         counted: AttemptCounts,
         /// Whether the message is already parked or dead-lettered.
         kept: Option<StoredAs>,
+        /// Whether the message is so old that the purge may have deleted an earlier claim of it.
+        is_below_watermark: bool,
         /// Identifies this transaction to [`Session::find_claim`](crate::db::Session::find_claim).
         mark: ClaimMark,
     },

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::dialect::{Dialect, list};
+use super::dialect::{Dialect, list, time_literal};
 use super::driver::Query;
 use super::retention::{Expiry, PurgeTarget};
 use super::time::moment;
@@ -18,6 +18,12 @@ pub(crate) struct ConsumerRow {
     /// A JSON array with the id rules that have started, and the changes that operators have accepted.
     pub(crate) id_rules: String,
     pub(crate) retention: RecordedRetention,
+    /// The claim of a message that was created before this time may have been purged. It never decreases.
+    pub(crate) watermark: Option<SystemTime>,
+    /// Messages that were created at or after this time are claimed in partitions. It never decreases.
+    pub(crate) partitioned_from: Option<SystemTime>,
+    /// The period that each new partition covers.
+    pub(crate) partition_period: Option<Duration>,
     pub(crate) paused_at: Option<SystemTime>,
     pub(crate) paused_by: Option<String>,
 }
@@ -34,20 +40,27 @@ pub(crate) struct RecordedRetention {
 pub(crate) struct ConsumerRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     table: &'c str,
+    claims: &'c str,
 }
 
 impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let table = &Db::table_names(statements).consumers;
-        Self { conn, table }
+        let tables = Db::table_names(statements);
+        Self {
+            conn,
+            table: &tables.consumers,
+            claims: &tables.processed,
+        }
     }
 
     /// Returns all rows, sorted by name.
     pub(crate) async fn all(&mut self) -> sqlx::Result<Vec<ConsumerRow>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs, \
-             {}, paused_by FROM {} ORDER BY consumer_name",
+             {}, paused_by, {}, {}, partition_secs FROM {} ORDER BY consumer_name",
             Db::epoch_microseconds("paused_at"),
+            Db::epoch_microseconds("watermark"),
+            Db::epoch_microseconds("partitioned_from"),
             self.table,
         ));
         let mut all = Vec::new();
@@ -66,6 +79,9 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                 },
                 paused_at: row.optional_integer(5)?.map(moment),
                 paused_by: row.optional_text(6)?,
+                watermark: row.optional_integer(7)?.map(moment),
+                partitioned_from: row.optional_integer(8)?.map(moment),
+                partition_period: time(9)?,
             });
         }
         Ok(all)
@@ -87,28 +103,68 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             .map(drop)
     }
 
-    /// Writes the id rules and the retention of an existing row.
+    /// Writes the id rules, the retention and the partition period of an existing row.
     pub(crate) async fn update(&mut self, row: &ConsumerRow) -> sqlx::Result<()> {
         let RecordedRetention {
             processed,
             stored,
             sent,
         } = row.retention;
-        let [processed, stored, sent] = [processed, stored, sent]
+        let [processed, stored, sent, period] = [processed, stored, sent, row.partition_period]
             .map(|time| time.map_or_else(|| "NULL".to_owned(), |time| time.as_secs().to_string()));
         let update = Query::<Db>::new(format!(
             "UPDATE {} SET id_rules = $1, processed_retention_secs = {processed}, stored_retention_secs = {stored}, \
-             sent_retention_secs = {sent} WHERE consumer_name = $2",
+             sent_retention_secs = {sent}, partition_secs = {period} WHERE consumer_name = $2",
             self.table,
         ));
         let update = update.uncached().text(&*row.id_rules).id(&*row.name);
         update.execute(self.conn).await.map(drop)
     }
 
+    /// [Locks](Self::lock) a consumer's row and returns it.
+    pub(crate) async fn locked(&mut self, name: &str) -> sqlx::Result<ConsumerRow> {
+        self.lock(name).await?;
+        let mut rows = self.all().await?.into_iter();
+        rows.find(|row| row.name == name)
+            .ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Returns the latest `received_at` of a consumer's unpartitioned claims.
+    pub(crate) async fn newest_claim(&mut self, name: &str) -> sqlx::Result<Option<SystemTime>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT {} FROM {} WHERE consumer_name = $1 AND received_at IS NOT NULL",
+            Db::epoch_microseconds("max(received_at)"),
+            self.claims,
+        ));
+        let row = select.uncached().id(name).one(self.conn).await?;
+        Ok(row.optional_integer(0)?.map(moment))
+    }
+
+    /// Sets or raises the creation time from which a consumer's claims are partitioned.
+    pub(crate) async fn partition_from(
+        &mut self,
+        name: &str,
+        time: SystemTime,
+    ) -> sqlx::Result<()> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET partitioned_from = {time} WHERE consumer_name = $1 \
+             AND (partitioned_from IS NULL OR partitioned_from < {time})",
+            self.table,
+            time = time_literal::<Db>(time),
+        ));
+        update
+            .uncached()
+            .id(name)
+            .execute(self.conn)
+            .await
+            .map(drop)
+    }
+
     /// Returns the retentions that a purge may apply, sorted by table. Rows without one never expire.
     pub(crate) async fn expiries(&mut self) -> sqlx::Result<Vec<Expiry>> {
         let select = Query::<Db>::new(format!(
-            "SELECT consumer_name, {} FROM {} WHERE retention_reset_at IS NULL OR retention_reset_at < {}",
+            "SELECT consumer_name, {}, {} FROM {} WHERE retention_reset_at IS NULL OR retention_reset_at < {}",
+            Db::epoch_microseconds("partitioned_from"),
             list(PurgeTarget::ALL, |rows| rows.retention_column().to_owned()),
             self.table,
             Db::now_plus(&format!("(-{})", RESET_PERIOD.as_micros())),
@@ -116,7 +172,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         let mut all = Vec::new();
         for row in select.uncached().all(self.conn).await? {
             let owner = row.text(0)?;
-            for (column, rows) in (1..).zip(PurgeTarget::ALL) {
+            for (column, rows) in (2..).zip(PurgeTarget::ALL) {
                 if let Some(Ok(seconds)) = row.optional_integer(column)?.map(u64::try_from)
                     && owner.is_empty() == (rows == PurgeTarget::Sent)
                 {
@@ -124,6 +180,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                         rows,
                         owner: owner.clone(),
                         retention: Duration::from_secs(seconds),
+                        has_partitions: rows == PurgeTarget::Claims && row.flag(1)?,
                     });
                 }
             }

@@ -7,6 +7,7 @@ use super::commit::Committing;
 use super::durability::Replicating;
 use super::inspect::{Finding, InspectOptions, Inspection};
 use super::migrate::MigrationError;
+use super::partitions::Partitioning;
 use super::retention::Purging;
 use super::stored::lease::Leasing;
 use super::stored::notify::Notifying;
@@ -41,7 +42,7 @@ pub trait InboxDatabase: Database + Storage {}
 /// The runtime decides the order of the stages, and the database provides their statements. All times come from the
 /// database's clock.
 pub(crate) trait Storage:
-    Committing + Replicating + Storing + Leasing + Advancing + Notifying + Purging
+    Committing + Replicating + Storing + Leasing + Advancing + Notifying + Purging + Partitioning
 {
     /// The maximum number of concurrent workers, if the database itself limits writers.
     const MAX_CONCURRENCY: Option<usize> = None;

@@ -53,6 +53,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .text(letter.envelope.to_document().as_str())
             .bytes(&letter.envelope.payload)
             .text(letter.owners)
+            .time(letter.created_at)
             .execute(self.conn)
             .await
             .map_err(Db::name_sequence)?;
@@ -64,10 +65,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         if let DeadLetterReason::AttemptsExhausted | DeadLetterReason::Blocked = letter.reason
             && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
         {
-            let key = ClaimKey {
-                consumer,
-                message_id,
-            };
+            let key = ClaimKey::new(consumer, message_id);
             attempts::record::<Db>(self.conn, self.statements, key, None, 0).await?;
         }
         Ok(())
@@ -107,8 +105,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
-            document: row.text(15)?,
-            payload: row.bytes(16)?.into(),
+            document: row.text(16)?,
+            payload: row.bytes(17)?.into(),
         }))
     }
 
@@ -134,13 +132,14 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         key: ClaimKey<'_>,
         id: i64,
     ) -> sqlx::Result<Option<i64>> {
-        // Entries with these two reasons have a claim and block nothing. The `sql` folder repeats this condition.
+        // Entries with these reasons block nothing. The `sql` folder repeats this condition.
         let select = key.query::<Db>(format!(
             "SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND replayed_at IS NULL \
-             AND reason NOT IN ('{}', '{}') ORDER BY id LIMIT 1",
+             AND reason NOT IN ('{}', '{}', '{}') ORDER BY id LIMIT 1",
             self.table,
             DeadLetterReason::HandlerCommitted,
-            DeadLetterReason::Collision
+            DeadLetterReason::Collision,
+            DeadLetterReason::InvalidCreatedAt
         ));
         let row = select.integer(id).optional(self.conn).await?;
         row.map(|row| row.integer(0)).transpose()
@@ -200,7 +199,13 @@ const fn check_written(rows: u64) -> sqlx::Result<()> {
 
 /// The columns that [`entry`] reads.
 fn columns<Db: Dialect>() -> String {
-    let times = ["first_failed_at", "last_failed_at", "replayed_at"].map(Db::epoch_microseconds);
+    let times = [
+        "first_failed_at",
+        "last_failed_at",
+        "replayed_at",
+        "created_at",
+    ]
+    .map(Db::epoch_microseconds);
     format!(
         "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
          replayed_by, attempts, replays, length(payload), {}",
@@ -224,6 +229,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         payload_bytes: row.integer(11)?,
         first_failed_at: moment(row.integer(12)?),
         last_failed_at: moment(row.integer(13)?),
+        created_at: row.optional_integer(15)?.map(moment),
         replayed_at: row.optional_integer(14)?.map(moment),
     })
 }

@@ -1,10 +1,12 @@
 //! The differences in SQL syntax between the databases.
 
 use std::fmt;
+use std::time::SystemTime;
 
 use super::driver::Driver;
 use super::sql::SharedSql;
 use super::tables::TableNames;
+use super::time::microseconds;
 
 /// A database's syntax for the SQL that all databases share.
 pub(crate) trait Dialect: Driver + inbox_core::Database {
@@ -32,6 +34,9 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether more statements can be appended to the SQL that begins a transaction.
     const CAN_EXTEND_BEGIN: bool = false;
 
+    /// Whether the database has the table of partitioned claims.
+    const HAS_PARTITIONS: bool = false;
+
     fn table_names(statements: &Self::Statements) -> &TableNames;
 
     /// Returns the statements on the delivery path that every database has.
@@ -44,6 +49,9 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
 
     /// Returns an expression for the current time plus `microseconds`.
     fn now_plus(microseconds: &str) -> String;
+
+    /// Returns an expression for the time that is `microseconds` after 1970.
+    fn from_epoch(microseconds: &str) -> String;
 
     /// Returns an expression that converts `time` to microseconds since 1970.
     fn epoch_microseconds(time: &str) -> String;
@@ -110,4 +118,12 @@ pub(super) fn count_up_to(limit: u64, rows: &str) -> String {
 pub(super) fn age<Db: Dialect>(time: &str) -> String {
     let [now, then] = [Db::CURRENT_TIME, time].map(Db::epoch_microseconds);
     format!("({now}) - ({then})")
+}
+
+/// Returns a constant expression for a time, or NULL.
+pub(super) fn time_literal<Db: Dialect>(time: impl Into<Option<SystemTime>>) -> String {
+    match time.into() {
+        Some(time) => Db::from_epoch(&microseconds(time).to_string()),
+        None => "NULL".to_owned(),
+    }
 }

@@ -1,12 +1,15 @@
 //! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
 
 use std::marker::PhantomData;
+use std::time::SystemTime;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use smallvec::SmallVec;
 use sqlx::{Database, Either};
 use sqlx_core::transaction::TransactionManager;
+
+use super::time::microseconds;
 
 /// A driver's stream of rows and statement results.
 type Replies<'c, Db> =
@@ -95,7 +98,7 @@ enum Value<'a> {
     Id(Option<&'a str>),
     Text(Option<&'a str>),
     Bytes(Option<&'a [u8]>),
-    Integer(i64),
+    Integer(Option<i64>),
 }
 
 /// A statement and the values of its parameters `$1`, `$2`, ...
@@ -133,7 +136,14 @@ impl<'a, Db: Driver> Query<'a, Db> {
 
     /// Binds a number, saturating at `i64::MAX`.
     pub(super) fn integer(self, number: impl TryInto<i64>) -> Self {
-        self.bind(Value::Integer(number.try_into().unwrap_or(i64::MAX)))
+        self.bind(Value::Integer(Some(number.try_into().unwrap_or(i64::MAX))))
+    }
+
+    /// Binds a time as microseconds since 1970.
+    pub(super) fn time(self, time: Option<SystemTime>) -> Self {
+        self.bind(Value::Integer(
+            time.and_then(|time| microseconds(time).try_into().ok()),
+        ))
     }
 
     fn bind(mut self, value: Value<'a>) -> Self {
@@ -391,7 +401,7 @@ mod tests {
         let query = Query::<sqlx::MySql>::new("SELECT $2, $1, $2 FROM `a$1`");
         let query = query.id("m").integer(7).for_mysql();
         assert_eq!(query.text, "SELECT ?, ?, ? FROM `a$1`");
-        let (id, seven) = (Value::Bytes(Some(b"m")), Value::Integer(7));
+        let (id, seven) = (Value::Bytes(Some(b"m")), Value::Integer(Some(7)));
         assert_eq!(query.values, [seven, id, seven]);
     }
 }

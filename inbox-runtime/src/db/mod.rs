@@ -19,7 +19,8 @@
 //! | `lock` | named locks |
 //! | `consumers` | each consumer's retention, id rules and pause |
 //! | `namespace` | the installation's namespace |
-//! | `retention` | the purge |
+//! | `retention` | the purge and its watermark |
+//! | `partitions` | listing, creating and dropping partitions of claims |
 //! | `filter`, `audit` | the operator's filters and the audit log |
 //! | `reports`, `statistics` | monitoring reports and table statistics |
 //! | `testing` | the test kit's queries and simulated time |
@@ -53,6 +54,7 @@ mod migrate;
 mod mysql;
 mod namespace;
 mod outbox;
+mod partitions;
 mod position;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -96,6 +98,8 @@ pub use outbox::{OutboxEntry, OutboxSize, OutboxState};
 pub(crate) use outbox::{
     OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, Round, RoundBegin,
 };
+pub use partitions::Partition;
+pub(crate) use partitions::period_start;
 pub(crate) use position::{FullPolls, Position};
 pub(crate) use reports::{Report, ReportRows, Timestamped};
 pub(crate) use retention::{Expiry, PurgeBatch, PurgePosition, Purged};
@@ -106,7 +110,8 @@ pub(crate) use steps::{StepLease, StepRows, StepState};
 pub use stored::{BlockedKey, ReplayRecord, ReplayRequest};
 pub(crate) use stored::{
     Ended, FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
-    Owners, RowKey, Scan, StoredContent, StoredCopy, StoredKey, StoredRows, WaitingMessage,
+    Owners, RowKey, Scan, StoreOutcome, StoredContent, StoredCopy, StoredKey, StoredRows,
+    WaitingMessage,
 };
 pub use stored::{StoredEntry, WaitingEntry};
 pub(crate) use testing::TestRows;

@@ -2,7 +2,7 @@
 
 use inbox_core::Response;
 
-use super::claim::{BY_KEY, ClaimKey};
+use super::claim::{BY_KEY, ClaimKey, select};
 use super::dialect::Dialect;
 
 /// Saves the transaction's response, if it has one.
@@ -28,10 +28,8 @@ pub(crate) async fn load<Db: Dialect>(
     statements: &Db::Statements,
     key: ClaimKey<'_>,
 ) -> sqlx::Result<Option<Response>> {
-    let processed = &Db::table_names(statements).processed;
-    let select = key.query::<Db>(format!("SELECT response FROM {processed} WHERE {BY_KEY}"));
-    // Not cached, because a plan made for the empty table would become slow as it grows.
-    let stored = select.uncached().one(conn).await?.optional_bytes(0)?;
+    let row = select::<Db>(conn, Db::table_names(statements), key, "response").await?;
+    let stored = row.ok_or(sqlx::Error::RowNotFound)?.optional_bytes(0)?;
     Ok(stored.and_then(|stored| decode(&stored)))
 }
 

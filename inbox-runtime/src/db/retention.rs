@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::dialect::Dialect;
-use super::driver::one_row;
+use super::dialect::{Dialect, time_literal};
+use super::driver::{Query, one_row};
 use super::tables::TableNames;
 use super::time::moment;
 
@@ -47,6 +47,8 @@ pub(crate) struct Expiry {
     /// The consumer, or `""` for the outbox.
     pub(crate) owner: String,
     pub(crate) retention: Duration,
+    /// Whether the owner has partitions of such rows, which expire too.
+    pub(crate) has_partitions: bool,
 }
 
 /// The parameters of one purge batch.
@@ -64,7 +66,7 @@ pub(crate) struct PurgeBatch<'a> {
 /// A kind of row that expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PurgeTarget {
-    /// Claims, which expire by their creation time.
+    /// Unpartitioned claims, which expire by `received_at`.
     Claims,
     /// Attempt counts, which expire by their last failure.
     Attempts,
@@ -159,6 +161,31 @@ pub(crate) enum Purged {
         /// Where the next batch begins.
         next: Option<PurgePosition>,
     },
+}
+
+/// Raises the consumer's watermark to the cutoff of a batch of claims. It must commit together with the batch.
+///
+/// Consumers without a creation time get one too, so that they can add `created_at` later.
+pub(super) async fn raise_watermark<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    batch: &PurgeBatch<'_>,
+    removed: u64,
+) -> sqlx::Result<()> {
+    if batch.expiry.rows != PurgeTarget::Claims {
+        return Ok(());
+    }
+    // If the retention was raised in the meantime, only claims that are already gone justify the cutoff.
+    let update = Query::<Db>::new(format!(
+        "UPDATE {consumers} SET watermark = {cutoff} WHERE consumer_name = $1 \
+         AND (watermark IS NULL OR watermark < {cutoff}) AND ({removed} > 0 OR processed_retention_secs <= $2)",
+        consumers = tables.consumers,
+        cutoff = time_literal::<Db>(batch.cutoff),
+    ));
+    let update = update
+        .id(&*batch.expiry.owner)
+        .integer(batch.expiry.retention.as_secs());
+    update.uncached().execute(conn).await.map(drop)
 }
 
 /// Returns the condition that a row belongs to the owner `$5`, whose recorded retention is still at most `$6` seconds.

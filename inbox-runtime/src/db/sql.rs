@@ -41,7 +41,7 @@ pub(super) use templates;
 templates! {
     /// The statements that every database has.
     SharedSql {
-        count_attempt, park, dead_letter,
+        watermark, count_attempt, park, dead_letter,
         find_copies, renew, end_lease, mark_done,
         take_pending, take_due, take_blocked,
         record_sent_unblocked, record_sent, record_postponed, record_retry, record_dead, record_blocked,
@@ -63,6 +63,8 @@ impl<'a> SqlFiles<'a> {
     pub(super) fn new(text: &'static str, tables: &'a TableNames) -> Self {
         let values = vec![
             ("processed", &*tables.processed),
+            ("partitioned", &*tables.partitioned),
+            ("consumers", &*tables.consumers),
             ("attempts", &*tables.attempts),
             ("dead_letters", &*tables.dead_letters),
             ("messages", &*tables.messages),

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use inbox_core::TableKind;
 
-use super::claim::{BY_KEY, ClaimKey};
+use super::claim::{self, ClaimKey};
 use super::dialect::{Dialect, age, count_up_to};
 use super::driver::{Query, one_row};
 use super::outbox::{OutboxRows, OutboxSize};
+use super::partitions::Partitioning;
 use super::retention::{Expiry, PurgeTarget, is_needed};
 use super::tables::TableNames;
 use super::time::microseconds;
@@ -69,7 +70,7 @@ pub(crate) struct StatisticsRows<'c, Db: Dialect> {
     tables: &'c TableNames,
 }
 
-impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
+impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
         Self {
@@ -163,7 +164,33 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
             }
             sizes.push(measured);
         }
+        if expiries.iter().any(|expiry| expiry.has_partitions) {
+            sizes.insert(1, self.partitioned_size(expiries).await?);
+        }
         Ok(sizes)
+    }
+
+    /// Adds up the partitions. Their purge lag shows if nobody drops them.
+    async fn partitioned_size(&mut self, expiries: &[Expiry]) -> sqlx::Result<TableSize> {
+        let partitions = Db::partitions(self.conn, self.statements).await?;
+        let since = |time: SystemTime| time.elapsed().unwrap_or_default();
+        let partitioned = expiries.iter().filter(|expiry| expiry.has_partitions);
+        Ok(TableSize {
+            name: self.tables.plain.name(TableKind::Partitioned).to_owned(),
+            rows: partitions.iter().map(|it| it.rows).sum(),
+            bytes: partitions.iter().map(|it| it.bytes).sum(),
+            retention: partitioned.map(|expiry| expiry.retention).max(),
+            purge_lag: partitions
+                .iter()
+                .filter_map(|it| it.expires_at)
+                .min()
+                .map(since),
+            oldest: partitions
+                .iter()
+                .filter(|it| it.rows > 0)
+                .map(|it| since(it.start))
+                .max(),
+        })
     }
 
     /// Returns the age of an owner's oldest row that is not needed. Finds nothing if the oldest 1,000 all are.
@@ -208,10 +235,7 @@ impl<'c, Db: Dialect> StatisticsRows<'c, Db> {
 
     /// Returns `true` if the message has a claim.
     pub(crate) async fn is_processed(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
-        let select = key.query::<Db>(format!(
-            "SELECT 1 FROM {} WHERE {BY_KEY}",
-            self.tables.processed
-        ));
-        Ok(select.optional(self.conn).await?.is_some())
+        let row = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
+        Ok(row.is_some())
     }
 }

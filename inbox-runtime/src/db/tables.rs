@@ -6,6 +6,7 @@ use inbox_core::{Database, TableKind, Tables};
 #[derive(Debug)]
 pub(crate) struct TableNames {
     pub(super) processed: String,
+    pub(super) partitioned: String,
     pub(super) attempts: String,
     pub(super) dead_letters: String,
     pub(super) messages: String,
@@ -26,6 +27,7 @@ impl TableNames {
         let qualified = |table| Db::quoted_table(&plain, table);
         Self {
             processed: qualified(TableKind::Processed),
+            partitioned: qualified(TableKind::Partitioned),
             attempts: qualified(TableKind::Attempts),
             dead_letters: qualified(TableKind::DeadLetters),
             messages: qualified(TableKind::Messages),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_core::{TableKind, Tables};
 
-use super::claim::ClaimKey;
+use super::claim::{self, ClaimKey};
 use super::database::InboxDatabase;
 use super::dialect::{Dialect, age, list};
 use super::driver::{Query, one_row, run};
@@ -75,19 +75,21 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     pub(crate) async fn state(&mut self, key: ClaimKey<'_>) -> sqlx::Result<MessageState> {
         const KEY: &str = "WHERE message_id = $1 AND consumer_name = $2";
         let select = Query::<Db>::new(format!(
-            "SELECT (SELECT failure FROM {} {KEY} AND replayed_at IS NULL ORDER BY id DESC LIMIT 1), \
-             (SELECT 1 FROM {} {KEY}), (SELECT last_failure FROM {} {KEY} AND attempts > 0)",
-            self.tables.dead_letters, self.tables.processed, self.tables.attempts,
+            "SELECT (SELECT failure FROM {} {KEY} AND replayed_at IS NULL AND reason <> 'invalid_created_at' \
+             ORDER BY id DESC LIMIT 1), \
+             (SELECT last_failure FROM {} {KEY} AND attempts > 0)",
+            self.tables.dead_letters, self.tables.attempts,
         ));
         let row = select
             .id(key.message_id)
             .id(key.consumer)
             .one(self.conn)
             .await?;
+        let claim = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
         Ok(MessageState {
             dead_letter: row.optional_text(0)?,
-            is_claimed: row.flag(1)?,
-            failure: row.optional_text(2)?,
+            is_claimed: claim.is_some(),
+            failure: row.optional_text(1)?,
         })
     }
 

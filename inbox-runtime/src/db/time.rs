@@ -17,3 +17,9 @@ pub(super) fn moment(microseconds: i64) -> SystemTime {
     };
     moment.unwrap_or(SystemTime::UNIX_EPOCH)
 }
+
+/// Returns the whole seconds since 1970. A time before that becomes zero.
+pub(super) fn seconds(moment: SystemTime) -> u64 {
+    let since = moment.duration_since(SystemTime::UNIX_EPOCH);
+    since.unwrap_or_default().as_secs()
+}

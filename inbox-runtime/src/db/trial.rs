@@ -1,12 +1,12 @@
 //! The trial claim. It finds what the catalog does not show, such as triggers or a server that rejects the statement.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::{Envelope, Isolation};
 use sqlx::Pool;
 
-use super::claim::{Claim, ClaimKey, ClaimOutcome, Claims};
+use super::claim::{Claim, ClaimKey, ClaimOutcome, Claims, delete};
 use super::database::InboxDatabase;
 use super::session::TransactionOptions;
 
@@ -25,11 +25,14 @@ pub(crate) async fn trial_claim<Db: InboxDatabase>(
     statements: &Db::Statements,
     pool: &Pool<Db>,
     consumer: &str,
+    is_timed: bool,
 ) -> sqlx::Result<sqlx::Result<bool>> {
     let message_id = format!("{:032x}", fastrand::u128(..));
     let key = ClaimKey {
         consumer,
         message_id: &message_id,
+        // This time needs no partition, so a missing one does not prevent startup.
+        created_at: is_timed.then_some(UNIX_EPOCH),
     };
     let envelope = Envelope::new("");
     let claims = Claims {
@@ -38,7 +41,11 @@ pub(crate) async fn trial_claim<Db: InboxDatabase>(
         gives_way: false,
     };
     let mut state = Db::prepare(conn, statements, pool).await?;
-    let outcomes = Db::claim(conn, statements, &mut state, &claims).await;
+    let mut outcomes = Db::claim(conn, statements, &mut state, &claims).await;
+    // The inspection skips the partitioned table, because other inboxes need no privileges on it.
+    if is_timed && outcomes.is_ok() {
+        outcomes = delete::<Db>(conn, statements, key).await.and(outcomes);
+    }
     Db::roll_back(conn, statements, &mut state).await?;
     Db::reset(conn, statements, &mut state).await?;
     Ok(outcomes.map(|outcomes| matches!(outcomes[..], [ClaimOutcome::Won { .. }])))

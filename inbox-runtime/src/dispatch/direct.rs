@@ -5,7 +5,7 @@ use std::collections::hash_map::Entry;
 use std::fmt;
 use std::iter::once;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
 use inbox_core::{Envelope, IdFrom, MessageId};
@@ -313,17 +313,17 @@ impl<Db: InboxDatabase> Shared<Db> {
 
     async fn run_handler(&self, call: &mut Call<'_, Db>, subscriber: &Subscriber<Db>) -> Outcome {
         let handler = &*subscriber.handler;
-        let id = match call.route.id_of(&call.request.envelope, handler.spec.id) {
-            Ok(id) => id,
+        let (id, created_at) = match call.route.identify(&call.request.envelope, &handler.spec) {
+            Ok(identified) => identified,
             Err(problem) => {
-                let target = Err((Some(handler), Invalid::NoId(problem)));
+                let target = Err((Some(handler), problem));
                 return call.run(target, &mut History::default()).await;
             }
         };
         let identity = (handler.consumer.clone(), id.clone());
         let _in_flight = self.in_flight.enter(identity.clone(), &mut call.conn).await;
         let mut history = self.histories().remove(&identity).unwrap_or_default();
-        let outcome = call.run(Ok((handler, id)), &mut history).await;
+        let outcome = call.run(Ok((handler, id, created_at)), &mut history).await;
         match outcome {
             // Replays run through the workers, and may have opened the breaker.
             Outcome::Processed => _ = subscriber.breaker.on_success(Instant::now()),
@@ -430,9 +430,11 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-/// A handler and the message's id, or the reason why the message cannot be given to a handler.
-type Target<'h, Db> =
-    Result<(&'h Registered<Db>, MessageId), (Option<&'h Registered<Db>>, Invalid)>;
+/// A handler with the message's id and creation time, or the reason why the message cannot be given to a handler.
+type Target<'h, Db> = Result<
+    (&'h Registered<Db>, MessageId, Option<SystemTime>),
+    (Option<&'h Registered<Db>>, Invalid),
+>;
 
 struct Call<'a, Db: InboxDatabase> {
     conn: Connection<'a, Db>,
@@ -469,19 +471,21 @@ impl<Db: InboxDatabase> Call<'_, Db> {
     async fn pass(&mut self, target: &Target<'_, Db>, history: &mut History) -> process::Outcome {
         let (route, envelope, conn) = (self.route, &self.request.envelope, &mut self.conn);
         let (handler, id) = match target {
-            Ok((handler, id)) => (Some(*handler), Some(id)),
+            Ok((handler, id, _)) => (Some(*handler), Some(id)),
             Err((handler, _)) => (*handler, None),
         };
         let mut message = route.message(envelope, handler, history);
         message.is_redelivered = self.request.is_redelivered;
         let permit = conn.cx.write_permit().await;
         let outcome = match target {
-            Ok((handler, id)) => {
+            Ok((handler, id, created_at)) => {
+                message.created_at = *created_at;
                 let group = Group::new(handler, once((message, id)), false, permit);
                 process::process(conn, group, &mut NoLookahead).await[0]
             }
             Err((_, invalid)) => {
-                let id = route.id_of(envelope, IdFrom::MessageId).ok();
+                let from = handler.map_or(IdFrom::MessageId, |handler| handler.spec.id);
+                let id = route.id_of(envelope, from).ok();
                 let id = id.as_ref().map(MessageId::as_str);
                 dead_letter_invalid(conn, &message, id, invalid, &route.owners).await
             }

@@ -67,9 +67,9 @@ pub(super) fn gather<Db: InboxDatabase>(
         Err(Unrouted::NoHandler(why)) => return Some(Work::Invalid(job, Invalid::NoHandler(why))),
         Err(Unrouted::Ignored) => return Some(Work::Settle(job)),
     };
-    let id = match job.id(subscriber.handler.spec.id) {
+    let id = match job.id() {
         Ok(id) => id,
-        Err(problem) => return Some(Work::Invalid(job, Invalid::NoId(problem))),
+        Err(problem) => return Some(Work::Invalid(job, problem)),
     };
     let mut group = JobGroup {
         is_fresh: job.is_fresh(),
@@ -135,7 +135,7 @@ impl<Db: InboxDatabase> JobGroup<Db> {
             && (job.ordering_key.is_some() == first.ordering_key.is_some() || spec.batch.is_some())
             && !job.is_to_be_stored()
             && !job.is_revoked();
-        if fits && let Ok(id) = job.id(spec.id) {
+        if fits && let Ok(id) = job.id() {
             self.limit = limit;
             self.is_fresh &= job.is_fresh();
             let entry = enter(dispatcher, &self.subscriber, id, job);

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{Envelope, IdFrom, IdProblem, MessageId, OnDeadLetter, Peer, Reply};
+use inbox_core::{Envelope, IdFrom, MessageId, OnDeadLetter, Peer, Reply};
 
 use super::breaker::{Admission, Breaker, Probe};
 use super::queue::{Ordered, OrderingKey};
@@ -13,8 +13,8 @@ use super::route::{Route, Subscriber};
 use crate::backoff::LASTING_TRIES;
 use crate::db::{DeadLetterReason, InboxDatabase};
 use crate::process::{
-    FEW_ATTEMPTS, Fault, Finished, History, LeasedRow, Message, Outcome, Registered, Retry,
-    Revocable as _,
+    FEW_ATTEMPTS, Fault, Finished, History, Invalid, LeasedRow, Message, Outcome, Registered,
+    Retry, Revocable as _,
 };
 
 /// The lane of the jobs that have no handler. The lanes of the consumers follow it.
@@ -25,8 +25,9 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) route: Arc<Route<Db>>,
     pub(super) receipt: Arc<Receipt>,
     pub(crate) subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
-    /// `None` if the message has no handler or no valid id.
-    id: Option<MessageId>,
+    /// The message's id, or the reason why no handler can claim it.
+    id: Result<MessageId, Box<Invalid>>,
+    pub(crate) created_at: Option<SystemTime>,
     pub(crate) ordering_key: Option<OrderingKey>,
     /// The size of the largest group that the job may join. `None` for a [fresh](Self::is_fresh) job.
     pub(crate) group_limit: Option<usize>,
@@ -45,6 +46,15 @@ pub(crate) enum Unrouted {
     Ignored,
     /// Dead-letter it with this explanation.
     NoHandler(String),
+}
+
+impl From<Unrouted> for Invalid {
+    fn from(why: Unrouted) -> Self {
+        Self::NoHandler(match why {
+            Unrouted::NoHandler(why) => why,
+            Unrouted::Ignored => "messages of its type are ignored".to_owned(),
+        })
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,15 +83,24 @@ impl<Db: InboxDatabase> Job<Db> {
         history.failing_since = receipt
             .waited()
             .and_then(|waited| receipt.at.checked_sub(waited));
+        let row = receipt.row.as_deref();
+        let stored_time = row.and_then(|row| row.created_at);
+        let identified = match (&subscriber, row.and_then(|row| row.id.clone())) {
+            (Ok(_), Some(id)) => Ok((id, stored_time)),
+            (Ok(subscriber), None) => route.identify(&envelope, &subscriber.handler.spec),
+            (Err(why), _) => Err(why.clone().into()),
+        };
+        let (id, created_at) = match identified {
+            Ok((id, created_at)) => (Ok(id), created_at),
+            Err(invalid) => (Err(Box::new(invalid)), stored_time),
+        };
         Self {
             status: match subscriber {
                 Err(Unrouted::Ignored) => Status::Finished,
                 _ => Status::Ready,
             },
-            id: subscriber.as_ref().ok().and_then(|subscriber| {
-                let of_row = receipt.row.as_ref().and_then(|row| row.id.clone());
-                of_row.or_else(|| route.id_of(&envelope, subscriber.handler.spec.id).ok())
-            }),
+            id,
+            created_at,
             ordering_key: subscriber.as_ref().ok().and_then(|subscriber| {
                 let key = route.ordering_key(&envelope, subscriber)?;
                 Some(OrderingKey::of(&key))
@@ -102,6 +121,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let blocks_ordering_key = self.blocks_ordering_key();
         let handler = self.subscriber.as_ref().ok().map(|it| &*it.handler);
         Message {
+            created_at: self.created_at,
             row: self.receipt.row.as_deref(),
             rerun: self
                 .receipt
@@ -141,16 +161,22 @@ impl<Db: InboxDatabase> Job<Db> {
         self.receipt.row.as_deref()
     }
 
-    pub(crate) fn id(&self, from: IdFrom) -> Result<MessageId, IdProblem> {
-        match self.id.as_ref().or_else(|| self.row()?.id.as_ref()) {
-            Some(id) => Ok(id.clone()),
-            None => self.route.id_of(&self.envelope, from),
-        }
+    /// Returns the id under which the job's handler claims the message.
+    pub(crate) fn id(&self) -> Result<MessageId, Invalid> {
+        self.id.clone().map_err(|invalid| *invalid)
+    }
+
+    /// Returns the id for the dead letter of a message that no handler can take.
+    pub(super) fn any_id(&self) -> Option<MessageId> {
+        let subscriber = self.subscriber.as_ref();
+        let from = subscriber.map_or(IdFrom::MessageId, |it| it.handler.spec.id);
+        let of_row = self.row().and_then(|row| row.id.clone());
+        of_row.or_else(|| self.route.id_of(&self.envelope, from).ok())
     }
 
     /// Returns `true` if the job's source waits for a write that needs no handler: storing or dead-lettering it.
     pub(super) fn skips_workers(&self) -> bool {
-        self.is_to_be_stored() || (self.id.is_none() && self.row().is_none())
+        self.is_to_be_stored() || (self.id.is_err() && self.row().is_none())
     }
 
     /// Returns `true` if the job is for a stored handler, and is not in the database yet.
@@ -265,7 +291,7 @@ impl<Db: InboxDatabase> Job<Db> {
 impl<Db: InboxDatabase> Job<Db> {
     pub(super) fn breaker(&self) -> &Breaker {
         match &self.subscriber {
-            Ok(subscriber) if self.id.is_none() || self.is_to_be_stored() => {
+            Ok(subscriber) if self.id.is_err() || self.is_to_be_stored() => {
                 &subscriber.store_breaker
             }
             Ok(subscriber) => &subscriber.breaker,
@@ -319,7 +345,7 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Tells the breaker the outcome of a pass.
     pub(crate) fn inform_breaker(&self, outcome: Outcome) {
-        use DeadLetterReason::{Blocked, Collision, Rejected};
+        use DeadLetterReason::{Blocked, Collision, Late, Rejected};
         let (breaker, source) = (self.breaker(), self.route.source.as_str());
         let consumer = self.subscriber.as_ref().ok();
         let consumer = consumer.map(|it| it.handler.spec.consumer);
@@ -336,7 +362,9 @@ impl<Db: InboxDatabase> Job<Db> {
                 return;
             }
             Err(Retry::ProbeFailed { .. } | Retry::Requeue | Retry::Regroup(_)) => return,
-            Ok(Finished::DeadLetter(reason)) => !matches!(reason, Rejected | Collision | Blocked),
+            Ok(Finished::DeadLetter(reason)) => {
+                !matches!(reason, Rejected | Collision | Blocked | Late)
+            }
             // A message counts once, however often it comes back.
             Err(Retry::Postponed { fault, .. }) => {
                 let earlier_tries = self

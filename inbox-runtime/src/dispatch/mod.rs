@@ -33,7 +33,7 @@ pub(crate) use breaker::Breaker;
 pub(crate) use direct::DIRECT;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub(crate) use dispatcher::Dispatcher;
-pub(crate) use job::{Job, Status, UNROUTED_LANE, Unrouted};
+pub(crate) use job::{Job, Status, UNROUTED_LANE};
 pub(crate) use prefetch::Prefetch;
 pub(crate) use queue::{Queue, Taken};
 pub(crate) use receiver::BrokerReceiver;

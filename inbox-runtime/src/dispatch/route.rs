@@ -3,13 +3,16 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Once};
+use std::time::SystemTime;
 
-use inbox_core::{Capabilities, Envelope, IdFrom, IdProblem, IdSource, MessageId, OrderBy};
+use inbox_core::{
+    Capabilities, Envelope, HandlerSpec, IdFrom, IdProblem, IdSource, MessageId, OrderBy,
+};
 
 use super::breaker::Breaker;
 use crate::db::{InboxDatabase, Owners};
 use crate::observe::Counters;
-use crate::process::{History, Message, Registered, listens_to, takes_type};
+use crate::process::{History, Invalid, Message, Registered, listens_to, takes_type};
 use crate::wording::place;
 
 /// A handler, with the state that dispatching keeps for it.
@@ -112,6 +115,17 @@ impl<Db: InboxDatabase> Route<Db> {
             spec: handler.map(|handler| &handler.spec),
             ..Message::new(envelope, &self.source, counters, history)
         }
+    }
+
+    /// Returns the id and the creation time under which a handler claims a message.
+    pub(crate) fn identify(
+        &self,
+        envelope: &Envelope,
+        spec: &HandlerSpec,
+    ) -> Result<(MessageId, Option<SystemTime>), Invalid> {
+        let id = self.id_of(envelope, spec.id).map_err(Invalid::NoId)?;
+        let created_at = spec.created_at.map(|from| envelope.created_at(from, &id));
+        Ok((id, created_at.transpose().map_err(Invalid::NoCreatedAt)?))
     }
 
     pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use inbox_core::{Disposition, IdFrom, MessageId, Peer, Reply, Settle, SettleToken};
+use inbox_core::{Disposition, MessageId, Peer, Reply, Settle, SettleToken};
 use smallvec::SmallVec;
 
 use super::dispatcher::Dispatcher;
@@ -192,6 +192,9 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 }
                 return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
             }
+            Invalid::NoCreatedAt(problem) if peer == Peer::Client => {
+                return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
+            }
             Invalid::NoHandler(text) if peer == Peer::Client => {
                 return Err(job.message().refuse(Reply::Invalid(text.clone())));
             }
@@ -201,9 +204,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         if job.is_probe {
             return Err(Retry::ProbeFailed { retry_after: None });
         }
-        let subscriber = job.subscriber.as_ref();
-        let from = subscriber.map_or(IdFrom::MessageId, |it| it.handler.spec.id);
-        let id = job.id(from).ok();
+        let id = job.any_id();
         let id = id.as_ref().map(MessageId::as_str);
         let route = Arc::clone(&job.route);
         dead_letter_invalid(&mut self.conn, &job.message(), id, invalid, &route.owners).await

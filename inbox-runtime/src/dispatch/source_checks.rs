@@ -101,8 +101,12 @@ impl SourceChecks {
         .collect()
     }
 
-    /// Claims must outlive the last redelivery of their message.
+    /// Claims must outlive the last redelivery of their message, unless its creation time shows that it is late.
     fn check_retention(&self, capabilities: &Capabilities) -> Option<String> {
+        let mut handlers = self.handlers.iter().chain(&self.stored).peekable();
+        if handlers.peek().is_some() && handlers.all(|spec| spec.created_at.is_some()) {
+            return None;
+        }
         let (stated, known) = (self.redelivery_window, capabilities.redelivery_window);
         let window = stated.max(known).filter(|window| !window.is_zero())?;
         let needed = window.saturating_add(RETENTION_MARGIN);

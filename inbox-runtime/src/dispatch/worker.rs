@@ -144,7 +144,10 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
         }
         let next = &*self.next.insert(next);
         let (handler, entries) = (&next.subscriber.handler, next.entries.iter());
-        let messages = entries.map(|entry| (&entry.id, &entry.job.envelope, entry.job.row()));
+        let messages = entries.map(|entry| {
+            let key = handler.key(&entry.id, entry.job.created_at);
+            (key, &entry.job.envelope, entry.job.row())
+        });
         let is_from_broker = next
             .entries
             .iter()

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__private::ErrorClass;
 
 use super::id_rules::IdChange;
+use super::partitions;
 use crate::connection::{STATEMENT_LIMIT, limited, read};
-use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, RecordedRetention};
+use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, RecordedRetention, period_start};
 use crate::process::Context;
-use crate::settings::{Retention, RoutingEntry};
+use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::in_words;
 
 /// How often a running process compares the rows with its configuration. This records its retention again after
@@ -25,11 +26,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 struct Declared {
     id_rules: BTreeSet<RoutingEntry>,
     retention: RecordedRetention,
+    /// Whether the handlers have `created_at`.
+    is_timed: bool,
+    partition_period: Option<Duration>,
 }
 
 /// The reason why a process may not start.
 pub(crate) enum NotRegistered {
     IdsChanged(Vec<IdChange>),
+    /// These consumers are partitioned, but their handlers have no `created_at`.
+    Untimed(Vec<String>),
     Database(sqlx::Error),
 }
 
@@ -59,6 +65,11 @@ impl ConsumerRecords {
             if entry.id_rule.is_some() {
                 declared.retention.processed = whole_seconds(retention.processed);
                 declared.retention.stored = whole_seconds(retention.stored);
+                declared.is_timed = entry.is_timed();
+                declared.partition_period = retention
+                    .partitions
+                    .filter(|_| declared.is_timed)
+                    .map(Partitions::period);
                 declared.id_rules.insert(entry);
             }
         }
@@ -80,7 +91,7 @@ impl ConsumerRecords {
     ) -> Result<BTreeSet<String>, NotRegistered> {
         let mut rows = read_rows(cx).await?;
         self.check_ids(&rows)?;
-        match self.write(cx, &mut rows).await {
+        match self.write(cx, &mut rows, true).await {
             Ok(()) => self.is_written = true,
             // On SQLite, any long transaction in another process causes this, and it must not prevent startup.
             Err(error) if Db::classify(&error) == ErrorClass::Transient => {
@@ -93,17 +104,67 @@ impl ConsumerRecords {
         for row in &rows {
             if let Some(declared) = self.by_name.get(&row.name) {
                 declared.warn_of_longer_retention(row);
+                if declared.partition_period.is_some() && row.partitioned_from.is_none() {
+                    tracing::warn!(
+                        "consumer `{0}` has run before, so its claims are not partitioned yet; once every running instance \
+                         has `created_at`, run `inbox partitions start {0}`",
+                        row.name
+                    );
+                }
             }
         }
+        self.create_partitions(cx, &rows).await;
         rows.retain(|row| row.paused_at.is_some() && self.by_name.contains_key(&row.name));
         Ok(rows.into_iter().map(|row| row.name).collect())
     }
 
     fn check_ids(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
+        let untimed = self.untimed(rows);
+        if !untimed.is_empty() {
+            return Err(NotRegistered::Untimed(untimed));
+        }
         let changes = self.id_changes(rows);
         match changes.is_empty() {
             true => Ok(()),
             false => Err(NotRegistered::IdsChanged(changes)),
+        }
+    }
+
+    /// Describes each partitioned consumer whose messages this process would identify without a creation time.
+    fn untimed(&self, rows: &[ConsumerRow]) -> Vec<String> {
+        let untimed = self
+            .partitioned(rows)
+            .filter(|(_, declared)| !declared.is_timed && !declared.id_rules.is_empty());
+        let describe = |(name, _)| {
+            format!(
+                "the claims of consumer `{name}` are partitioned by creation time, so a handler without `created_at` would \
+                 not find them and could apply a message twice; add the `created_at` that `inbox consumers list` shows"
+            )
+        };
+        untimed.map(describe).collect()
+    }
+
+    /// Returns this process's partitioned consumers.
+    fn partitioned<'s>(
+        &'s self,
+        rows: &'s [ConsumerRow],
+    ) -> impl Iterator<Item = (&'s String, &'s Declared)> {
+        let partitioned = rows.iter().filter(|row| row.partitioned_from.is_some());
+        partitioned.filter_map(|row| self.by_name.get_key_value(&row.name))
+    }
+
+    /// A failure is only logged, because the existing partitions may last for days. A missing one raises an alert.
+    async fn create_partitions<Db: InboxDatabase>(&self, cx: &Context<Db>, rows: &[ConsumerRow]) {
+        let (pool, statements) = (&cx.pool, cx.session_config.statements());
+        for (consumer, _) in Vec::from_iter(self.partitioned(rows)) {
+            let created = match partitions::may_change(pool, statements).await {
+                Ok(true) => partitions::create(pool, statements, consumer, partitions::AHEAD).await,
+                other => other.and(Ok(0)),
+            };
+            if let Err(error) = created {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(consumer, error, "partitions could not be created");
+            }
         }
     }
 
@@ -127,7 +188,12 @@ impl ConsumerRecords {
                 for change in self.id_changes(&rows) {
                     tracing::error!("{change}");
                 }
-                self.write(&cx, &mut rows).await
+                for problem in self.untimed(&rows) {
+                    tracing::error!("{problem}");
+                }
+                self.write(&cx, &mut rows, false).await?;
+                self.create_partitions(&cx, &rows).await;
+                Ok::<_, sqlx::Error>(())
             };
             let Some(result) = cx.unless_stopped(refreshing).await else {
                 return;
@@ -145,6 +211,7 @@ impl ConsumerRecords {
         &self,
         cx: &Context<Db>,
         rows: &mut Vec<ConsumerRow>,
+        is_starting: bool,
     ) -> sqlx::Result<()> {
         let is_current = |(name, declared): (&String, &Declared)| {
             let mut rows = rows.iter();
@@ -163,9 +230,17 @@ impl ConsumerRecords {
                 table.lock(name).await?;
             }
             *rows = table.all().await?;
-            for row in &*rows {
+            for row in &mut *rows {
                 if let Some(declared) = self.by_name.get(&row.name) {
                     table.update(&declared.merged_into(row)).await?;
+                    // A process that is already running may have uncommitted claims.
+                    if is_starting
+                        && let Some(from) = declared.first_partition(row)
+                        && table.newest_claim(&row.name).await?.is_none()
+                    {
+                        table.partition_from(&row.name, from).await?;
+                        row.partitioned_from = Some(from);
+                    }
                 }
             }
             session.commit().await?;
@@ -189,6 +264,14 @@ async fn read_rows<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Vec<Cons
 }
 
 impl Declared {
+    /// Returns where the partitions begin, if the consumer is to be partitioned and has never run.
+    fn first_partition(&self, row: &ConsumerRow) -> Option<SystemTime> {
+        let is_new = row.partitioned_from.is_none() && row.routing_entries()?.is_empty();
+        let oldest = SystemTime::now().checked_sub(self.retention.processed?);
+        let period = self.partition_period.filter(|_| is_new)?;
+        Some(period_start(oldest.unwrap_or(UNIX_EPOCH), period))
+    }
+
     /// Another process may still need the recorded retention, so only an operator can shorten it.
     fn warn_of_longer_retention(&self, row: &ConsumerRow) {
         let (own, recorded) = (self.retention, row.retention);
@@ -220,6 +303,7 @@ impl Declared {
             stored: self.retention.stored.max(row.retention.stored),
             sent: self.retention.sent.max(row.retention.sent),
         };
+        merged.partition_period = self.partition_period.or(row.partition_period);
         merged.add_id_rules(&self.id_rules);
         merged
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::__private::{ErrorClass, with_causes};
-use inbox_core::{TableKind, Tables};
+use inbox_core::{HandlerSpec, TableKind, Tables};
 use sqlx::Pool;
 
 use crate::connection::{ConnectionGuard, limited};
@@ -13,13 +13,13 @@ use crate::observe::Clock;
 /// The timeout of the trial claim. On MariaDB and MySQL, its lock timeout does not cover table locks.
 const TRIAL_LIMIT: Duration = Duration::from_secs(5);
 
-/// Checks the tables and the server's settings, reads its clock, and makes a trial claim for `consumer`.
+/// Checks the tables and the server's settings, reads its clock, and makes a trial claim for `handler`.
 pub(crate) async fn inspect<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
     options: &InspectOptions,
     clock: &Clock,
-    consumer: Option<&str>,
+    handler: Option<&HandlerSpec>,
 ) -> sqlx::Result<Inspection<Db>> {
     let mut conn = ConnectionGuard::new(pool.acquire().await?);
     let mut inspection = Db::inspect(&mut conn.conn, tables, options).await?;
@@ -35,8 +35,7 @@ pub(crate) async fn inspect<Db: InboxDatabase>(
     // After a problem, the trial would only report it again in the server's words.
     let findings = &mut inspection.findings;
     if findings.iter().all(|it| it.severity == Severity::Warning) {
-        let consumer = consumer.unwrap_or("inbox");
-        findings.extend(try_claim(pool, tables, &inspection.statements, consumer).await?);
+        findings.extend(try_claim(pool, tables, &inspection.statements, handler).await?);
     }
     Ok(inspection)
 }
@@ -46,10 +45,12 @@ async fn try_claim<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
     statements: &Db::Statements,
-    consumer: &str,
+    handler: Option<&HandlerSpec>,
 ) -> sqlx::Result<Option<Finding>> {
     let mut conn = ConnectionGuard::new(pool.acquire().await?);
-    let trial = trial_claim::<Db>(&mut conn.conn, statements, pool, consumer);
+    let consumer = handler.map_or("inbox", |spec| spec.consumer);
+    let is_timed = handler.is_some_and(|spec| spec.created_at.is_some());
+    let trial = trial_claim::<Db>(&mut conn.conn, statements, pool, consumer, is_timed);
     let result = limited(TRIAL_LIMIT, "the trial claim", trial).await;
     if result.is_ok() {
         conn.done();

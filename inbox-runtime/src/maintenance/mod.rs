@@ -6,6 +6,7 @@ mod id_rules;
 mod inspect;
 mod migrate;
 mod namespace;
+pub(crate) mod partitions;
 pub(crate) mod purge;
 pub(crate) mod reporter;
 pub(crate) mod reports;

@@ -7,6 +7,7 @@ use inbox_core::__private::ErrorClass;
 use sqlx::Connection as _;
 use sqlx::pool::PoolConnection;
 
+use super::partitions;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{ConsumerRows, Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged};
@@ -142,8 +143,9 @@ impl<Db: InboxDatabase> Purge<Db> {
 
     /// Deletes all expired rows in batches. `tries` is the number of unsuccessful runs before this one.
     async fn purge(&self, tries: u32) -> Result<(), Ended> {
-        for expiry in self.expiries(tries).await? {
-            let mut sweep = Sweep::new(expiry, self.policy);
+        let expiries = self.expiries(tries).await?;
+        for expiry in &expiries {
+            let mut sweep = Sweep::new(expiry.clone(), self.policy);
             loop {
                 let purged = self.batch(&sweep, tries).await?;
                 match sweep.note(purged) {
@@ -155,6 +157,20 @@ impl<Db: InboxDatabase> Purge<Db> {
                     Swept::Wholly => break,
                     Swept::Elsewhere => return Ok(()),
                 }
+            }
+        }
+        let dropping = self.unless_aborted(self.drop_partitions(&expiries));
+        self.cx
+            .unless_stopped(dropping)
+            .await
+            .ok_or(Ended::Stopping)?
+    }
+
+    async fn drop_partitions(&self, expiries: &[Expiry]) -> sqlx::Result<()> {
+        let (pool, statements) = (&self.cx.pool, self.cx.session_config.statements());
+        for expiry in expiries.iter().filter(|expiry| expiry.has_partitions) {
+            if partitions::may_change(pool, statements).await? {
+                partitions::drop_expired(pool, statements, &expiry.owner).await?;
             }
         }
         Ok(())

@@ -10,5 +10,5 @@ mod task;
 
 pub use crate::settings::RelayPolicy;
 #[doc(inline)]
-pub use inbox_core::{CAUSATION_ID, Publishing};
+pub use inbox_core::{CAUSATION_ID, CREATED_AT, Publishing};
 pub(crate) use task::Relay;

@@ -179,7 +179,12 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             }
             ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
             _ => {
-                let what = "the claim failed because of the schema, the privileges or the session's settings";
+                let what = if Db::is_missing_partition(&error) {
+                    "a partition of claims is missing; if this lasts, run `inbox partitions create` and `inbox purge` as \
+                     the owner of the tables"
+                } else {
+                    "the claim failed because of the schema, the privileges or the session's settings"
+                };
                 self.cx.monitor.report_fault(what, text.as_str());
                 Retry::Infrastructure(Some(backoff::misconfigured(1)))
             }

@@ -31,10 +31,8 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
         Err(text) => return Ok(Err(text)),
     };
     // The fence needs a claim. A random id avoids touching the real claim or blocking a worker.
-    let key = ClaimKey {
-        consumer: handler.consumer.as_str(),
-        message_id: &format!("dry-run:{:032x}", fastrand::u128(..)),
-    };
+    let random = format!("dry-run:{:032x}", fastrand::u128(..));
+    let key = ClaimKey::new(handler.consumer.as_str(), &random);
     let claims = Claims {
         begin: &handler.begin,
         claims: &[Claim::new(key, envelope)],
@@ -94,10 +92,7 @@ async fn recall_steps<Db: InboxDatabase>(
     session: &mut Session<Db>,
     message: Incoming<'_>,
 ) -> sqlx::Result<Box<Suspended<Db>>> {
-    let key = ClaimKey {
-        consumer: handler.consumer.as_str(),
-        message_id: message.id().as_str(),
-    };
+    let key = ClaimKey::new(handler.consumer.as_str(), message.id().as_str());
     let mut suspended = Suspended::new(cx, handler, message).await;
     while let Some(request) = suspended.run(cx, Instant::now() + STATEMENT_LIMIT).await {
         let Request::Start(step, reply) = request else {

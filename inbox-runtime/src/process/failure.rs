@@ -34,6 +34,8 @@ pub(super) enum Blocked {
     DeadLetter,
     /// A copy of it is parked.
     Parked,
+    /// It is below the watermark, so it may be a duplicate whose claim was purged.
+    Late,
     /// It has used up its attempts.
     Exhausted,
     Undecodable(FailureText),

@@ -17,7 +17,8 @@ use super::handler::Registered;
 use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
 use crate::db::{
-    AttemptCounts, Claim, ClaimMark, ClaimOutcome, Claims, HistoryLookup, InboxDatabase, StoredAs,
+    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup, InboxDatabase,
+    StoredAs,
 };
 use crate::observe::FailPoint;
 
@@ -53,6 +54,7 @@ pub(super) enum State {
 pub(super) struct Won {
     pub(super) counted: AttemptCounts,
     pub(super) kept: Option<StoredAs>,
+    pub(super) is_below_watermark: bool,
     /// Identifies the transaction after it has ended.
     pub(super) mark: ClaimMark,
 }
@@ -96,21 +98,21 @@ impl Lookahead for NoLookahead {
     fn cancel(&mut self) {}
 }
 
-/// Builds the claims of a group from each message's id, envelope and leased row.
+/// Builds the claims of a group from each message's key, envelope and leased row.
 ///
 /// They are sorted by id, so that two transactions never deadlock on their claims. `is_first_delivery` says that a
 /// broker sent all of the messages for the first time, and that none has been tried.
 pub(crate) fn claims<'a, Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &'a Registered<Db>,
-    messages: impl Iterator<Item = (&'a MessageId, &'a Envelope, Option<&'a LeasedRow>)>,
+    messages: impl Iterator<Item = (ClaimKey<'a>, &'a Envelope, Option<&'a LeasedRow>)>,
     is_first_delivery: bool,
 ) -> GroupClaims<'a> {
     let mut messages: SmallVec<[_; 4]> = messages.collect();
-    messages.sort_unstable_by_key(|(id, ..)| id.as_str());
-    let claim = |(id, envelope, row): (&'a MessageId, &'a Envelope, Option<&LeasedRow>)| {
-        cx.hook.reach(FailPoint::BeforeClaim, id.as_str());
-        Claim::new(handler.key(id), envelope).looking_up(match row {
+    messages.sort_unstable_by_key(|(key, ..)| key.message_id);
+    let claim = |(key, envelope, row): (ClaimKey<'a>, &'a Envelope, Option<&LeasedRow>)| {
+        cx.hook.reach(FailPoint::BeforeClaim, key.message_id);
+        Claim::new(key, envelope).looking_up(match row {
             // Steps make external calls before the real claim, so a copy of a dead letter must not get that far.
             None if is_first_delivery && !handler.spec.has_steps => HistoryLookup::None,
             Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
@@ -134,15 +136,41 @@ impl<'a> Member<'a> {
         }
     }
 
+    pub(super) fn key<'k, Db: InboxDatabase>(&self, handler: &'k Registered<Db>) -> ClaimKey<'k>
+    where
+        'a: 'k,
+    {
+        handler.key(self.id, self.message.created_at)
+    }
+
+    pub(super) fn is_below_watermark(&self) -> bool {
+        self.won().is_some_and(|won| won.is_below_watermark)
+    }
+
+    /// Returns `true` if winning the claim does not prove that the message is new.
+    pub(super) fn is_late(&self) -> bool {
+        self.is_below_watermark() && self.message.own_row().is_none()
+    }
+
+    /// Returns the reason why a message that won its claim must not run, apart from its attempts.
+    pub(super) fn blocked(&self) -> Option<Blocked> {
+        match self.stored_copy() {
+            None | Some(Blocked::DeadLetter) if self.is_late() => Some(Blocked::Late),
+            other => other,
+        }
+    }
+
     pub(super) fn note_claim(&mut self, result: ClaimOutcome) {
         self.state = match result {
             ClaimOutcome::Won {
                 counted,
                 kept,
+                is_below_watermark,
                 mark,
             } => State::Won(Won {
                 counted,
                 kept,
+                is_below_watermark,
                 mark,
             }),
             _ => State::Duplicate,
@@ -274,7 +302,8 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
 
     pub(super) fn claims(&self, cx: &Context<Db>) -> GroupClaims<'a> {
         let members = self.members.iter();
-        let messages = members.map(|it| (it.id, it.message.envelope, it.message.row));
+        let messages =
+            members.map(|it| (it.key(self.handler), it.message.envelope, it.message.row));
         let is_from_broker = self.members.iter().all(|it| it.message.is_from_broker);
         let mut all = claims(cx, self.handler, messages, self.is_fresh && is_from_broker);
         // A request runs alone and is never claimed ahead, so its claim is always built here.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::SystemTime;
 
 use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, MessageId};
 
@@ -27,10 +28,15 @@ pub(crate) struct Registered<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Registered<Db> {
-    pub(super) fn key<'a>(&'a self, id: &'a MessageId) -> ClaimKey<'a> {
+    pub(crate) fn key<'a>(
+        &'a self,
+        id: &'a MessageId,
+        created_at: Option<SystemTime>,
+    ) -> ClaimKey<'a> {
         ClaimKey {
             consumer: self.consumer.as_str(),
             message_id: id.as_str(),
+            created_at,
         }
     }
 

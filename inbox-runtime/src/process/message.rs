@@ -1,7 +1,7 @@
 //! The input of a pass: one consumer's view of a message.
 
 use std::sync::atomic::AtomicBool;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::{Envelope, HandlerSpec, MessageId, PayloadHash, Reply};
 
@@ -12,6 +12,8 @@ use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
     pub(crate) envelope: &'a Envelope,
+    /// The creation time under which the message is claimed.
+    pub(crate) created_at: Option<SystemTime>,
     pub(crate) source: &'a str,
     /// The value of `messaging.system` in traces.
     pub(crate) system: &'static str,
@@ -53,6 +55,7 @@ impl<'a> Message<'a> {
         Self {
             envelope,
             source,
+            created_at: None,
             system: "inbox",
             spec: None,
             counters,
@@ -87,6 +90,11 @@ impl<'a> Message<'a> {
     /// Returns the consumer that the leased row belongs to.
     pub(super) fn stored_for(&self) -> Option<&str> {
         self.row?.consumer.as_deref()
+    }
+
+    /// Returns the leased row if it belongs to the consumer. While such a row exists, the purge keeps the message's claim.
+    pub(super) fn own_row(&self) -> Option<&LeasedRow> {
+        self.row.filter(|row| row.consumer.is_some())
     }
 
     /// Returns the row of a stored message. Every write about such a message is guarded by its lease.
@@ -210,6 +218,8 @@ pub(crate) struct LeasedRow {
     pub(crate) only_for: Option<String>,
     /// The id that `consumer` claims, even if its id rule has changed since.
     pub(crate) id: Option<MessageId>,
+    /// The creation time that goes with `id`.
+    pub(crate) created_at: Option<SystemTime>,
     pub(crate) lease: Lease,
     /// Whether the row stays when the message is finished, as in stored mode. A parked row is deleted.
     pub(crate) is_stored_mode: bool,

@@ -33,7 +33,8 @@ pub(crate) use message::{History, LeasedRow, Message, Revocable};
 pub(crate) use outcome::{Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
-    Invalid, dead_letter_invalid, dead_letter_other_payload, park, park_unidentified,
+    Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload, park,
+    park_unidentified,
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::{Sharing, SharingLimits};

@@ -40,7 +40,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     let mut calls = Calls {
         conn,
         message: &member.message,
-        key: handler.key(member.id),
+        key: member.key(handler),
         lease: StepLease::new(cx.settings.lease),
         leased: BTreeSet::new(),
     };

@@ -13,7 +13,7 @@ pub use self::breaker::CircuitBreaker;
 pub use self::durability::Durability;
 pub use self::relay::RelayPolicy;
 pub(crate) use self::retention::{MAX_RETENTION, MIN_RETENTION};
-pub use self::retention::{PurgePolicy, Retention};
+pub use self::retention::{Partitions, PurgePolicy, Retention};
 pub use self::retry::RetryPolicy;
 pub use self::subscription::Subscription;
 pub(crate) use self::subscription::{IdRule, RoutingEntry, SubscriptionCounter};

@@ -7,6 +7,9 @@ use crate::wording::{in_words, out_of_range};
 pub(crate) const MIN_RETENTION: Duration = Duration::from_secs(60);
 pub(crate) const MAX_RETENTION: Duration = Duration::from_hours(36_525 * 24);
 
+/// The most partitions that one consumer's retention may span. Each is a table, which `build()` may have to create.
+const MAX_PARTITIONS: u32 = 1000;
+
 /// Settings for how long finished rows are kept, and how they are deleted. Pass them to [`InboxBuilder::retention`].
 ///
 /// The purge never deletes dead letters, waiting or unsent messages, or the claims that these need. A [`Duration`]
@@ -34,6 +37,7 @@ pub struct Retention {
     pub(crate) stored: Duration,
     pub(crate) sent: Duration,
     pub(crate) purge: Option<PurgePolicy>,
+    pub(crate) partitions: Option<Partitions>,
 }
 
 impl Default for Retention {
@@ -44,6 +48,7 @@ impl Default for Retention {
             stored: Duration::from_hours(7 * 24),
             sent: Duration::from_hours(24),
             purge: Some(PurgePolicy::default()),
+            partitions: None,
         }
     }
 }
@@ -74,6 +79,7 @@ impl Retention {
             stored: MAX_RETENTION,
             sent: MAX_RETENTION,
             purge: None,
+            partitions: None,
         }
     }
 
@@ -82,6 +88,8 @@ impl Retention {
     /// **A message that is delivered again after this time is processed again.** The time must therefore exceed the
     /// [redelivery window](crate::InboxBuilder::redelivery_window) of every source by at least an hour. Attempt counts
     /// expire after the same time. The results of steps do too, unless their message can still be replayed.
+    ///
+    /// A handler with `created_at` dead-letters such a message instead, so it can have a shorter retention.
     ///
     /// # Examples
     ///
@@ -127,6 +135,27 @@ impl Retention {
         self
     }
 
+    /// Partitions claims by their message's creation time, so that the purge drops tables instead of deleting rows.
+    ///
+    /// This applies to the consumers whose handlers have `created_at`, and requires PostgreSQL 14 or later. By default,
+    /// claims are not partitioned. The [processed](Self::processed) time may span up to 1,000 partitions.
+    ///
+    /// A new consumer is partitioned immediately, and one that has run before only after
+    /// [`Admin::start_partitioning`](crate::Admin::start_partitioning). It stays partitioned if you remove this setting.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use inbox_runtime::{Partitions, Retention};
+    ///
+    /// let retention = Retention::default().partitioned(Partitions::Daily);
+    /// ```
+    #[must_use]
+    pub const fn partitioned(mut self, partitions: Partitions) -> Self {
+        self.partitions = Some(partitions);
+        self
+    }
+
     /// Sets the pace of this process's purge, or disables it with `None`. Defaults to [`PurgePolicy::default`].
     ///
     /// One process purges at a time, for all consumers and according to each one's recorded retention. With `None`,
@@ -147,6 +176,15 @@ impl Retention {
     /// Returns one message for each value that is out of range.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.purge.iter().flat_map(PurgePolicy::problems));
+        if let Some(partitions) = self.partitions
+            && self.processed > partitions.period() * MAX_PARTITIONS
+        {
+            problems.push(format!(
+"a retention of {} needs more than {MAX_PARTITIONS} partitions with `Partitions::{partitions:?}`; shorten \
+                 it to {}, or use longer partitions or none",
+in_words(self.processed), in_words(partitions.period() * MAX_PARTITIONS),
+));
+        }
         for (name, time, min) in [
             ("retention", self.processed, MIN_RETENTION),
             ("Retention::stored", self.stored, Duration::ZERO),
@@ -160,6 +198,27 @@ impl Retention {
             }
         }
         problems
+    }
+}
+
+/// The period of creation times that one partition of claims covers. Pass it to [`Retention::partitioned`].
+///
+/// A claim is kept for up to one period longer than the retention. Changing the period affects only new partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Partitions {
+    /// One partition per hour.
+    Hourly,
+    /// One partition per day, starting at midnight UTC.
+    Daily,
+}
+
+impl Partitions {
+    pub(crate) const fn period(self) -> Duration {
+        Duration::from_hours(match self {
+            Self::Hourly => 1,
+            Self::Daily => 24,
+        })
     }
 }
 

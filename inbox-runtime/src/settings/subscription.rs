@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
-use inbox_core::{IdFrom, IdSource, Source};
+use inbox_core::{HandlerSpec, IdFrom, IdSource, Source};
 use serde::{Deserialize, Serialize};
 
 /// A consumer, a source, and a message type that the consumer receives from that source.
@@ -50,11 +50,19 @@ pub(crate) struct IdRule {
     /// The handler's `id` option. It replaces `id` in a comparison with a process that has no sources.
     #[serde(default)]
     option: String,
+    /// The handler's `created_at` option.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    created_at: Option<String>,
 }
 
 impl IdRule {
-    /// Combines a handler's `id` option with its source's places and scope. The format of the text must not change.
-    pub(crate) fn new(from: IdFrom, source: Option<&dyn Source>, scope: Option<String>) -> Self {
+    /// Combines a handler's options with its source's places and scope. The format of the text must not change.
+    pub(crate) fn new(
+        spec: &HandlerSpec,
+        source: Option<&dyn Source>,
+        scope: Option<String>,
+    ) -> Self {
+        let from = spec.id;
         let id = match (from, source) {
             (IdFrom::MessageId, Some(source)) => {
                 let name = |place: IdSource| match source.id_origin() {
@@ -66,7 +74,13 @@ impl IdRule {
             _ => from.to_string(),
         };
         let option = from.to_string();
-        Self { id, scope, option }
+        let created_at = spec.created_at.map(|from| from.to_string());
+        Self {
+            id,
+            scope,
+            option,
+            created_at,
+        }
     }
 }
 
@@ -81,6 +95,13 @@ pub(crate) struct RoutingEntry {
 }
 
 impl RoutingEntry {
+    /// Returns `true` if messages get a creation time.
+    pub(crate) fn is_timed(&self) -> bool {
+        self.id_rule
+            .as_ref()
+            .is_some_and(|rule| rule.created_at.is_some())
+    }
+
     /// Returns `true` if both entries give a message the same id.
     pub(crate) fn identifies_like(&self, other: &Self) -> bool {
         let have_sources =
@@ -111,10 +132,19 @@ impl fmt::Display for RoutingEntry {
                 None => write!(f, " {key}=*")?,
             }
         }
-        if let Some(IdRule { id, scope, .. }) = &self.id_rule {
+        if let Some(IdRule {
+            id,
+            scope,
+            created_at,
+            ..
+        }) = &self.id_rule
+        {
             write!(f, " id={}", Value(id))?;
             if let Some(scope) = scope {
                 write!(f, " scope={}", Value(scope))?;
+            }
+            if let Some(from) = created_at {
+                write!(f, " created_at={}", Value(from))?;
             }
         }
         Ok(())

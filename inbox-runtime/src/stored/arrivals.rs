@@ -10,13 +10,14 @@ use inbox_core::MessageId;
 
 use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
-use crate::dispatch::{Job, Status, Subscriber, Unrouted};
+use crate::dispatch::{Job, Status, Subscriber};
 use crate::process::Invalid;
 
 /// The values that identify and schedule a stored message.
 pub(super) struct Placement<Db: InboxDatabase> {
     pub(super) subscriber: Arc<Subscriber<Db>>,
     pub(super) id: MessageId,
+    created_at: Option<SystemTime>,
     pub(super) ordering_key: Option<StoredKey>,
     pub(super) not_before: Option<SystemTime>,
 }
@@ -26,16 +27,14 @@ impl<Db: InboxDatabase> Placement<Db> {
         ClaimKey {
             consumer: self.subscriber.handler.consumer.as_str(),
             message_id: self.id.as_str(),
+            created_at: self.created_at,
         }
     }
 
     pub(super) fn of(job: &Job<Db>) -> Result<Self, Invalid> {
-        let subscriber = job.subscriber.clone().map_err(|why| match why {
-            Unrouted::NoHandler(why) => Invalid::NoHandler(why),
-            Unrouted::Ignored => Invalid::NoHandler("messages of its type are ignored".to_owned()),
-        })?;
+        let subscriber = job.subscriber.clone()?;
         let handler = &subscriber.handler;
-        let id = job.id(handler.spec.id).map_err(Invalid::NoId)?;
+        let id = job.id()?;
         let key = job.route.ordering_key(&job.envelope, &subscriber);
         if let (Some(by), None) = (handler.spec.order_by, &key) {
             let text = format!(
@@ -55,6 +54,7 @@ impl<Db: InboxDatabase> Placement<Db> {
             ordering_key: key.as_deref().map(StoredKey::new),
             subscriber,
             id,
+            created_at: job.created_at,
         })
     }
 }

@@ -68,6 +68,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             consumer: consumer.map(ToString::to_string),
             only_for: only_for.filter(|_| consumer.is_none()),
             id: consumer.and(MessageId::new(&message.message_id).ok()),
+            created_at: message.created_at,
             lease: message.lease,
             // During a rolling update, the row and the handler can have different modes.
             is_stored_mode: message.age.is_some() || backlog.is_stored,

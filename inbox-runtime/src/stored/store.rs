@@ -13,12 +13,13 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::backoff::LASTING_TRIES;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
-use crate::db::{InboxDatabase, Position, Session, StoredCopy, StoredKey};
+use crate::db::{InboxDatabase, Position, Session, StoreOutcome, StoredKey};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
 use crate::observe::FailPoint;
 use crate::process::{
-    Connection, Context, Finished, Retry, dead_letter_other_payload, infrastructure, not_stored,
+    Connection, Context, Finished, Retry, dead_letter_late, dead_letter_other_payload,
+    infrastructure, not_stored,
 };
 
 const STORING: &str = "storing the message";
@@ -130,7 +131,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
     cursor.rewind(reached);
     for (position, arrival) in batch.iter_mut().enumerate() {
         let outcome = match results.as_ref().map(|results| results[position]) {
-            Ok(None) => {
+            Ok(StoreOutcome::Stored) => {
                 dispatcher
                     .cx
                     .hook
@@ -140,12 +141,22 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 }
                 Ok(Finished::Stored)
             }
-            Ok(Some(known)) if known.has_other_payload => {
+            Ok(StoreOutcome::Known(known)) if known.has_other_payload => {
                 let key = arrival.placement.key();
                 dead_letter_other_payload(&mut settler.conn, &arrival.job.message(), key, known)
                     .await
             }
-            Ok(Some(_)) => Ok(Finished::Duplicate),
+            Ok(StoreOutcome::Known(_)) => Ok(Finished::Duplicate),
+            Ok(StoreOutcome::Late) => {
+                let Placement { subscriber, id, .. } = &arrival.placement;
+                Box::pin(dead_letter_late(
+                    &mut settler.conn,
+                    &subscriber.handler,
+                    arrival.job.message(),
+                    id,
+                ))
+                .await
+            }
             Err(_) if count > 1 => Err(Retry::Regroup(count.div_ceil(2))),
             Err(retry) => Err(*retry),
         };
@@ -163,18 +174,18 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
     settler.settle(finished).await;
 }
 
-/// Returns the existing copy of each message, or `None` if it was newly stored.
+/// Stores a batch in one transaction, and returns the outcome of each message.
 async fn transact<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     batch: &mut [Arrival<Db>],
     reached: Position,
-) -> Result<Vec<Option<StoredCopy>>, Retry> {
+) -> Result<Vec<StoreOutcome>, Retry> {
     let cx = conn.cx;
     let mut session = conn.session().await?;
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
     let error = match limited(limit, STORING, insert(cx, &mut session, batch, reached)).await {
         Ok(results) => {
-            let has_found = results.iter().any(Option::is_some);
+            let has_found = results.iter().any(|it| *it != StoreOutcome::Stored);
             return conn.commit_with(session, has_found).await.and(Ok(results));
         }
         Err(error) => error,
@@ -206,7 +217,7 @@ async fn insert<Db: InboxDatabase>(
     session: &mut Session<Db>,
     batch: &[Arrival<Db>],
     reached: Position,
-) -> sqlx::Result<Vec<Option<StoredCopy>>> {
+) -> sqlx::Result<Vec<StoreOutcome>> {
     let consumer = batch[0].placement.key().consumer;
     let received: Vec<_> = batch.iter().map(Arrival::received).collect();
     let keys: Vec<_> = received
@@ -222,7 +233,7 @@ async fn insert<Db: InboxDatabase>(
     if !keys.is_empty() {
         rows.advance(consumer, &keys, reached).await?;
     }
-    if cx.settings.listen_notify && results.contains(&None) {
+    if cx.settings.listen_notify && results.contains(&StoreOutcome::Stored) {
         Db::notify(rows, consumer).await?;
     }
     for arrival in batch {

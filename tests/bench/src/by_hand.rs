@@ -157,10 +157,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
             let mut session = Session::open(&pool, session_config).await?;
             while let Some(message) = work.take() {
                 let (id, order) = read(message)?;
-                let key = ClaimKey {
-                    consumer: CONSUMER,
-                    message_id: id,
-                };
+                let key = ClaimKey::new(CONSUMER, id);
                 let claims = [Claim::new(key, message).looking_up(HistoryLookup::None)];
                 let claims = Claims {
                     begin: &begin,

@@ -228,10 +228,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     for at in 0..n {
         let message = &messages[at];
         let id = MessageId::new(message.id.as_deref().unwrap()).unwrap();
-        let key = ClaimKey {
-            consumer: "session",
-            message_id: id.as_str(),
-        };
+        let key = ClaimKey::new("session", id.as_str());
         if !claimed {
             let claims = [Claim::new(key, message).looking_up(HistoryLookup::None)];
             let claims = Claims {
@@ -253,10 +250,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
             isolation: Isolation::ReadCommitted,
         };
         let next = messages.get(at + 1).map(|next| {
-            let key = ClaimKey {
-                consumer: "session",
-                message_id: next.id.as_deref().unwrap(),
-            };
+            let key = ClaimKey::new("session", next.id.as_deref().unwrap());
             [Claim::new(key, next).looking_up(HistoryLookup::None)]
         });
         let next = next.as_ref().map(|claims| Claims {

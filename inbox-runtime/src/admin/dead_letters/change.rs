@@ -5,6 +5,7 @@ use inbox_core::Envelope;
 use super::{DeadLetters, ReplayOutcome};
 use crate::admin::AdminError;
 use crate::admin::handle::CLAIM_TIMEOUT;
+use crate::admin::partitions::check_attached;
 use crate::admin::transaction::commit;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{
@@ -12,7 +13,7 @@ use crate::db::{
     ExistingClaim, InboxDatabase, Session,
 };
 
-/// Whether a replay deletes an existing claim.
+/// Whether a replay runs a message that was or may have been processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::admin) enum Force {
     No,
@@ -57,10 +58,19 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ) -> Result<ReplayOutcome, AdminError> {
         let entry = self.find(session, id).await?;
         check_force(&entry, force)?;
-        let key = ClaimKey::of_dead_letter(&entry);
+        let key = match force {
+            Force::No => ClaimKey::of_dead_letter(&entry),
+            Force::Yes => ClaimKey::of_forced_replay(&entry),
+        };
+        // For these reasons, force only accepts that a claim may have been missed. One that is found still counts.
+        let keeps_claim = force == Force::No
+            || matches!(
+                entry.reason.parse(),
+                Ok(DeadLetterReason::Late | DeadLetterReason::InvalidCreatedAt)
+            );
         let mut had_claim = false;
         match key {
-            Some(key) if force == Force::No => {
+            Some(key) if keeps_claim => {
                 if !self.claim(session, id, key).await? {
                     return Ok(ReplayOutcome::Duplicate);
                 }
@@ -68,6 +78,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Some(key) => {
                 self.admin.begin(session).await?;
                 had_claim = session.delete_claim(key).await?;
+                check_attached(&self.admin, session, &[key]).await?;
             }
             None => self.admin.begin(session).await?,
         }
@@ -86,7 +97,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         };
         if !session
             .messages()
-            .queue_dead_letter(&locked, had_claim)
+            .queue_dead_letter(&locked, key, had_claim)
             .await?
         {
             return Ok(ReplayOutcome::AlreadyQueued);
@@ -96,7 +107,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         }
         session.dead_letters().mark_replayed(id, by).await?;
         match key {
-            Some(key) if force == Force::No => session.withdraw_claim(key).await?,
+            Some(key) if keeps_claim => session.withdraw_claim(key).await?,
             // Another process may have claimed the message since the first delete.
             Some(key) => drop(session.delete_claim(key).await?),
             None => {}
@@ -237,6 +248,11 @@ async fn risk_of_repeating<Db: InboxDatabase>(
 ) -> sqlx::Result<Option<&'static str>> {
     if !entry.is_open() {
         return Ok(Some("it was already replayed, and may have been processed"));
+    }
+    if entry.reason == DeadLetterReason::Late.as_str() {
+        return Ok(Some(
+            "it arrived after the retention, so a copy may have been processed and forgotten",
+        ));
     }
     if let Some(key) = ClaimKey::of_dead_letter(entry) {
         let is_done = session.messages().is_done(key).await?;

@@ -7,7 +7,8 @@ use std::fmt;
 use super::validate::check_filter;
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
 use crate::db::{
-    ClaimKey, DeadLetterEntry, DeadLetterRows, InboxDatabase, StatisticsRows, StoredDeadLetter,
+    ClaimKey, DeadLetterEntry, DeadLetterReason, DeadLetterRows, InboxDatabase, StatisticsRows,
+    StoredDeadLetter,
 };
 pub(super) use change::Force;
 
@@ -187,6 +188,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// - The dead letter was already replayed, or a stored copy was processed, and no claim is found.
     /// - The dead letter has no consumer or no valid id, and is older than the retention. A copy may have been
     ///   processed under an id whose claim has since been purged.
+    /// - The message is [late](DeadLetterReason::Late).
     ///
     /// Returns [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns
     /// an error if the dead letter does not exist or a statement fails.
@@ -207,6 +209,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// - If an earlier replay or a copy was processed, the message is applied again.
     ///
     /// In these cases, the messages that the handler publishes get new ids, so the next service processes them too.
+    ///
+    /// If the reason is `late` or `invalid_created_at`, no claim is deleted and outgoing ids stay the same. The handler
+    /// runs unless a claim is found, but the claim of an earlier copy may have been purged or be in a partition.
     ///
     /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
     ///
@@ -246,7 +251,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// [Replays](Self::replay) all matching dead letters, oldest first.
     ///
     /// Each dead letter gets its own transaction, after which `progress` is called. Dead letters that are created
-    /// during the call are not included.
+    /// during the call are not included, and [late](DeadLetterReason::Late) ones are skipped.
     ///
     /// # Errors
     ///
@@ -276,8 +281,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
-        let replay = |id, _| async move {
-            Ok(self.replay_one(id, by, Force::No).await? == ReplayOutcome::Queued)
+        let replay = |entry: DeadLetterEntry| async move {
+            Ok(entry.reason != DeadLetterReason::Late.as_str()
+                && self.replay_one(entry.id, by, Force::No).await? == ReplayOutcome::Queued)
         };
         let action = format!("replay dead letters ({filter})");
         let work = self.for_each(filter, progress, replay);
@@ -306,8 +312,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
-        let discard = |id, was_open| async move {
-            self.discard_one(id, by, Some(was_open))
+        let discard = |entry: DeadLetterEntry| async move {
+            self.discard_one(entry.id, by, Some(entry.is_open()))
                 .await
                 .map(|()| true)
         };
@@ -325,7 +331,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         filter: &Filter,
         mut progress: impl FnMut(Progress),
-        change: impl Fn(i64, bool) -> F,
+        change: impl Fn(DeadLetterEntry) -> F,
     ) -> Result<BulkReport, AdminError> {
         let (mut report, mut done) = (BulkReport::default(), 0);
         let Some(newest) = self.list(&filter.clone().limit(1)).await?.entries.pop() else {
@@ -343,12 +349,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
                 if entry.id > newest.id {
                     break;
                 }
-                match change(entry.id, entry.is_open()).await {
+                let id = entry.id;
+                match change(entry).await {
                     Ok(true) => report.changed += 1,
                     Ok(false) => report.skipped += 1,
-                    Err(error) if error.concerns_one_entry() => {
-                        report.errors.push((entry.id, error))
-                    }
+                    Err(error) if error.concerns_one_entry() => report.errors.push((id, error)),
                     Err(error) => return Err(error),
                 }
                 done += 1;

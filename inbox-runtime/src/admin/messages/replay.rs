@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Messages, STORED};
+use crate::admin::partitions::check_attached;
 use crate::admin::transaction::commit;
 use crate::admin::validate::{MAX_NAME_BYTES, check_filter, check_name, check_text};
 use crate::admin::{AdminError, Filter, Progress};
@@ -185,9 +186,11 @@ impl<Db: InboxDatabase> Messages<Db> {
             return Ok(Some(ReplayReport { queued: 0, record }));
         }
         // Lock in the same order as workers: claims, then the ordering lock, then rows.
-        for row in batch {
-            session.delete_claim(row.claim_key()).await?;
+        let keys = Vec::from_iter(batch.iter().map(RowKey::claim_key));
+        for key in &keys {
+            session.delete_claim(*key).await?;
         }
+        check_attached(&self.admin, session, &keys).await?;
         if !session.messages().requeue_done(batch, request.id).await? {
             return Ok(None);
         }

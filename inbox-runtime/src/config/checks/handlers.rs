@@ -1,6 +1,9 @@
 //! Checks the handlers, their options and their state.
 
-use inbox_core::{ConsumerName, HandlerSpec, IdFrom, RetryDelays, broker_side_identifier};
+use inbox_core::__private::broker_side_time;
+use inbox_core::{
+    ConsumerName, CreatedAt, HandlerSpec, IdFrom, RetryDelays, broker_side_identifier,
+};
 
 use crate::config::values::{Candidate, Config};
 use crate::db::InboxDatabase;
@@ -16,6 +19,15 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
             problems.push(format!("{handler}: {problem}"));
         }
         for earlier in config.specs().take(index) {
+            if earlier.consumer == spec.consumer
+                && earlier.created_at.is_some() != spec.created_at.is_some()
+            {
+                problems.push(format!(
+"only one of {} and {handler} has `created_at`, but they share the claims of consumer `{}`; add it to \
+                     both, or give one a different consumer",
+place(&earlier), spec.consumer,
+));
+            }
             if overlap(&earlier, spec) {
                 problems.push(format!(
                     "two handlers of consumer `{}` match the same messages, but only one of them could process each: \
@@ -25,6 +37,15 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                 ));
             }
         }
+    }
+    if config.settings.retention.partitions.is_some()
+        && !config.handlers.is_empty()
+        && config.specs().all(|spec| spec.created_at.is_none())
+    {
+        problems.push(
+            "`Retention::partitioned` needs a creation time; add `created_at` to a handler"
+                .to_owned(),
+        );
     }
     for repeated in &config.repeated_state {
         problems.push(format!(
@@ -63,6 +84,13 @@ fn handler_problems<Db: InboxDatabase>(
     {
         problems.push(format!(
             "the header `{name}` cannot identify a message: {reason}"
+        ));
+    }
+    if let Some(CreatedAt::Header(name)) = spec.created_at
+        && let Some(reason) = broker_side_time(name)
+    {
+        problems.push(format!(
+            "the header `{name}` cannot be a creation time: {reason}"
         ));
     }
     if spec.timeout.is_zero() {

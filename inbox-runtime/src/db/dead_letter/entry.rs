@@ -39,6 +39,8 @@ pub struct DeadLetterEntry {
     pub failure: String,
     /// The number of failed attempts.
     pub attempts: u32,
+    /// The message's creation time, if its handler has `created_at` and the time is valid.
+    pub created_at: Option<SystemTime>,
     /// When the message first failed, by the database's clock.
     pub first_failed_at: SystemTime,
     /// When the message last failed, by the database's clock.

@@ -1,6 +1,8 @@
 //! Dead letters as they are written to the database.
 
-use inbox_core::{Envelope, PayloadHash};
+use std::time::SystemTime;
+
+use inbox_core::Envelope;
 use sha2::{Digest as _, Sha256};
 
 use super::failure_text::FailureText;
@@ -30,6 +32,8 @@ pub struct DeadLetter<'a> {
     pub handler: Option<&'a str>,
     /// The message id, or the invalid value if the reason is [`InvalidId`](DeadLetterReason::InvalidId).
     pub id: Option<&'a str>,
+    /// The creation time under which the message is claimed.
+    pub created_at: Option<SystemTime>,
     /// The message. Its payload and headers are stored unchanged.
     pub envelope: &'a Envelope,
     /// The reason for dead-lettering it.
@@ -55,6 +59,7 @@ impl<'a> DeadLetter<'a> {
             owners: None,
             handler: None,
             id: None,
+            created_at: None,
             envelope,
             reason,
             text,
@@ -68,8 +73,12 @@ impl<'a> DeadLetter<'a> {
     /// new key, because a duplicate entry is better than a lost message.
     pub(crate) fn entry_key(&self) -> Vec<u8> {
         let mut hash = Sha256::new();
-        let payload = PayloadHash::of(&self.envelope.payload);
+
         let (kind, id): (&[u8], &[u8]) = match self.id {
+            // A copy with a corrected header must not take over this entry.
+            Some(id) if self.reason == DeadLetterReason::InvalidCreatedAt => {
+                (b"untimed", id.as_bytes())
+            }
             Some(id) if self.reason != DeadLetterReason::InvalidId => (b"id", id.as_bytes()),
             _ => (b"random", &fastrand::u128(..).to_be_bytes()),
         };
@@ -78,7 +87,7 @@ impl<'a> DeadLetter<'a> {
             self.consumer.or(self.owners).unwrap_or_default().as_bytes(),
             kind,
             id,
-            payload.as_bytes(),
+            &self.envelope.payload,
         ];
         for part in parts {
             hash.update((part.len() as u64).to_be_bytes());

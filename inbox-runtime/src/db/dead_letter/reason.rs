@@ -37,6 +37,12 @@ pub enum DeadLetterReason {
     NoOrderingKey,
     /// The value that the handler's `not_before` refers to is not a valid time. A replay runs the message immediately.
     InvalidTime,
+    /// The creation time that the handler's `created_at` refers to is missing, malformed or too far in the future. A
+    /// replay reads it again, and a forced replay runs the message without one.
+    InvalidCreatedAt,
+    /// The message was created before the consumer's [watermark](crate::guide::retention), so it may be a duplicate
+    /// whose claim was purged. Only a forced replay runs it.
+    Late,
 }
 
 impl DeadLetterReason {
@@ -52,6 +58,8 @@ impl DeadLetterReason {
         Self::Collision,
         Self::NoOrderingKey,
         Self::InvalidTime,
+        Self::InvalidCreatedAt,
+        Self::Late,
     ];
 
     /// Returns the string that is stored in the `reason` column.
@@ -68,6 +76,8 @@ impl DeadLetterReason {
             Self::Collision => "collision",
             Self::NoOrderingKey => "no_ordering_key",
             Self::InvalidTime => "invalid_time",
+            Self::InvalidCreatedAt => "invalid_created_at",
+            Self::Late => "late",
         }
     }
 

@@ -10,9 +10,9 @@ use super::errors::{ER_DUP_ENTRY, number};
 use super::session::{State, Xid};
 use crate::db::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim,
-    HistoryLookup, read_history,
+    HistoryLookup, read_history, watermark,
 };
-use crate::db::dialect::list;
+use crate::db::dialect::{list, time_literal};
 use crate::db::driver::{changed, garbled, run};
 
 /// How many seconds reading a claim waits for the transaction that holds it.
@@ -49,6 +49,8 @@ impl Claiming for MySql {
                 ClaimOutcome::Duplicate
             });
         }
+        let watermark = watermark::<Self>(conn, statements, claims.timed()).await?;
+        claims.apply_watermark(watermark, &mut results);
         Ok(results)
     }
 
@@ -93,8 +95,15 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
         None => "NULL".to_owned(),
     };
     let rows = list(claims, |claim| {
+        let received_at = match claim.key.created_at {
+            Some(time) => &format!(
+                "GREATEST(UTC_TIMESTAMP(6), {})",
+                time_literal::<MySql>(time)
+            ),
+            None => "UTC_TIMESTAMP(6)",
+        };
         format!(
-            "({}, {}, {}, {}, {}, {})",
+            "({}, {}, {}, {}, {}, {}, {received_at})",
             binary(claim.key.message_id),
             binary(claim.key.consumer),
             text(claim.message_type.as_deref()),
@@ -129,6 +138,7 @@ async fn history(
             return Ok(ClaimOutcome::Won {
                 counted: AttemptCounts::default(),
                 kept: None,
+                is_below_watermark: false,
                 mark,
             });
         }

@@ -55,6 +55,10 @@ impl Dialect for MySql {
         format!("UTC_TIMESTAMP(6) + INTERVAL {microseconds} MICROSECOND")
     }
 
+    fn from_epoch(microseconds: &str) -> String {
+        format!("TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {microseconds} MICROSECOND")
+    }
+
     fn epoch_microseconds(time: &str) -> String {
         format!("TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {time})")
     }

@@ -5,9 +5,10 @@ use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 use super::dialect::{Statements, binary, lock_name, seconds};
 use crate::db::dialect::list;
 use crate::db::driver::{Query, Row, changed, one_row, run};
+use crate::db::partitions::Partitioning;
 use crate::db::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, is_in_scope,
-    is_needed,
+    is_needed, raise_watermark,
 };
 use crate::db::tables::TableNames;
 use crate::db::time::microseconds;
@@ -17,6 +18,8 @@ const BATCH_SIZE: usize = 1_000;
 
 /// Before any time that a table can hold.
 const EARLIEST: &str = "1000-01-01";
+
+impl Partitioning for MySql {}
 
 impl Purging for MySql {
     async fn purge(
@@ -108,6 +111,7 @@ async fn delete_expired(
         );
         removed += changed::<MySql>(conn, delete).await? as u64;
     }
+    raise_watermark::<MySql>(conn, tables, batch, removed).await?;
     Ok(Purged::Rows {
         examined: rows.len() as u64,
         removed,

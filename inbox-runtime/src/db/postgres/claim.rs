@@ -7,15 +7,15 @@ use sqlx::{PgConnection, Postgres};
 
 use super::dialect::Statements;
 use super::durability::{note_server, push_commit};
-use super::literals::{bytes_of_hex, plain_array, text, texts};
+use super::literals::{bytes_of_hex, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
 use super::prepared::Prepared;
 use super::session::{BEGIN_TO_READ, between_transactions, push_begin};
 use crate::db::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim,
-    HistoryLookup, NextClaimed, StoredAs,
+    HistoryLookup, NextClaimed, StoredAs, read_watermark, select,
 };
-use crate::db::dialect::Hex;
+use crate::db::dialect::{Hex, time_literal};
 use crate::db::driver::{Query, QueryResults, Row, check_depth, garbled, run};
 use crate::db::session::Sessions as _;
 
@@ -86,9 +86,7 @@ impl Claiming for Postgres {
             let is_still_open = || Query::<Self>::new(IS_STILL_OPEN).integer(mark.transaction);
             while is_still_open().optional(conn).await?.is_some() {}
         }
-        // Not cached, because a plan made for a small table would become slow as it grows.
-        let select = key.query::<Self>(statements.sql.committed_nonce.text());
-        let row = select.uncached().optional(conn).await?;
+        let row = select::<Self>(conn, &statements.tables, key, "claim_nonce").await?;
         run::<Self>(conn, "ROLLBACK").await?;
         state.is_open = false;
         row.map(|row| row.integer(0)).transpose()
@@ -97,11 +95,12 @@ impl Claiming for Postgres {
 
 /// The claims in a pipeline, and the positions of their statements.
 pub(super) struct SentClaims<'a> {
-    claims: &'a [Claim<'a>],
+    group: Claims<'a>,
     mark: ClaimMark,
     insert: usize,
     history: Option<usize>,
-    /// The statement that identifies the transaction. A single claim does that itself.
+    watermark: Option<usize>,
+    /// The statement that identifies the transaction. The `claim` statement does that itself.
     claimed: Option<usize>,
 }
 
@@ -113,7 +112,9 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     if group.gives_way {
         pipeline.push(format_args!("SET LOCAL lock_timeout = {lock_timeout}"));
     }
-    let insert = push_insert(pipeline, claims, mark.nonce);
+    let timed = group.timed();
+    let insert = push_insert(pipeline, claims, timed.is_some(), mark.nonce);
+    let watermark = timed.map(|key| pipeline.execute(Prepared::Watermark, text(key.consumer)));
     let lookup = claims.iter().map(|claim| claim.lookup).max();
     let history = (lookup > Some(HistoryLookup::None)).then(|| {
         let ids = texts(claims.iter().map(|claim| Some(claim.key.message_id)));
@@ -125,17 +126,26 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     // instead of the next claim.
     pipeline.prepare(Prepared::Fence);
     SentClaims {
-        claims,
+        group: *group,
+        watermark,
         mark,
         insert,
         history,
-        claimed: (claims.len() > 1).then(|| pipeline.execute(Prepared::Claimed, lock_timeout)),
+        claimed: (claims.len() > 1 || timed.is_some())
+            .then(|| pipeline.execute(Prepared::Claimed, lock_timeout)),
     }
 }
 
-fn push_insert(pipeline: &mut Pipeline<'_>, claims: &[Claim<'_>], nonce: i64) -> usize {
+fn push_insert(
+    pipeline: &mut Pipeline<'_>,
+    claims: &[Claim<'_>],
+    is_timed: bool,
+    nonce: i64,
+) -> usize {
     let consumer = text(claims.first().map(|claim| claim.key.consumer));
-    if let [claim] = claims {
+    if let [claim] = claims
+        && !is_timed
+    {
         let id = text(claim.key.message_id);
         let kind = text(claim.message_type.as_deref());
         let correlation = text(claim.correlation_id.as_deref());
@@ -149,10 +159,13 @@ fn push_insert(pipeline: &mut Pipeline<'_>, claims: &[Claim<'_>], nonce: i64) ->
     let kinds = texts(claims.iter().map(|claim| claim.message_type.as_deref()));
     let correlations = texts(claims.iter().map(|claim| claim.correlation_id.as_deref()));
     let hashes = plain_array(claims.iter().map(|it| Hex(it.payload_hash.as_bytes())));
-    pipeline.execute(
-        Prepared::ClaimMany,
-        format_args!("{ids},{consumer},{kinds},{correlations},{hashes},'{nonce}'"),
-    )
+    let values = format_args!("{ids},{consumer},{kinds},{correlations},{hashes},'{nonce}'");
+    if is_timed {
+        let times = times(claims.iter().map(|claim| claim.key.created_at));
+        pipeline.execute(Prepared::ClaimTimed, format_args!("{values},{times}"))
+    } else {
+        pipeline.execute(Prepared::ClaimMany, values)
+    }
 }
 
 impl SentClaims<'_> {
@@ -178,9 +191,10 @@ impl SentClaims<'_> {
         let won = ClaimOutcome::Won {
             counted: AttemptCounts::default(),
             kept: None,
+            is_below_watermark: false,
             mark: self.mark,
         };
-        let mut outcomes = vec![ClaimOutcome::Duplicate; self.claims.len()];
+        let mut outcomes = vec![ClaimOutcome::Duplicate; self.group.claims.len()];
         for row in results.rows_of(self.insert) {
             match &mut outcomes[..] {
                 [only] => *only = won,
@@ -196,6 +210,10 @@ impl SentClaims<'_> {
                 }
             }
         }
+        if let Some(at) = self.watermark {
+            let watermark = read_watermark(results.rows_of(at))?;
+            self.group.apply_watermark(watermark, &mut outcomes);
+        }
         Ok(outcomes)
     }
 
@@ -207,6 +225,7 @@ impl SentClaims<'_> {
     ) -> sqlx::Result<&'o mut ClaimOutcome> {
         let id = str_at(row, 0)?;
         let position = self
+            .group
             .claims
             .binary_search_by_key(&id, |it| it.key.message_id);
         let outcome = position.ok().and_then(|at| outcomes.get_mut(at));
@@ -215,12 +234,32 @@ impl SentClaims<'_> {
 }
 
 fn push_existing(pipeline: &mut Pipeline<'_>, keys: &[ClaimKey<'_>]) -> usize {
+    if keys.iter().any(ClaimKey::is_timed) {
+        return pipeline.push(select_timed(pipeline.statements, keys));
+    }
     let ids = texts(keys.iter().map(|key| Some(key.message_id)));
     let consumer = text(keys.first().map(|key| key.consumer));
     pipeline.execute_by_index(Prepared::Existing, format_args!("{ids},{consumer}"))
 }
 
-fn read_existing(
+/// Returns the `existing_timed` statement for these keys.
+pub(super) fn select_timed(statements: &Statements, keys: &[ClaimKey<'_>]) -> String {
+    let ids = texts(keys.iter().map(|key| Some(key.message_id)));
+    let consumer = text(keys.first().map(|key| key.consumer));
+    let created = || keys.iter().map(|key| key.created_at);
+    statements.sql.existing_timed.fill(&[
+        ("ids", &ids.to_string()),
+        ("consumer", &consumer.to_string()),
+        ("times", &times(created())),
+        (
+            "first",
+            &time_literal::<Postgres>(created().flatten().min()),
+        ),
+        ("last", &time_literal::<Postgres>(created().flatten().max())),
+    ])
+}
+
+pub(super) fn read_existing(
     keys: &[ClaimKey<'_>],
     rows: &[Row<Postgres>],
 ) -> sqlx::Result<Vec<ExistingClaim>> {

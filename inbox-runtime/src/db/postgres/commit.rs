@@ -15,7 +15,7 @@ use super::pipeline::{Pipeline, State, transaction_of};
 use super::prepared::Prepared;
 use crate::db::claim::{self, ClaimKey, Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing, ROLL_BACK_MESSAGE};
-use crate::db::dialect::Hex;
+use crate::db::dialect::{Hex, time_literal};
 use crate::db::driver::{run, uneven_depth};
 use crate::db::response::encode;
 
@@ -138,6 +138,14 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
             Prepared::Response,
             format_args!("{id},{consumer},'{response}'"),
         );
+        if key.is_timed() {
+            pipeline.push(pipeline.statements.sql.partitioned_response.fill(&[
+                ("id", &id.to_string()),
+                ("consumer", &consumer.to_string()),
+                ("created_at", &time_literal::<Postgres>(key.created_at)),
+                ("response", &response.to_string()),
+            ]));
+        }
     }
     let has_old_history =
         pipeline.state.has_read_history && done.isolation != Isolation::ReadCommitted;

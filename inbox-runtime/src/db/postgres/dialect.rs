@@ -14,7 +14,8 @@ pub(super) const SQL_FILES: &str = sql_files!("postgres");
 templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
-        claim, claim_many, claimed, fence, guard, by_index, history, existing, response, committed_nonce,
+        claim, claim_many, claimed, fence, guard, by_index, history, existing, response,
+        claim_timed, existing_timed, prepared_watermark, partitioned_response,
         touch_attempts, forget_attempts, store, lease_settings, lease, done,
     }
 }
@@ -33,6 +34,8 @@ pub(crate) struct Statements {
     pub(super) synchronous_commit: String,
     /// The server's own limit on idle transactions.
     pub(super) idle_limit: Option<Duration>,
+    /// The server's `server_version_num`.
+    pub(super) version: i64,
     pub(super) behind_pooler: bool,
     pub(super) waits_for_standbys: bool,
 }
@@ -42,6 +45,7 @@ impl Dialect for Postgres {
 
     const CURRENT_TIME: &str = "statement_timestamp()";
     const CAN_EXTEND_BEGIN: bool = true;
+    const HAS_PARTITIONS: bool = true;
     const BY_INDEX: &[&str] = &[
         "SET LOCAL enable_seqscan = off",
         "SET LOCAL enable_bitmapscan = off",
@@ -69,6 +73,10 @@ impl Dialect for Postgres {
 
     fn now_plus(microseconds: &str) -> String {
         format!("statement_timestamp() + {microseconds} * interval '1 microsecond'")
+    }
+
+    fn from_epoch(microseconds: &str) -> String {
+        format!("to_timestamp({microseconds} / 1e6)")
     }
 
     fn epoch_microseconds(time: &str) -> String {

@@ -95,6 +95,7 @@ pub(super) async fn inspect(
             checks_connection: probe.is_ok(),
             synchronous_commit: settings.synchronous_commit,
             idle_limit: settings.idle_limit,
+            version: settings.version,
             behind_pooler: options.behind_pooler,
             waits_for_standbys: options.waits_for_standbys,
         },

@@ -4,6 +4,10 @@
 //! as data, regardless of the session's encoding and settings.
 
 use std::fmt::{self, Display, Formatter, Write as _};
+use std::time::SystemTime;
+
+use crate::db::dialect::list;
+use crate::db::time::microseconds;
 
 const fn is_plain(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && !matches!(byte, b'\'' | b'"' | b'\\')
@@ -53,6 +57,15 @@ pub(super) fn plain_array(elements: impl Iterator<Item: Display> + Clone) -> imp
         write_list(f, elements.clone(), "\"")?;
         f.write_str("}'")
     })
+}
+
+/// Returns an array of microseconds since 1970.
+pub(super) fn times(values: impl Iterator<Item = Option<SystemTime>>) -> String {
+    let elements = list(values, |time| match time {
+        Some(time) => microseconds(time).to_string(),
+        None => "NULL".to_owned(),
+    });
+    format!("'{{{elements}}}'")
 }
 
 fn write_list(

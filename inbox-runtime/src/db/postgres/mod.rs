@@ -18,6 +18,7 @@ mod inspect;
 mod interrupt;
 mod literals;
 mod migrate;
+mod partitions;
 mod pipeline;
 mod pooler;
 mod prepared;

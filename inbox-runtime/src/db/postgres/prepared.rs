@@ -8,6 +8,8 @@ use crate::db::sql::Template;
 pub(super) enum Prepared {
     Claim,
     ClaimMany,
+    ClaimTimed,
+    Watermark,
     Claimed,
     Fence,
     ByIndex,
@@ -24,6 +26,8 @@ impl Prepared {
         match self {
             Self::Claim => "inbox_claim",
             Self::ClaimMany => "inbox_claim_many",
+            Self::ClaimTimed => "inbox_claim_timed",
+            Self::Watermark => "inbox_watermark",
             Self::Claimed => "inbox_claimed",
             Self::Fence => "inbox_fence",
             Self::ByIndex => "inbox_by_index",
@@ -41,6 +45,8 @@ impl Prepared {
         match self {
             Self::Claim => &sql.claim,
             Self::ClaimMany => &sql.claim_many,
+            Self::ClaimTimed => &sql.claim_timed,
+            Self::Watermark => &sql.prepared_watermark,
             Self::Claimed => &sql.claimed,
             Self::Fence => &sql.fence,
             Self::ByIndex => &sql.by_index,

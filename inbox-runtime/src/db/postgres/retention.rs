@@ -7,7 +7,7 @@ use super::dialect::{Statements, milliseconds};
 use crate::db::driver::{Query, one_row};
 use crate::db::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, is_in_scope,
-    is_needed,
+    is_needed, raise_watermark,
 };
 use crate::db::time::microseconds;
 
@@ -51,16 +51,18 @@ impl Purging for Postgres {
         .integer(microseconds(batch.cutoff))
         .integer(batch.from.map_or(0, |from| from.kept))
         .integer(batch.limit)
-.id(&*batch.expiry.owner)
-.integer(batch.expiry.retention.as_secs())
+        .id(&*batch.expiry.owner)
+        .integer(batch.expiry.retention.as_secs())
         .uncached()
         .one(&mut tx)
         .await?;
+        let removed = row.integer(1)?;
+        raise_watermark::<Self>(&mut tx, &statements.tables, batch, removed).await?;
         tx.commit().await?;
         let (last, kept) = (row.optional_text(2)?, row.integer(3)?);
         Ok(Purged::Rows {
             examined: row.integer(0)?,
-            removed: row.integer(1)?,
+            removed,
             next: last.map(|at| PurgePosition::after(batch.from, at, kept)),
         })
     }

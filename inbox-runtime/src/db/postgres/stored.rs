@@ -5,18 +5,20 @@ use inbox_core::TableKind;
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
 
+use super::claim::{read_existing, select_timed};
 use super::dialect::Statements;
 use super::literals::{text, texts};
 use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
-use crate::db::claim::storable;
+use crate::db::claim::{ClaimKey, ExistingClaim, storable};
 use crate::db::driver::{Query, all_rows, run};
 use crate::db::stored::lease::{Leasing, Nonce};
 use crate::db::stored::notify::{Notification, Notifying};
 use crate::db::stored::order::{Advancing, select_head};
 use crate::db::stored::receipt::Storing;
 use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredKey, StoredRows};
+use crate::db::time::microseconds;
 
 impl Storing for Postgres {
     fn find_copies<'a>(
@@ -26,6 +28,14 @@ impl Storing for Postgres {
     ) -> Query<'a, Self> {
         let ids = texts(ids.iter().copied().map(Some)).to_string();
         Query::new(statements.shared_sql.find_copies.fill(&[("ids", &ids)])).id(consumer)
+    }
+
+    async fn find_timed_claims(
+        rows: &mut StoredRows<'_, Self>,
+        keys: &[ClaimKey<'_>],
+    ) -> sqlx::Result<Vec<ExistingClaim>> {
+        let select = select_timed(rows.statements, keys);
+        read_existing(keys, &all_rows(rows.conn, select).await?)
     }
 
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
@@ -42,7 +52,10 @@ impl Storing for Postgres {
                 one.message.envelope.type_name().map(storable)
             }))
             .bind(column(new, |one| one.ordering_key.map(StoredKey::as_str)))
-            .bind(column(new, NewMessage::due));
+            .bind(column(new, NewMessage::due))
+            .bind(column(new, |one| {
+                i64::try_from(microseconds(one.message.key.created_at?)).ok()
+            }));
         Ok(insert.execute(&mut *rows.conn).await?.rows_affected())
     }
 }

@@ -9,11 +9,14 @@ use super::dialect::Statements;
 use super::session::State;
 use crate::db::claim::{
     Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, HistoryLookup,
-    read_history,
+    read_history, watermark,
 };
 use crate::db::driver::{Query, Row};
 use crate::db::session::Sessions as _;
 use crate::db::sql::Template;
+
+/// The values of one claim. The last is the current time, or the creation time if that is later.
+const ROW: &str = "(?,?,?,?,?,?,strftime('%Y-%m-%dT%H:%M:%fZ', max(unixepoch('subsec'), ifnull(?, 0) / 1e6), 'unixepoch'))";
 
 impl Claiming for Sqlite {
     async fn claim(
@@ -40,9 +43,10 @@ impl Claiming for Sqlite {
             .claims
             .iter()
             .map(|claim| won.remove(claim.key.message_id));
-        Ok(results
-            .map(|won| won.unwrap_or(ClaimOutcome::Duplicate))
-            .collect())
+        let mut results = Vec::from_iter(results.map(|won| won.unwrap_or(ClaimOutcome::Duplicate)));
+        let watermark = watermark::<Self>(conn, statements, claims.timed()).await?;
+        claims.apply_watermark(watermark, &mut results);
+        Ok(results)
     }
 
     async fn existing(
@@ -82,7 +86,7 @@ fn insert<'a>(
     claims: &'a [Claim<'_>],
     mark: ClaimMark,
 ) -> Query<'a, Sqlite> {
-    let rows = vec!["(?,?,?,?,?,?)"; claims.len()].join(",");
+    let rows = vec![ROW; claims.len()].join(",");
     let history = if claims.iter().all(|it| it.lookup == HistoryLookup::None) {
         "0, 0, 0, 0".to_owned()
     } else {
@@ -98,6 +102,7 @@ fn insert<'a>(
             .text(claim.correlation_id.as_deref())
             .bytes(claim.payload_hash.as_bytes())
             .integer(mark.nonce)
+            .time(claim.key.created_at)
     })
 }
 

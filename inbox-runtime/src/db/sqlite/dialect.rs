@@ -71,6 +71,10 @@ impl Dialect for Sqlite {
         )
     }
 
+    fn from_epoch(microseconds: &str) -> String {
+        format!("strftime('%Y-%m-%dT%H:%M:%fZ', {microseconds} / 1e6, 'unixepoch')")
+    }
+
     fn epoch_microseconds(time: &str) -> String {
         // Exact, unlike julianday().
         format!(

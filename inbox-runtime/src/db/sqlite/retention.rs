@@ -5,11 +5,15 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 use super::dialect::Statements;
 use super::session::replace_busy_timeout;
 use crate::db::driver::Query;
+use crate::db::partitions::Partitioning;
 use crate::db::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, Purging, is_in_scope, is_needed,
+    raise_watermark,
 };
 use crate::db::tables::TableNames;
 use crate::db::time::microseconds;
+
+impl Partitioning for Sqlite {}
 
 impl Purging for Sqlite {
     async fn purge(
@@ -35,6 +39,7 @@ impl Purging for Sqlite {
             });
         let row = examine.one(&mut tx).await?;
         let removed = delete.execute(&mut tx).await?;
+        raise_watermark::<Self>(&mut tx, &statements.tables, batch, removed).await?;
         tx.commit().await?;
         replace_busy_timeout(conn, busy_timeout).await?;
         let (last, kept) = (row.optional_text(1)?, row.integer(2)?);

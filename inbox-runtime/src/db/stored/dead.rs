@@ -64,10 +64,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         let mut keys = Vec::new();
         for row in select.id(consumer).uncached().all(self.conn).await? {
             let (consumer, message_id, ordering_key) = (row.text(1)?, row.text(2)?, row.text(3)?);
-            let key = ClaimKey {
-                consumer: &consumer,
-                message_id: &message_id,
-            };
+            let key = ClaimKey::new(&consumer, &message_id);
             keys.push(BlockedKey {
                 head: row.integer(0)?,
                 dead_letter: self.open_letter(key).await?,
@@ -96,16 +93,14 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     pub(crate) async fn queue_dead_letter(
         &mut self,
         entry: &DeadLetterEntry,
+        key: Option<ClaimKey<'_>>,
         had_claim: bool,
     ) -> sqlx::Result<bool> {
         let mut was_processed = had_claim || !entry.is_open();
         // Without a claim key, the message is routed and identified again. `LeasedMessage::only_for` parses this id.
         let only_for = entry.consumer.as_ref().map(|name| format!(":{name}"));
         let made_up = format!("dead-letter:{}{}", entry.id, only_for.unwrap_or_default());
-        let key = ClaimKey::of_dead_letter(entry).unwrap_or(ClaimKey {
-            consumer: "",
-            message_id: &made_up,
-        });
+        let key = key.unwrap_or(ClaimKey::new("", &made_up));
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
         let dequeued = match self.lock_row(key).await? {
             None => None,
@@ -132,7 +127,8 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .bytes(&letter.payload)
             .integer(0)
             .text(entry.message_type.as_deref())
-            .text(owners.as_deref());
+            .text(owners.as_deref())
+            .time(key.created_at);
         let is_queued = park.execute(self.conn).await.map_err(Db::name_sequence)? > 0;
         self.set_rerun(entry, key, was_processed).await?;
         if let Some((id, ordering_key)) = dequeued {
@@ -208,12 +204,12 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         }))
     }
 
-    /// Returns the message's oldest open dead letter. Ignores collisions, which belong to a different message.
+    /// Returns the message's oldest open dead letter. Ignores those of other messages with its id, which have no row.
     async fn open_letter(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<DeadLetterEntry>> {
         let select = key.query::<Db>(format!(
-            "SELECT min(id) FROM {} WHERE {BY_KEY} AND replayed_at IS NULL AND reason <> '{}'",
+            "SELECT min(id) FROM {} WHERE {BY_KEY} AND replayed_at IS NULL AND reason NOT IN ('{}', '{}')",
             Db::table_names(self.statements).dead_letters,
-            DeadLetterReason::Collision
+            DeadLetterReason::Collision, DeadLetterReason::InvalidCreatedAt
         ));
         match select.one(self.conn).await?.optional_integer(0)? {
             Some(id) => {

@@ -1,7 +1,7 @@
 //! A lease gives a row to one process until `next_attempt_at`. Renewing, ending or releasing it requires its token.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use inbox_core::{Envelope, InvalidDocument};
@@ -15,6 +15,7 @@ use crate::db::lock::lock;
 use crate::db::position::Position;
 use crate::db::session::Sessions;
 use crate::db::sql::RowwiseSql;
+use crate::db::time::moment;
 
 /// The assignments that clear a lease.
 const RELEASED: &str =
@@ -90,6 +91,7 @@ pub(crate) enum FinalStatus {
 pub(crate) struct LeasedMessage {
     pub(crate) lease: Lease,
     pub(crate) message_id: String,
+    pub(crate) created_at: Option<SystemTime>,
     /// The source that first delivered the message.
     pub(crate) source: String,
     /// The message, or an error if its stored headers were corrupted.
@@ -137,6 +139,7 @@ impl LeasedMessage {
             age: row.optional_integer(6)?.map(time),
             lost_leases: row.integer(7)?,
             rerun: row.text(10)?,
+            created_at: row.optional_integer(11)?.map(moment),
             waited: row.optional_integer(8)?.map(time),
             position: Position::new(row.integer(9)?, row.integer(0)?),
         })

@@ -25,7 +25,7 @@ pub(crate) use notify::Notification;
 pub(crate) use order::{FinishedHead, StoredKey};
 pub(crate) use owners::Owners;
 pub(crate) use park::WaitingMessage;
-pub(crate) use receipt::{NewMessage, StoredCopy};
+pub(crate) use receipt::{NewMessage, StoreOutcome, StoredCopy};
 pub use replay::{ReplayRecord, ReplayRequest};
 pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;

@@ -42,6 +42,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .integer(delay.as_micros())
             .text(message.envelope.type_name().map(storable).as_deref())
             .text(owners)
+            .time(message.key.created_at)
             .execute(self.conn)
             .await
             .map_err(Db::name_sequence)?;
@@ -63,10 +64,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         };
         // `LeasedMessage::only_for` and `is_unidentified` parse this id.
         let only_for = only_for.map(|name| format!(":{name}")).unwrap_or_default();
-        let key = ClaimKey {
-            consumer: "",
-            message_id: &format!("parked:{:032x}{only_for}", fastrand::u128(..)),
-        };
+        let id = format!("parked:{:032x}{only_for}", fastrand::u128(..));
+        let key = ClaimKey::new("", &id);
         self.park_for(
             owners.as_deref(),
             &WaitingMessage {

@@ -8,8 +8,8 @@ use inbox_core::PayloadHash;
 use super::order::StoredKey;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
-use crate::db::claim::storable;
-use crate::db::dialect::{Dialect, list};
+use crate::db::claim::{ClaimKey, ExistingClaim, storable, watermark};
+use crate::db::dialect::{Dialect, list, time_literal};
 use crate::db::driver::Query;
 use crate::db::sql::RowwiseSql;
 use crate::db::time::microseconds;
@@ -34,6 +34,15 @@ impl NewMessage<'_> {
             .try_into()
             .ok()
     }
+}
+
+/// The result of storing a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoreOutcome {
+    Stored,
+    Known(StoredCopy),
+    /// No copy was found, but the message was not stored, because it is below the watermark.
+    Late,
 }
 
 /// An earlier message with the same id as a received one.
@@ -62,6 +71,15 @@ pub(crate) trait Storing: Dialect {
         ids.iter().copied().fold(query.id(consumer), Query::id)
     }
 
+    /// Looks up claims that may be in a partition, which `find_copies` does not read. The result is empty on a database
+    /// without partitions.
+    fn find_timed_claims(
+        _rows: &mut StoredRows<'_, Self>,
+        _keys: &[ClaimKey<'_>],
+    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send {
+        std::future::ready(Ok(Vec::new()))
+    }
+
     /// Inserts messages in order, and returns the number of rows inserted.
     fn insert(
         rows: &mut StoredRows<'_, Self>,
@@ -76,7 +94,7 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
     new: &[NewMessage<'_>],
 ) -> sqlx::Result<u64> {
     let rows = list(new.iter().enumerate(), |(n, received)| {
-        values(sql, n, received)
+        values::<Db>(sql, n, received)
     });
     let mut insert = Query::<Db>::new(sql.store.fill(&[("rows", &rows)]));
     let envelopes = new.iter().map(|received| received.message.envelope);
@@ -98,19 +116,19 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
-    /// Stores one consumer's messages in order. Their ids must be distinct. Returns `None` for each new message.
+    /// Stores one consumer's messages in order. Their ids must be distinct.
     ///
     /// A message with an ordering key waits for [`advance`](Self::advance). If another process stores a copy
     /// concurrently, this fails with a unique violation, and a retry finds the copy.
     pub(crate) async fn store(
         &mut self,
         batch: &[NewMessage<'_>],
-    ) -> sqlx::Result<Vec<Option<StoredCopy>>> {
+    ) -> sqlx::Result<Vec<StoreOutcome>> {
         let known = self.known(batch).await?;
         let new = batch
             .iter()
             .zip(&known)
-            .filter(|(_, known)| known.is_none());
+            .filter(|(_, known)| **known == StoreOutcome::Stored);
         let new: Vec<_> = new.map(|(received, _)| *received).collect();
         if !new.is_empty()
             && Db::insert(self, &new).await.map_err(Db::name_sequence)? != new.len() as u64
@@ -122,7 +140,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(known)
     }
 
-    async fn known(&mut self, batch: &[NewMessage<'_>]) -> sqlx::Result<Vec<Option<StoredCopy>>> {
+    async fn known(&mut self, batch: &[NewMessage<'_>]) -> sqlx::Result<Vec<StoreOutcome>> {
         let consumer = batch.first().map_or("", |first| first.message.key.consumer);
         let ids: Vec<_> = batch.iter().map(|one| one.message.key.message_id).collect();
         let select = Db::find_copies(self.statements, consumer, &ids);
@@ -137,27 +155,46 @@ impl<Db: Storing> StoredRows<'_, Db> {
                     .push((status, row.bytes(2)?)),
             }
         }
+        let keys = batch.iter().map(|one| one.message.key);
+        let timed = Vec::from_iter(keys.filter(ClaimKey::is_timed));
+        if !timed.is_empty() {
+            for (key, found) in timed.iter().zip(Db::find_timed_claims(self, &timed).await?) {
+                if let ExistingClaim::Claim { payload_hash, .. } = found {
+                    claims.insert(key.message_id.to_owned(), payload_hash);
+                }
+            }
+        }
+        let watermark = watermark::<Db>(self.conn, self.statements, timed.first().copied()).await?;
         let known = |received: &NewMessage<'_>| {
             let WaitingMessage { key, envelope, .. } = received.message;
             let by_claim = claims.get(key.message_id).map(|hash| StoredCopy {
                 is_dead: false,
                 has_other_payload: PayloadHash::of(&envelope.payload).differs_from(hash.as_deref()),
             });
-            by_claim.or(rows.get(key.message_id).map(|copies| StoredCopy {
+            let copy = by_claim.or(rows.get(key.message_id).map(|copies| StoredCopy {
                 is_dead: copies.iter().any(|(status, _)| status == "dead"),
                 has_other_payload: copies
                     .iter()
                     .all(|(_, payload)| *payload != envelope.payload),
-            }))
+            }));
+            // A dead letter with another payload says nothing about this message.
+            let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.has_other_payload);
+            match copy {
+                _ if is_unknown && key.is_below(watermark) => StoreOutcome::Late,
+                Some(copy) => StoreOutcome::Known(copy),
+                None => StoreOutcome::Stored,
+            }
         };
         Ok(batch.iter().map(known).collect())
     }
 }
 
 /// Returns the VALUES entry for row `n`.
-fn values(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
+fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
     const BOUND: usize = 7;
     let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
+    let created_at = time_literal::<Db>(received.message.key.created_at);
+    let parameters = format!("{parameters}, {created_at}");
     let parameters = ("parameters", &*parameters);
     let status = (
         "status",

@@ -14,7 +14,7 @@ use crate::db::time::{microseconds, moment};
 /// How many ids one statement of a scan covers, so that no plan can make it read the whole table.
 const WINDOW: i64 = 10_000;
 
-/// The columns that [`RowKey::read`] expects.
+/// The columns that identify a row.
 const KEY: &str = "id, consumer_name, message_id, ordering_key";
 
 /// The time of receipt. A row that started as a parked message or a dead letter has no `received_at`.
@@ -95,6 +95,7 @@ pub(crate) struct RowKey {
     pub(crate) consumer: String,
     pub(crate) message_id: String,
     pub(super) ordering_key: Option<String>,
+    created_at: Option<SystemTime>,
 }
 
 impl RowKey {
@@ -102,7 +103,13 @@ impl RowKey {
         ClaimKey {
             consumer: &self.consumer,
             message_id: &self.message_id,
+            created_at: self.created_at,
         }
+    }
+
+    /// Returns the columns that [`read`](Self::read) expects.
+    fn columns<Db: Dialect>() -> String {
+        format!("{KEY}, {}", Db::epoch_microseconds("created_at"))
     }
 
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
@@ -111,6 +118,7 @@ impl RowKey {
             consumer: row.text(1)?,
             message_id: row.text(2)?,
             ordering_key: row.optional_text(3)?,
+            created_at: row.optional_integer(4)?.map(moment),
         })
     }
 }
@@ -187,6 +195,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         limit: usize,
     ) -> sqlx::Result<Vec<RowKey>> {
         let (mut after, through) = (scan.after, scan.through);
+        let columns = RowKey::columns::<Db>();
         let in_order = format!("ORDER BY id LIMIT {limit}");
         loop {
             let first = self
@@ -203,7 +212,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 ..*scan
             };
             let rows = window
-                .query::<Db>(KEY, self.table, &in_order)
+                .query::<Db>(&columns, self.table, &in_order)
                 .all(self.conn)
                 .await?;
             if !rows.is_empty() {
@@ -219,14 +228,15 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         keys: &[RowKey],
     ) -> sqlx::Result<Vec<(RowKey, StoredContent)>> {
         let select = Query::<Db>::new(format!(
-            "SELECT {KEY}, source, headers, payload FROM {} WHERE {} ORDER BY id",
+            "SELECT {}, source, headers, payload FROM {} WHERE {} ORDER BY id",
+            RowKey::columns::<Db>(),
             self.table,
             has_id(keys.iter().map(|key| key.id))
         ));
         let mut contents = Vec::new();
         for row in select.uncached().all(self.conn).await? {
-            let source = row.text(4)?;
-            let envelope = Envelope::from_document(&row.text(5)?, row.bytes(6)?);
+            let source = row.text(5)?;
+            let envelope = Envelope::from_document(&row.text(6)?, row.bytes(7)?);
             contents.push((RowKey::read(&row)?, StoredContent { source, envelope }));
         }
         Ok(contents)

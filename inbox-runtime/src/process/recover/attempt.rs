@@ -22,7 +22,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     retry_after: Option<Duration>,
     is_permanent: bool,
 ) -> Outcome {
-    let (key, message) = (handler.key(member.id), &mut member.message);
+    let (key, message) = (member.key(handler), &mut member.message);
     let mut session = conn.open_transaction().await?;
     if let Some(row) = message.stored_row() {
         guarded(session.messages().hold(row.lease)).await?;

@@ -1,15 +1,16 @@
 //! Writes dead letters. Writing one twice is harmless, so any error simply leads to a retry.
 
-use inbox_core::IdProblem;
+use inbox_core::{IdProblem, InvalidCreatedAt, MessageId};
 
 use super::reclaim::{commit_without_claim, reclaim, try_claim};
 use crate::db::{
-    ClaimKey, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus, InboxDatabase,
-    Owners, Session, StoredCopy,
+    ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
+    InboxDatabase, Owners, Session, StoredCopy,
 };
 use crate::observe::Event;
 use crate::process::connection::Connection;
 use crate::process::context::Context;
+use crate::process::failure::Blocked;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
 use crate::process::message::Message;
@@ -27,10 +28,15 @@ const BLOCKED: &str = "a message with the same id and a different payload is an 
 const COLLISION: &str = "a message with the same id and a different payload was processed or is waiting for its next \
     attempt; either the id is not unique, or the producer changed the message when resending it";
 
+const LATE: &str = "the message was created before the consumer's retention began, so it may be a duplicate whose claim \
+    was purged; check the data, then discard it or force a replay";
+
 /// The reason why a message cannot be given to a handler.
+#[derive(Clone)]
 pub(crate) enum Invalid {
     NoHandler(String),
     NoId(IdProblem),
+    NoCreatedAt(InvalidCreatedAt),
     /// The message lacks a value that its stored handler needs to schedule it.
     Incomplete(DeadLetterReason, String),
 }
@@ -48,6 +54,11 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     let (reason, text) = match invalid {
         Invalid::NoHandler(text) => (DeadLetterReason::UnknownType, FailureText::new(text)),
         Invalid::Incomplete(reason, text) => (*reason, FailureText::new(text)),
+        Invalid::NoCreatedAt(problem) => {
+            let text = FailureText::new(problem);
+            let letter = letter_of(message, id, DeadLetterReason::InvalidCreatedAt, &text);
+            return store(conn, message, &letter).await;
+        }
         Invalid::NoId(problem) => {
             let is_missing = matches!(problem, IdProblem::Missing { .. });
             let remedy = if is_missing { WHERE_THE_ID_IS } else { "" };
@@ -66,8 +77,20 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     let key = ClaimKey {
         consumer,
         message_id,
+        created_at: message.created_at,
     };
-    match try_claim(conn, key, message.envelope).await? {
+    match try_claim(conn, key, message).await? {
+        Some((
+            session,
+            ClaimOutcome::Won {
+                is_below_watermark: true,
+                ..
+            },
+        )) if message.own_row().is_none() => {
+            let text = FailureText::new(format!("{LATE}; also, {}", text.as_str()));
+            let letter = letter_of(message, id, DeadLetterReason::Late, &text);
+            store_under_claim(conn, session, message, key, letter).await
+        }
         Some((session, _)) => store_under_claim(conn, session, message, key, letter).await,
         None => conn.confirm_claim(key).await.and(Ok(Finished::Duplicate)),
     }
@@ -101,8 +124,53 @@ pub(super) async fn failed<Db: InboxDatabase>(
     failure: &FailureText,
 ) -> Outcome {
     let session = reclaim(conn, handler, member).await?;
-    let (key, letter) = (handler.key(member.id), letter(member, reason, failure));
+    if member.is_late() {
+        return late(conn, handler, member, session).await;
+    }
+    let (key, letter) = (member.key(handler), letter(member, reason, failure));
     store_under_claim(conn, session, &member.message, key, letter).await
+}
+
+/// Dead-letters a late message. A copy that is already waiting or dead-lettered stays as it is, because that copy
+/// was checked in time.
+pub(super) async fn late<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    handler: &Registered<Db>,
+    member: &Member<'_>,
+    mut session: Session<Db>,
+) -> Outcome {
+    let (key, text, message) = (member.key(handler), FailureText::new(LATE), &member.message);
+    let letter = letter(member, DeadLetterReason::Late, &text);
+    let finished = match member.stored_copy() {
+        None => return store_under_claim(conn, session, message, key, letter).await,
+        Some(Blocked::Parked) => Finished::Parked,
+        Some(_) => {
+            write(
+                conn.cx,
+                &mut session,
+                message,
+                &letter,
+                ExistingEntry::Leave,
+            )
+            .await?;
+            Finished::DeadLetter(letter.reason)
+        }
+    };
+    commit_without_claim(conn, session, key)
+        .await
+        .and(Ok(finished))
+}
+
+/// Finishes a message that was not stored, because it is below the watermark.
+pub(crate) async fn dead_letter_late<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    handler: &Registered<Db>,
+    message: Message<'_>,
+    id: &MessageId,
+) -> Outcome {
+    let member = &mut Member::new(message, id);
+    let session = reclaim(conn, handler, member).await?;
+    late(conn, handler, member, session).await
 }
 
 pub(super) async fn undecodable<Db: InboxDatabase>(
@@ -113,14 +181,7 @@ pub(super) async fn undecodable<Db: InboxDatabase>(
     text: &FailureText,
 ) -> Outcome {
     let letter = letter(member, DeadLetterReason::Undecodable, text);
-    store_under_claim(
-        conn,
-        session,
-        &member.message,
-        handler.key(member.id),
-        letter,
-    )
-    .await
+    store_under_claim(conn, session, &member.message, member.key(handler), letter).await
 }
 
 /// Dead-letters a message whose claim found no attempts left, because of crashes during or just after its attempts.
@@ -139,14 +200,7 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
         )),
     };
     let letter = letter(member, DeadLetterReason::AttemptsExhausted, &text);
-    store_under_claim(
-        conn,
-        session,
-        &member.message,
-        handler.key(member.id),
-        letter,
-    )
-    .await
+    store_under_claim(conn, session, &member.message, member.key(handler), letter).await
 }
 
 /// Finishes a message whose id has an open dead letter. A copy changes nothing, and another payload gets its own entry.
@@ -169,7 +223,7 @@ pub(super) async fn blocked<Db: InboxDatabase>(
         )
         .await?;
     }
-    commit_without_claim(conn, session, handler.key(member.id)).await?;
+    commit_without_claim(conn, session, member.key(handler)).await?;
     tracing::warn!(
         "the message was not run because its id has an open dead letter; find that with `inbox dead-letters list \
          --message-id ..` and replay it"
@@ -215,6 +269,7 @@ fn letter_of<'a>(
         .or(message.stored_for());
     letter.handler = message.spec.map(|spec| spec.name);
     letter.id = id;
+    letter.created_at = message.created_at;
     letter
 }
 

@@ -30,7 +30,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     let mark = member.won().map(|won| won.mark);
     // The server may keep a lost transaction open for a long time, so wait no longer than a claim would.
     let limit = STATEMENT_LIMIT.min(conn.cx.settings.claim_timeout);
-    let key = group.handler.key(member.id);
+    let key = member.key(group.handler);
     let reading = session.find_claim(key, mark);
     let found = limited(limit, READING, reading).await.or(Err(unknown))?;
     conn.keep(session);
@@ -62,7 +62,7 @@ pub(super) async fn resolve<Db: InboxDatabase>(
     let handler = group.handler;
     let marked = group.members.iter().find_map(|member| {
         let mark = member.message.history.in_doubt?;
-        Some((handler.key(member.id), mark))
+        Some((member.key(handler), mark))
     });
     let found = match marked {
         Some((key, mark)) => statement(READING, session.find_claim(key, Some(mark))).await?,

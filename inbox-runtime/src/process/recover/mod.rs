@@ -13,7 +13,9 @@ mod reclaim;
 use crate::db::{FailureText, FoundClaim, InboxDatabase};
 use inbox_core::Reply;
 
-pub(crate) use self::dead_letter::{Invalid, dead_letter_invalid, dead_letter_other_payload};
+pub(crate) use self::dead_letter::{
+    Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload,
+};
 pub(crate) use self::park::{park, park_unidentified};
 use super::connection::Connection;
 use super::failure::{Abort, Blocked};
@@ -27,6 +29,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
     abort: Abort<Db>,
 ) -> Outcome {
+    let is_fresh = group.is_fresh;
     let (handler, member) = group.first();
     let message = &mut member.message;
     match abort {
@@ -42,6 +45,9 @@ pub(super) async fn recover<Db: InboxDatabase>(
             conn.roll_back(*session).await;
             Err(message.refuse(match why {
                 Blocked::Undecodable(text) => Reply::Invalid(text.as_str().to_owned()),
+                Blocked::Late => {
+                    Reply::Invalid("the request is too old to be checked for duplicates".to_owned())
+                }
                 // Only a copy from another source can cause these three.
                 Blocked::Parked => Reply::InProgress,
                 Blocked::DeadLetter | Blocked::Exhausted => Reply::Failed,
@@ -52,6 +58,14 @@ pub(super) async fn recover<Db: InboxDatabase>(
         {
             conn.roll_back(*session).await;
             Err(Retry::ProbeFailed { retry_after: None })
+        }
+        // The first pass may not have looked for a dead letter or a parked copy.
+        Abort::Blocked(Blocked::Late, session) if is_fresh => {
+            conn.roll_back(*session).await;
+            Err(Retry::ALONE)
+        }
+        Abort::Blocked(Blocked::Late, session) => {
+            dead_letter::late(conn, handler, member, *session).await
         }
         Abort::Blocked(Blocked::DeadLetter, session) => {
             dead_letter::blocked(conn, handler, member, *session).await

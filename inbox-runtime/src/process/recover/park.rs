@@ -26,7 +26,8 @@ pub(crate) async fn park<Db: InboxDatabase>(
 ) -> Outcome {
     let member = &mut Member::new(message, id);
     let mut session = reclaim(conn, handler, member).await?;
-    match member.stored_copy() {
+    match member.blocked() {
+        Some(Blocked::Late) => return dead_letter::late(conn, handler, member, session).await,
         Some(Blocked::DeadLetter) => {
             return dead_letter::blocked(conn, handler, member, session).await;
         }
@@ -34,7 +35,7 @@ pub(crate) async fn park<Db: InboxDatabase>(
         None => {}
     }
     let waiting = WaitingMessage {
-        key: handler.key(id),
+        key: member.key(handler),
         source: member.message.source,
         envelope: member.message.envelope,
     };
@@ -72,7 +73,7 @@ pub(super) async fn parked_already<Db: InboxDatabase>(
     member: &Member<'_>,
     mut session: Session<Db>,
 ) -> Outcome {
-    let key = handler.key(member.id);
+    let key = member.key(handler);
     let parked = statement(
         "reading the parked message",
         session.messages().open_payload(key),

@@ -2,14 +2,13 @@
 //!
 //! This ensures that the message is not also processed, even if other processes are handling copies of it.
 
-use inbox_core::Envelope;
-
 use crate::db::{Claim, ClaimKey, ClaimOutcome, Claims, InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
+use crate::process::message::Message;
 use crate::process::outcome::Retry;
-use crate::process::report::statement;
+use crate::process::report::{guarded, statement};
 
 /// Claims a message again after its own transaction was rolled back.
 pub(super) async fn reclaim<Db: InboxDatabase>(
@@ -17,7 +16,7 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
     handler: &Registered<Db>,
     member: &mut Member<'_>,
 ) -> Result<Session<Db>, Retry> {
-    let won = try_claim(conn, handler.key(member.id), member.message.envelope).await?;
+    let won = try_claim(conn, member.key(handler), &member.message).await?;
     // A copy was processed meanwhile: the next pass skips this one as a duplicate.
     let (session, result) = won.ok_or(Retry::ALONE)?;
     member.note_claim(result);
@@ -28,15 +27,24 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
 pub(super) async fn try_claim<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     key: ClaimKey<'_>,
-    envelope: &Envelope,
+    message: &Message<'_>,
 ) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
     let claims = Claims {
         begin: &conn.cx.begin,
-        claims: &[Claim::new(key, envelope)],
+        claims: &[Claim::new(key, message.envelope)],
         gives_way: false,
     };
-    let (session, mut results) = conn.begin(&claims).await?;
-    if let Some(won @ ClaimOutcome::Won { .. }) = results.pop() {
+    let (mut session, mut results) = conn.begin(&claims).await?;
+    if let Some(
+        won @ ClaimOutcome::Won {
+            is_below_watermark, ..
+        },
+    ) = results.pop()
+    {
+        // The purge keeps an old claim only while the row is unfinished.
+        if is_below_watermark && let Some(row) = message.own_row() {
+            guarded(session.messages().hold(row.lease)).await?;
+        }
         return Ok(Some((session, won)));
     }
     conn.roll_back(session).await;

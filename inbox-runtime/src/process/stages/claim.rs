@@ -29,7 +29,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
         return Err(Retry::InProgressElsewhere.into());
     }
     // Claim first, so that other workers do not stop for a message that will not run anyway.
-    if start == Start::Suspect && group.claimed().any(|member| member.stored_copy().is_none()) {
+    if start == Start::Suspect && group.claimed().any(|member| member.blocked().is_none()) {
         conn.roll_back(session).await;
         Box::pin(starts::count_exclusively(conn, group)).await?;
         session = insert_claims(conn, group, start).await?;
@@ -73,7 +73,7 @@ pub(in crate::process) async fn claim_after_steps<Db: InboxDatabase>(
     }
     let mut session = insert_claims(conn, group, Start::Ordinary).await?;
     group.reach(conn.cx, FailPoint::AfterClaim);
-    if let Some(blocked) = group.members[0].stored_copy() {
+    if let Some(blocked) = group.members[0].blocked() {
         return Err(Abort::Blocked(blocked, Box::new(session)));
     }
     hold_leases(group, &mut session).await?;
@@ -90,19 +90,25 @@ async fn is_in_a_call<Db: InboxDatabase>(
     if member.earlier().starts == 0 {
         return Ok(false);
     }
-    let mut steps = session.steps(handler.key(member.id));
+    let mut steps = session.steps(member.key(handler));
     statement("reading the steps", steps.is_leased(conn.cx.settings.lease)).await
 }
 
 /// Locks the leased rows instead of renewing them, because a snapshot transaction cannot update a row that was renewed.
+///
+/// A row below the watermark is locked too, because its claim is only sure to have been kept while the row is unfinished.
 async fn hold_leases<Db: InboxDatabase>(
     group: &Group<'_, Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Retry> {
-    if group.handler.spec.isolation == Isolation::ReadCommitted {
-        return Ok(());
-    }
-    let leases: Vec<_> = group.stored_rows().map(|row| row.lease).collect();
+    let has_snapshot = group.handler.spec.isolation != Isolation::ReadCommitted;
+    let rows = group
+        .claimed()
+        .filter_map(|member| match member.is_below_watermark() {
+            true => member.message.own_row(),
+            false => member.message.stored_row().filter(|_| has_snapshot),
+        });
+    let leases: Vec<_> = rows.map(|row| row.lease).collect();
     for lease in leases {
         Box::pin(guarded(session.messages().hold(lease))).await?;
     }
@@ -171,16 +177,16 @@ fn blocked<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> Option<Blocked> {
     let (handler, member) = group.first();
     let is_exhausted = handler.attempts.forbid_another(member.earlier());
     member
-        .stored_copy()
+        .blocked()
         .or(is_exhausted.then_some(Blocked::Exhausted))
 }
 
-/// Makes messages with earlier attempts or a stored copy run alone. Returns `true` if there were any.
+/// Makes messages that are blocked or have earlier attempts run alone. Returns `true` if there were any.
 fn single_out_known<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> bool {
     let mut found = false;
     for member in &mut group.members {
         if let Some(won) = member.won()
-            && (member.stored_copy().is_some() || won.counted != AttemptCounts::default())
+            && (member.blocked().is_some() || won.counted != AttemptCounts::default())
         {
             member.leave(Retry::ALONE);
             found = true;

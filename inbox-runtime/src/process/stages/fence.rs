@@ -34,7 +34,7 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
     Fence {
         claims: group
             .claimed()
-            .map(|member| group.handler.key(member.id))
+            .map(|member| member.key(group.handler))
             .collect(),
         leases: done_rows(group).map(|row| row.lease).collect(),
         response: response::noted(group),

@@ -155,7 +155,7 @@ async fn call_with_each<Db: InboxDatabase>(
                     ..
                 }),
             ) if has_savepoints => {
-                savepoint(session.roll_back_message(handler.key(member.id))).await?;
+                savepoint(session.roll_back_message(member.key(handler))).await?;
                 handler.sharing.note_failure();
                 member.leave(Retry::ALONE);
             }
@@ -189,7 +189,13 @@ fn set_causes<'m, 'a: 'm, Db: InboxDatabase>(
         } else {
             cx.traces.current(&envelope.headers)
         };
-        Cause::new(member.id, member.message.rerun, envelope, &trace)
+        Cause::new(
+            member.id,
+            member.message.created_at,
+            member.message.rerun,
+            envelope,
+            &trace,
+        )
     });
     session.set_causes(&handler.consumer, is_batch, causes);
 }

@@ -43,7 +43,7 @@ pub(super) async fn recall<Db: InboxDatabase>(
     let mut session = conn.session().await?;
     let result = statement(
         "reading the stored response",
-        session.response(handler.key(member.id)),
+        session.response(member.key(handler)),
     )
     .await?;
     conn.keep(session);

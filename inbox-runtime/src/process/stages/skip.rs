@@ -55,9 +55,7 @@ pub(super) async fn compare_duplicates<Db: InboxDatabase>(
 
 fn duplicates<'a, Db: InboxDatabase>(group: &Group<'a, Db>) -> Vec<ClaimKey<'a>> {
     let duplicates = group.members.iter().filter(|member| member.is_duplicate());
-    duplicates
-        .map(|member| group.handler.key(member.id))
-        .collect()
+    duplicates.map(|member| member.key(group.handler)).collect()
 }
 
 /// Members that must not be acked as duplicates leave the group.
@@ -73,7 +71,7 @@ fn compare<Db: InboxDatabase>(
         .iter_mut()
         .filter(|member| member.is_duplicate())
     {
-        let key = group.handler.key(member.id);
+        let key = member.key(group.handler);
         let Some(ExistingClaim::Claim { payload_hash, age }) = existing.next() else {
             tracing::warn!(
                 consumer = key.consumer,

@@ -57,7 +57,7 @@ async fn write<Db: InboxDatabase>(
     let (handler, member) = group.first();
     let mut session = conn.session().await?;
     let what = "counting the start";
-    let counting = session.record_start(&conn.cx.begin, handler.key(member.id), below);
+    let counting = session.record_start(&conn.cx.begin, member.key(handler), below);
     let counted = limited(STATEMENT_LIMIT, what, counting)
         .await
         .map_err(|error| {
@@ -96,7 +96,7 @@ pub(in crate::process) async fn end<Db: InboxDatabase>(
         let Ok(mut session) = conn.session_despite_shutdown().await else {
             return;
         };
-        let forgetting = session.forget_start(&conn.cx.begin, handler.key(member.id), is_duplicate);
+        let forgetting = session.forget_start(&conn.cx.begin, member.key(handler), is_duplicate);
         if statement("ending the start", Box::pin(forgetting))
             .await
             .is_ok()

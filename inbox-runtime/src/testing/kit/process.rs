@@ -19,10 +19,10 @@ use super::message::Outcome;
 use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
-use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, TestRows};
+use crate::db::{DeadLetterReason, InboxDatabase, TestRows};
 use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
-use crate::process::Context;
+use crate::process::{Context, Invalid};
 use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 
@@ -222,16 +222,18 @@ impl<Db: InboxDatabase> Process<Db> {
         let type_name = message.type_name();
         for subscriber in route.subscribers_of(type_name.as_deref()) {
             let handler = &subscriber.handler;
-            let Ok(id) = route.id_of(message, handler.spec.id) else {
-                outcomes.push(refused(
-                    rows.last_dead_letter(DeadLetterReason::InvalidId).await,
-                ));
-                continue;
+            let (id, created_at) = match route.identify(message, &handler.spec) {
+                Ok(identified) => identified,
+                Err(invalid) => {
+                    let reason = match invalid {
+                        Invalid::NoCreatedAt(_) => DeadLetterReason::InvalidCreatedAt,
+                        _ => DeadLetterReason::InvalidId,
+                    };
+                    outcomes.push(refused(rows.last_dead_letter(reason).await));
+                    continue;
+                }
             };
-            let key = ClaimKey {
-                consumer: handler.spec.consumer,
-                message_id: id.as_str(),
-            };
+            let key = handler.key(&id, created_at);
             let state = or_panic(rows.state(key).await);
             outcomes.push(match (state.dead_letter, state.is_claimed, state.failure) {
                 (Some(failure), ..) => Outcome::DeadLetter(failure),

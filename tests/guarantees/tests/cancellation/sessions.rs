@@ -69,10 +69,7 @@ impl Work {
 const CONSUMER: &str = "billing";
 
 const fn key(id: &str) -> ClaimKey<'_> {
-    ClaimKey {
-        consumer: CONSUMER,
-        message_id: id,
-    }
+    ClaimKey::new(CONSUMER, id)
 }
 
 const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> CommitRequest<'a> {

@@ -1,0 +1,316 @@
+//! Creates and drops partitions on PostgreSQL, without ever taking a lock that blocks the claims in other partitions.
+//!
+//! A partition's name holds its consumer and its period, so that it can still be found after it was detached. The lock
+//! on the consumer's record orders all changes except DETACH, which cannot run in a transaction.
+
+use std::ops::Range;
+use std::time::{Duration, SystemTime};
+
+use inbox_core::__private::Backend as _;
+use inbox_core::TableKind;
+use sha2::{Digest as _, Sha256};
+use sqlx::{Connection as _, PgConnection, Postgres};
+
+use super::dialect::Statements;
+use super::errors::sqlstate;
+use super::literals::{text, texts};
+use crate::db::consumers::{ConsumerRow, ConsumerRows};
+use crate::db::dialect::{Hex, time_literal};
+use crate::db::driver::{all_rows, one_row, run};
+use crate::db::partitions::{Partition, Partitioning, missing};
+use crate::db::tables::TableNames;
+use crate::db::time::{moment, seconds};
+
+/// The lock timeout exceeds the second after which autovacuum gives up its lock.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '3s'; \
+    SET LOCAL statement_timeout = '50s'; SET LOCAL idle_in_transaction_session_timeout = '30s'";
+
+/// The number of partitions that one transaction creates. Each takes several entries in the server's lock table.
+const BATCH_SIZE: usize = 16;
+
+/// The errors of a DETACH that meets another one: `undefined_table` and `object_not_in_prerequisite_state`.
+const DETACHED_ELSEWHERE: [&str; 2] = ["42P01", "55000"];
+
+/// A partition as the catalog shows it.
+struct Table {
+    name: String,
+    period: Range<SystemTime>,
+    state: State,
+    rows: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Attached,
+    /// A DETACH is waiting for older transactions, or was interrupted.
+    Detaching,
+    Detached,
+}
+
+impl Partitioning for Postgres {
+    fn supports_partitions(statements: &Statements) -> bool {
+        statements.version >= 140_000
+    }
+
+    fn is_missing_partition(error: &sqlx::Error) -> bool {
+        // Every other check violation names its constraint.
+        let error = error.as_database_error();
+        error.is_some_and(|error| error.is_check_violation() && error.constraint().is_none())
+    }
+
+    async fn may_change_partitions(
+        conn: &mut PgConnection,
+        statements: &Statements,
+    ) -> sqlx::Result<bool> {
+        let select = format!(
+            "SELECT (pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE'))::int {}",
+            from_parent(&statements.tables)
+        );
+        one_row::<Self>(conn, select).await?.flag(0)
+    }
+
+    async fn partitions(
+        conn: &mut PgConnection,
+        statements: &Statements,
+    ) -> sqlx::Result<Vec<Partition>> {
+        let (names, mut all) = (&statements.tables, Vec::new());
+        for record in ConsumerRows::<Self>::new(conn, statements).all().await? {
+            let tables = list(conn, names, &record).await?;
+            if tables.is_empty() {
+                continue;
+            }
+            let quoted = Vec::from_iter(tables.iter().map(|it| qualified(names, &it.name)));
+            let sizes = format!(
+                "SELECT pg_total_relation_size(to_regclass(unnest({}::text[])))",
+                texts(quoted.iter().map(|name| Some(name.as_str())))
+            );
+            for (table, size) in tables.into_iter().zip(all_rows::<Self>(conn, sizes).await?) {
+                let Range { start, end } = table.period;
+                all.push(Partition {
+                    consumer: record.name.clone(),
+                    name: table.name,
+                    start,
+                    end,
+                    rows: table.rows,
+                    bytes: size.integer(0)?,
+                    expires_at: record
+                        .retention
+                        .processed
+                        .and_then(|it| end.checked_add(it)),
+                    is_attached: table.state == State::Attached,
+                });
+            }
+        }
+        Ok(all)
+    }
+
+    async fn create_partitions(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        consumer: &str,
+        ahead: Duration,
+    ) -> sqlx::Result<u64> {
+        let (names, mut tx) = (&statements.tables, conn.begin_with(BEGIN).await?);
+        let record = ConsumerRows::<Self>::new(&mut tx, statements)
+            .locked(consumer)
+            .await?;
+        let existing = list(&mut tx, names, &record).await?;
+        let existing = Vec::from_iter(existing.into_iter().map(|table| table.period));
+        // The local clock is the one that rejects messages from the future.
+        let mut periods = missing(&record, &existing, SystemTime::now(), ahead);
+        periods.truncate(BATCH_SIZE);
+        for period in &periods {
+            create(&mut tx, names, consumer, period).await?;
+        }
+        tx.commit().await?;
+        Ok(periods.len() as u64)
+    }
+
+    async fn drop_partition(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        consumer: &str,
+    ) -> sqlx::Result<Option<u64>> {
+        let (names, parent) = (&statements.tables, &statements.tables.partitioned);
+        loop {
+            let mut tx = conn.begin_with(BEGIN).await?;
+            let record = ConsumerRows::<Self>::new(&mut tx, statements)
+                .locked(consumer)
+                .await?;
+            let oldest = list(&mut tx, names, &record).await?.into_iter().next();
+            let oldest_start = oldest.as_ref().map(|table| table.period.start);
+            let Some(table) = oldest.filter(|table| Some(table.period.end) <= record.watermark)
+            else {
+                // After a long downtime, some expired periods never got a partition. Their messages must not wait for one.
+                if let Some(watermark) = record.partitioned_from.and(record.watermark) {
+                    let from = oldest_start.map_or(watermark, |start| start.min(watermark));
+                    ConsumerRows::<Self>::new(&mut tx, statements)
+                        .partition_from(consumer, from)
+                        .await?;
+                }
+                return tx.commit().await.and(Ok(None));
+            };
+            let name = qualified(names, &table.name);
+            let detach = format!("ALTER TABLE {parent} DETACH PARTITION {name}");
+            let detach = match table.state {
+                State::Attached => {
+                    // The DETACH can have no lock timeout, so check first that it would get its lock.
+                    let lock = format!("LOCK TABLE ONLY {parent} IN SHARE UPDATE EXCLUSIVE MODE");
+                    run::<Self>(&mut tx, lock).await?;
+                    format!("{detach} CONCURRENTLY")
+                }
+                State::Detaching => format!("SET LOCAL lock_timeout = '3s'; {detach} FINALIZE"),
+                State::Detached => {
+                    run::<Self>(&mut tx, move_needed_claims(names, consumer, &table)).await?;
+                    run::<Self>(&mut tx, format!("DROP TABLE {name}")).await?;
+                    ConsumerRows::<Self>::new(&mut tx, statements)
+                        .partition_from(consumer, table.period.end)
+                        .await?;
+                    tx.commit().await?;
+                    tracing::info!(
+                        consumer,
+                        partition = table.name,
+                        rows = table.rows,
+                        "dropped an expired partition"
+                    );
+                    return Ok(Some(table.rows));
+                }
+            };
+            tx.commit().await?;
+            match run::<Self>(conn, detach).await {
+                Err(error)
+                    if sqlstate(&error).is_some_and(|code| DETACHED_ELSEWHERE.contains(&code)) =>
+                {
+                    tracing::info!(consumer, %error, "the next purge will try again to detach a partition");
+                    return Ok(None);
+                }
+                detached => detached?,
+            }
+        }
+    }
+}
+
+/// Returns a consumer's partitions, oldest first.
+async fn list(
+    conn: &mut PgConnection,
+    names: &TableNames,
+    record: &ConsumerRow,
+) -> sqlx::Result<Vec<Table>> {
+    if record.partitioned_from.is_none() {
+        return Ok(Vec::new());
+    }
+    let prefix = prefix(names, &record.name);
+    let select = format!(
+        "SELECT relname::text, inhdetachpending::int, GREATEST(reltuples::bigint, pg_stat_get_live_tuples(oid)) \
+         FROM pg_class LEFT JOIN pg_inherits ON inhrelid = oid \
+         WHERE relname ~ '^{prefix}' AND relkind = 'r' AND relnamespace = (SELECT relnamespace {})",
+        from_parent(names)
+    );
+    let mut tables = Vec::new();
+    for row in all_rows::<Postgres>(conn, select).await? {
+        let name = row.text(0)?;
+        let Some(period) = name.strip_prefix(&prefix).and_then(parse_period) else {
+            continue;
+        };
+        let state = match row.optional_integer(1)? {
+            None => State::Detached,
+            Some(0) => State::Attached,
+            Some(_) => State::Detaching,
+        };
+        tables.push(Table {
+            name,
+            period,
+            state,
+            rows: row.integer(2)?,
+        });
+    }
+    tables.sort_by_key(|table| table.period.start);
+    Ok(tables)
+}
+
+/// Uses ATTACH, because CREATE TABLE .. PARTITION OF would block all claims.
+async fn create(
+    conn: &mut PgConnection,
+    names: &TableNames,
+    consumer: &str,
+    period: &Range<SystemTime>,
+) -> sqlx::Result<()> {
+    // If an administrator creates the partition, the table's owner must still be able to drop it.
+    let owner = format!("SELECT relowner::regrole::text {}", from_parent(names));
+    let owner = one_row::<Postgres>(conn, owner).await?.text(0)?;
+    let bounds = [period.start, period.end];
+    let [start, end] = bounds.map(seconds);
+    let name = qualified(names, &format!("{}{start}_{end}", prefix(names, consumer)));
+    let [from, to] =
+        bounds.map(|time| format!("{}, {}", text(consumer), time_literal::<Postgres>(time)));
+    let statements = format!(
+        "CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING CONSTRAINTS); \
+         ALTER TABLE {name} OWNER TO {owner}; \
+         ALTER TABLE {parent} ATTACH PARTITION {name} FOR VALUES FROM ({from}) TO ({to})",
+        parent = names.partitioned,
+    );
+    run::<Postgres>(conn, statements).await
+}
+
+/// Returns the statement that copies the claims of dead letters and unfinished messages to the unpartitioned table.
+///
+/// The partition is detached, so every transaction that used it has ended. Each condition on the messages matches one
+/// of their partial indexes, and LIMIT keeps the planner from reading the whole partition.
+fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> String {
+    const COLUMNS: &str = "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, response";
+    let TableNames {
+        processed,
+        dead_letters,
+        messages,
+        ..
+    } = names;
+    let [start, end] = [table.period.start, table.period.end].map(time_literal::<Postgres>);
+    let is_inside = format!(
+        "consumer_name = {} AND created_at >= {start} AND created_at < {end}",
+        text(consumer)
+    );
+    format!(
+        "INSERT INTO {processed} ({COLUMNS}, received_at) SELECT claim.* FROM ( \
+             SELECT message_id, created_at FROM {dead_letters} WHERE {is_inside} \
+             UNION SELECT message_id, created_at FROM {messages} WHERE {is_inside} \
+                 AND (status = 'pending' OR claimed_at IS NOT NULL OR (ordering_key IS NOT NULL AND status >= 'pending')) \
+         ) AS needed, LATERAL ( \
+             SELECT {COLUMNS}, received_at FROM {partition} \
+             WHERE created_at = needed.created_at AND message_id = needed.message_id LIMIT 1 \
+         ) AS claim ON CONFLICT (message_id, consumer_name) DO NOTHING",
+        partition = qualified(names, &table.name),
+    )
+}
+
+/// Returns the start of the names of a consumer's partitions, which must never change. The hash makes it unique, and
+/// the rest is for people.
+fn prefix(names: &TableNames, consumer: &str) -> String {
+    let table = names.plain.name(TableKind::Partitioned);
+    let hash = Sha256::digest(format!("{table};{consumer}"));
+    let label: String = consumer
+        .chars()
+        .filter(char::is_ascii_alphanumeric)
+        .take(16)
+        .collect();
+    format!("inbox_{}_{}_", label.to_ascii_lowercase(), Hex(&hash[..6]))
+}
+
+/// Parses the end of a partition's name: its start and its end, in seconds since 1970.
+fn parse_period(text: &str) -> Option<Range<SystemTime>> {
+    let time = |seconds: &str| Some(moment(seconds.parse::<i64>().ok()?.checked_mul(1_000_000)?));
+    let (start, end) = text.split_once('_')?;
+    Some(time(start)?..time(end)?)
+}
+
+fn qualified(names: &TableNames, partition: &str) -> String {
+    let schema = names.plain.schema_name().unwrap_or_default();
+    format!("{}.{partition}", Postgres::quoted(schema))
+}
+
+/// Returns a FROM clause for the catalog's row of the partitioned table.
+fn from_parent(names: &TableNames) -> String {
+    format!(
+        "FROM pg_class WHERE oid = {}::regclass",
+        text(&*names.partitioned)
+    )
+}
