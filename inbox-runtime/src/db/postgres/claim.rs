@@ -162,7 +162,8 @@ fn push_insert(
     let values = format_args!("{ids},{consumer},{kinds},{correlations},{hashes},'{nonce}'");
     if is_timed {
         let times = times(claims.iter().map(|claim| claim.key.created_at));
-        pipeline.execute(Prepared::ClaimTimed, format_args!("{values},{times}"))
+        // Without a forced generic plan, the server plans this statement again for every small group.
+        pipeline.execute_by_index(Prepared::ClaimTimed, format_args!("{values},{times}"))
     } else {
         pipeline.execute(Prepared::ClaimMany, values)
     }
