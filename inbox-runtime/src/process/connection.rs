@@ -178,13 +178,15 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
                 Retry::InProgressElsewhere
             }
             ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
+            _ if Db::is_missing_partition(&error) => {
+                let what = "a partition of claims is missing; if this lasts, end long transactions, and run `inbox \
+                    partitions create` and `inbox purge` as the owner of the tables";
+                self.cx.monitor.report_fault(what, text.as_str());
+                self.roll_back(session).await;
+                Retry::Infrastructure(None)
+            }
             _ => {
-                let what = if Db::is_missing_partition(&error) {
-                    "a partition of claims is missing; if this lasts, run `inbox partitions create` and `inbox purge` as \
-                     the owner of the tables"
-                } else {
-                    "the claim failed because of the schema, the privileges or the session's settings"
-                };
+                let what = "the claim failed because of the schema, the privileges or the session's settings";
                 self.cx.monitor.report_fault(what, text.as_str());
                 Retry::Infrastructure(Some(backoff::misconfigured(1)))
             }

@@ -4,7 +4,7 @@
 //! on the consumer's record orders all changes except DETACH, which cannot run in a transaction.
 
 use std::ops::Range;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::__private::Backend as _;
 use inbox_core::TableKind;
@@ -30,6 +30,9 @@ const BATCH_SIZE: usize = 16;
 
 /// The errors of a DETACH that meets another one: `undefined_table` and `object_not_in_prerequisite_state`.
 const DETACHED_ELSEWHERE: [&str; 2] = ["42P01", "55000"];
+
+/// How long a drop waits for transactions that only read the partitioned table.
+const READER_WAIT: Duration = Duration::from_secs(2);
 
 /// A partition as the catalog shows it.
 struct Table {
@@ -177,6 +180,13 @@ impl Partitioning for Postgres {
                 }
             };
             tx.commit().await?;
+            if table.state == State::Attached && !wait_for_readers(conn, names).await? {
+                tracing::info!(
+                    consumer,
+                    "a backup or another long transaction is reading the claims, so a drop is postponed"
+                );
+                return Ok(None);
+            }
             match run::<Self>(conn, detach).await {
                 Err(error)
                     if sqlstate(&error).is_some_and(|code| DETACHED_ELSEWHERE.contains(&code)) =>
@@ -188,6 +198,34 @@ impl Partitioning for Postgres {
             }
         }
     }
+}
+
+/// Returns `false` if a transaction keeps reading the partitioned table, as `pg_dump` does for hours.
+///
+/// DETACH hides the partition and then waits for that transaction, and the messages of its period would wait too.
+/// Transactions that have claimed do not count, because handlers have a timeout.
+async fn wait_for_readers(conn: &mut PgConnection, names: &TableNames) -> sqlx::Result<bool> {
+    let select = format!(
+        "SELECT virtualtransaction FROM pg_locks WHERE relation = {}::regclass \
+         AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+         GROUP BY 1 HAVING bool_and(mode = 'AccessShareLock')",
+        text(&*names.partitioned)
+    );
+    let (started, mut earlier) = (Instant::now(), None::<Vec<String>>);
+    while started.elapsed() < READER_WAIT {
+        let rows = all_rows::<Postgres>(conn, &select).await?;
+        let mut readers = rows
+            .iter()
+            .map(|row| row.text(0))
+            .collect::<sqlx::Result<Vec<_>>>()?;
+        readers.retain(|reader| earlier.as_ref().is_none_or(|all| all.contains(reader)));
+        if readers.is_empty() {
+            return Ok(true);
+        }
+        earlier = Some(readers);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(false)
 }
 
 /// Returns a consumer's partitions, oldest first.
