@@ -29,7 +29,6 @@ pub(super) async fn recover<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
     abort: Abort<Db>,
 ) -> Outcome {
-    let is_fresh = group.is_fresh;
     let (handler, member) = group.first();
     let message = &mut member.message;
     match abort {
@@ -59,13 +58,14 @@ pub(super) async fn recover<Db: InboxDatabase>(
             conn.roll_back(*session).await;
             Err(Retry::ProbeFailed { retry_after: None })
         }
-        // The first pass may not have looked for a dead letter or a parked copy.
-        Abort::Blocked(Blocked::Late, session) if is_fresh => {
-            conn.roll_back(*session).await;
-            Err(Retry::ALONE)
-        }
+        // This claim may not have looked for a dead letter or a parked copy, so make another.
         Abort::Blocked(Blocked::Late, session) => {
-            dead_letter::late(conn, handler, member, *session).await
+            conn.roll_back(*session).await;
+            let session = reclaim::reclaim(conn, handler, member).await?;
+            match member.stored_copy() {
+                Some(Blocked::Parked) => park::parked_already(conn, handler, member, session).await,
+                _ => dead_letter::late(conn, handler, member, session).await,
+            }
         }
         Abort::Blocked(Blocked::DeadLetter, session) => {
             dead_letter::blocked(conn, handler, member, *session).await
