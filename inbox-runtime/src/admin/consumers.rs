@@ -33,6 +33,8 @@ pub struct ConsumerRecord {
     /// The creation time before which a message is [late](super::DeadLetterReason::Late), or `None` before the first
     /// purge. It applies only to handlers with `created_at`.
     pub watermark: Option<SystemTime>,
+    /// The creation time from which messages are claimed in partitions, or `None` if the consumer is not partitioned.
+    pub partitioned_from: Option<SystemTime>,
     /// When the consumer was paused, according to the database's clock, or `None` if it is not paused.
     pub paused_at: Option<SystemTime>,
     /// The operator who paused the consumer.
@@ -48,6 +50,7 @@ impl ConsumerRecord {
             processed_retention: row.retention.processed,
             stored_retention: row.retention.stored,
             watermark: row.watermark,
+            partitioned_from: row.partitioned_from,
             paused_at: row.paused_at,
             paused_by: row.paused_by,
         }

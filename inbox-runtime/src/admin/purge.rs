@@ -83,10 +83,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// ```no_run
     /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// if admin.count_expired().await?.rows > 0 {
-    ///     let deleted = admin.purge("ada", |progress| println!("{progress}")).await?;
-    ///     println!("deleted {deleted} rows");
-    /// }
+    /// let deleted = admin.purge("ada", |progress| println!("{progress}")).await?;
+    /// println!("deleted {deleted} rows");
     /// # Ok(()) }
     /// ```
     pub async fn purge(

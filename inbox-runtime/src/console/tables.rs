@@ -76,6 +76,10 @@ pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Tabl
                 record.stored_retention.map_or(Empty, Span),
             ),
             ("watermark", record.watermark.map_or(Empty, Time)),
+            (
+                "partitioned from",
+                record.partitioned_from.map_or(Empty, Time),
+            ),
             ("paused at", record.paused_at.map_or(Empty, Time)),
             ("paused by", record.paused_by.as_ref().into()),
         ]

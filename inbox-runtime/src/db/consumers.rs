@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use inbox_core::CreatedAt;
+
 use super::dialect::{Dialect, list, time_literal};
 use super::driver::Query;
 use super::retention::{Expiry, PurgeTarget};
@@ -163,7 +165,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     /// Returns the retentions that a purge may apply, sorted by table. Rows without one never expire.
     pub(crate) async fn expiries(&mut self) -> sqlx::Result<Vec<Expiry>> {
         let select = Query::<Db>::new(format!(
-            "SELECT consumer_name, {}, {} FROM {} WHERE retention_reset_at IS NULL OR retention_reset_at < {}",
+            "SELECT consumer_name, {}, id_rules, {} FROM {} WHERE retention_reset_at IS NULL OR retention_reset_at < {}",
             Db::epoch_microseconds("partitioned_from"),
             list(PurgeTarget::ALL, |rows| rows.retention_column().to_owned()),
             self.table,
@@ -172,7 +174,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         let mut all = Vec::new();
         for row in select.uncached().all(self.conn).await? {
             let owner = row.text(0)?;
-            for (column, rows) in (2..).zip(PurgeTarget::ALL) {
+            for (column, rows) in (3..).zip(PurgeTarget::ALL) {
                 if let Some(Ok(seconds)) = row.optional_integer(column)?.map(u64::try_from)
                     && owner.is_empty() == (rows == PurgeTarget::Sent)
                 {
@@ -180,6 +182,10 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                         rows,
                         owner: owner.clone(),
                         retention: Duration::from_secs(seconds),
+                        margin: match rows {
+                            PurgeTarget::Claims => claim_margin(&row.text(2)?),
+                            _ => Duration::ZERO,
+                        },
                         has_partitions: rows == PurgeTarget::Claims && row.flag(1)?,
                     });
                 }
@@ -244,5 +250,22 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             self.table,
         ));
         Ok(update.id(name).execute(self.conn).await? > 0)
+    }
+}
+
+/// Returns how much longer a consumer's claims are kept if it has run both with and without `created_at`.
+///
+/// A claim that was made without it can be older than its message, if the producer's clock was ahead. It must still
+/// stay until the watermark has passed that message.
+fn claim_margin(id_rules: &str) -> Duration {
+    let items: Vec<serde_json::Value> = serde_json::from_str(id_rules).unwrap_or_default();
+    let has_rule = |is_timed| {
+        let mut rules = items.iter().filter(|item| item.get("id").is_some());
+        rules.any(|rule| rule.get("created_at").is_some() == is_timed)
+    };
+    if has_rule(true) && has_rule(false) {
+        CreatedAt::MAX_AHEAD
+    } else {
+        Duration::ZERO
     }
 }

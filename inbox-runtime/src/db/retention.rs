@@ -47,6 +47,8 @@ pub(crate) struct Expiry {
     /// The consumer, or `""` for the outbox.
     pub(crate) owner: String,
     pub(crate) retention: Duration,
+    /// How much longer than the retention the rows are kept.
+    pub(crate) margin: Duration,
     /// Whether the owner has partitions of such rows, which expire too.
     pub(crate) has_partitions: bool,
 }
@@ -57,6 +59,8 @@ pub(crate) struct PurgeBatch<'a> {
     pub(crate) expiry: &'a Expiry,
     /// Rows older than this have expired. The batch itself reads no clock.
     pub(crate) cutoff: SystemTime,
+    /// The cutoff without the [margin](Expiry::margin).
+    pub(crate) watermark: SystemTime,
     /// The maximum number of rows to examine.
     pub(crate) limit: u32,
     /// Where the previous batch ended, or `None` to start with the oldest row.
@@ -163,7 +167,7 @@ pub(crate) enum Purged {
     },
 }
 
-/// Raises the consumer's watermark to the cutoff of a batch of claims. It must commit together with the batch.
+/// Raises the consumer's watermark for a batch of claims. It must commit together with the batch.
 ///
 /// Consumers without a creation time get one too, so that they can add `created_at` later.
 pub(super) async fn raise_watermark<Db: Dialect>(
@@ -180,7 +184,7 @@ pub(super) async fn raise_watermark<Db: Dialect>(
         "UPDATE {consumers} SET watermark = {cutoff} WHERE consumer_name = $1 \
          AND (watermark IS NULL OR watermark < {cutoff}) AND ({removed} > 0 OR processed_retention_secs <= $2)",
         consumers = tables.consumers,
-        cutoff = time_literal::<Db>(batch.cutoff),
+        cutoff = time_literal::<Db>(batch.watermark),
     ));
     let update = update
         .id(&*batch.expiry.owner)

@@ -156,7 +156,9 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             for expiry in expiries {
                 if Some(expiry.rows) == expiring {
                     let oldest = self.oldest(expiry).await?;
-                    let lag = oldest.unwrap_or_default().saturating_sub(expiry.retention);
+                    let lag = oldest
+                        .unwrap_or_default()
+                        .saturating_sub(expiry.retention + expiry.margin);
                     measured.retention = measured.retention.max(Some(expiry.retention));
                     measured.purge_lag = measured.purge_lag.max(Some(lag));
                     measured.oldest = measured.oldest.max(oldest);
@@ -220,7 +222,7 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
         let (table, time) = expiry.rows.table_and_time(self.tables);
         let ahead = format!(
             "({} - ({}))",
-            microseconds(cutoff),
+            microseconds(cutoff).saturating_sub(expiry.margin.as_micros()),
             Db::epoch_microseconds(Db::CURRENT_TIME)
         );
         let rows = format!(

@@ -190,6 +190,7 @@ impl ConsumerRecords {
                 }
                 for problem in self.untimed(&rows) {
                     tracing::error!("{problem}");
+                    cx.monitor.set_fault(problem);
                 }
                 self.write(&cx, &mut rows, false).await?;
                 self.create_partitions(&cx, &rows).await;

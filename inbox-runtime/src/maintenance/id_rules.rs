@@ -150,10 +150,20 @@ fn type_of(entry: &RoutingEntry) -> Option<&str> {
 impl fmt::Display for IdChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let consumer = &self.consumer;
+        let only_adds_time = self.recorded
+            == self
+                .configured
+                .iter()
+                .map(RoutingEntry::without_time)
+                .collect();
+        let consequence = if only_adds_time {
+            "a message without a valid `created_at` would be dead-lettered; processed messages stay duplicates"
+        } else {
+            "a message that it has processed would be applied again if it were redelivered"
+        };
         write!(
             f,
-            "the id rules of consumer `{consumer}` have changed, so a message that it has processed would be applied \
-             again if it were redelivered"
+            "the id rules of consumer `{consumer}` have changed, so {consequence}"
         )?;
         if self.recorded.is_empty() {
             f.write_str("\n    recorded:   (cannot be read)")?;

@@ -1,7 +1,7 @@
 //! The task that deletes expired rows. It applies each owner's recorded retention, never this process's settings.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__private::ErrorClass;
 use sqlx::Connection as _;
@@ -52,10 +52,11 @@ impl Sweep {
         }
     }
 
-    pub(crate) const fn batch(&self, cutoff: SystemTime) -> PurgeBatch<'_> {
+    pub(crate) fn batch(&self, cutoff: SystemTime) -> PurgeBatch<'_> {
         PurgeBatch {
             expiry: &self.expiry,
-            cutoff,
+            cutoff: cutoff.checked_sub(self.expiry.margin).unwrap_or(UNIX_EPOCH),
+            watermark: cutoff,
             limit: self.limit,
             from: self.from.as_ref(),
         }

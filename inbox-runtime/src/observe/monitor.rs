@@ -198,7 +198,12 @@ impl Monitor {
     /// Logs an error that an operator must fix, and records it in [`Health::fault`].
     pub(crate) fn report_fault(&self, what: &str, error: &str) {
         tracing::error!(error, "{what}; the message will be retried");
-        *lock(&self.0.fault) = Some((Instant::now(), format!("{what}: {error}")));
+        self.set_fault(format!("{what}: {error}"));
+    }
+
+    /// Sets [`Health::fault`].
+    pub(crate) fn set_fault(&self, text: String) {
+        *lock(&self.0.fault) = Some((Instant::now(), text));
     }
 }
 

@@ -102,6 +102,14 @@ impl RoutingEntry {
             .is_some_and(|rule| rule.created_at.is_some())
     }
 
+    pub(crate) fn without_time(&self) -> Self {
+        let mut entry = self.clone();
+        if let Some(rule) = &mut entry.id_rule {
+            rule.created_at = None;
+        }
+        entry
+    }
+
     /// Returns `true` if both entries give a message the same id.
     pub(crate) fn identifies_like(&self, other: &Self) -> bool {
         let have_sources =

@@ -59,8 +59,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// The source creates the stream and the group whenever they are missing, at startup or later. A new group starts at
 /// the oldest entry, so nothing is skipped. If that entry is older than the inbox's retention, it could be processed
-/// twice, so the inbox refuses to open the source. To proceed anyway, or to start at another entry, create the group
-/// yourself with `XGROUP CREATE`.
+/// twice, so the inbox refuses to open the source unless all its handlers have `created_at`. To proceed anyway, or to
+/// start at another entry, create the group yourself with `XGROUP CREATE`.
 ///
 /// # Trimming
 ///
