@@ -85,14 +85,6 @@ SELECT
     set_config('synchronous_commit', {synchronous_commit}, false),
     set_config('default_transaction_read_only', 'on', false);
 
--- name: by_index
--- Runs with TRUE before the statements below, and with FALSE after them. A session keeps their plans, and a plan made
--- for a small table would scan it until the next ANALYZE, however large it has grown.
-PREPARE {name} (boolean) AS
-SELECT concat(
-    set_config('enable_seqscan', CASE WHEN $1 THEN 'off' ELSE {enable_seqscan} END, true),
-    set_config('plan_cache_mode', CASE WHEN $1 THEN 'force_generic_plan' ELSE {plan_cache_mode} END, true));
-
 -- name: history
 -- Finds the failed attempts and the open dead letters of the messages $1 of the consumer $2, and their parked copies if
 -- $3. It is not part of the claim, because the claim may have waited for the transaction that stored the dead letter,

@@ -11,10 +11,17 @@ use crate::db::tables::TableNames;
 /// The statements on the delivery path.
 pub(super) const SQL_FILES: &str = sql_files!("postgres");
 
+/// The settings for prepared lookups. A session keeps their plans, and a plan made for a small table would scan it
+/// until the next ANALYZE, however large it has grown.
+pub(super) const INDEX_PLANS: [(&str, &str); 2] = [
+    ("enable_seqscan", "off"),
+    ("plan_cache_mode", "force_generic_plan"),
+];
+
 templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
-        claim, claim_many, claimed, fence, guard, by_index, history, existing, response,
+        claim, claim_many, claimed, fence, guard, history, existing, response,
         claim_timed, existing_timed, prepared_watermark, partitioned_response,
         touch_attempts, forget_attempts, store, lease_settings, lease, done,
     }
@@ -29,6 +36,8 @@ pub(crate) struct Statements {
     /// The statements that give a session a worker's own settings, and those that undo them.
     pub(super) set_for_worker: Vec<String>,
     pub(super) set_for_pool: Vec<String>,
+    /// The statements that undo [`INDEX_PLANS`] for the rest of a transaction.
+    pub(super) restore_plans: [String; 2],
     /// Whether the server cancels a running statement when its connection closes.
     pub(super) checks_connection: bool,
     pub(super) synchronous_commit: String,

@@ -7,7 +7,7 @@ use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 
-use super::dialect::{PostgresSql, SQL_FILES, Statements};
+use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements};
 use super::literals::text;
 use super::{durability, pooler};
 use crate::db::driver::run;
@@ -22,12 +22,7 @@ const READ_ONLY: (&str, &str) = ("default_transaction_read_only", "on");
 const CHECK_CONNECTION: (&str, &str) = ("client_connection_check_interval", "500");
 
 /// The settings that the statements change and later restore.
-const RESTORED: [&str; 4] = [
-    "lock_timeout",
-    "synchronous_commit",
-    "enable_seqscan",
-    "plan_cache_mode",
-];
+const RESTORED: [&str; 2] = ["lock_timeout", "synchronous_commit"];
 
 /// The foreign tables that this role can write to, directly or as partitions of another table.
 const FOREIGN_TABLES: &str = "
@@ -96,6 +91,10 @@ pub(super) async fn inspect(
             synchronous_commit: settings.synchronous_commit,
             idle_limit: settings.idle_limit,
             version: settings.version,
+            restore_plans: INDEX_PLANS.map(|(name, _)| match pool_value(name) {
+                Some(value) => format!("SET LOCAL {name} = {}", text(value)),
+                None => format!("SET LOCAL {name} = DEFAULT"),
+            }),
             behind_pooler: options.behind_pooler,
             waits_for_standbys: options.waits_for_standbys,
         },

@@ -4,7 +4,7 @@ use std::fmt::{self, Display, Write as _};
 
 use sqlx::{PgConnection, Postgres, Row as _};
 
-use super::dialect::Statements;
+use super::dialect::{INDEX_PLANS, Statements};
 use super::interrupt::{Interrupt, Target};
 use super::prepared::Prepared;
 use crate::db::driver::{QueryResults, Row, garbled};
@@ -129,9 +129,12 @@ impl<'s> Pipeline<'s> {
         statement: Prepared,
         arguments: impl Display,
     ) -> usize {
-        self.execute(Prepared::ByIndex, true);
+        // Two SETs cost the server half as much as one prepared SELECT that calls `set_config` twice.
+        for (name, value) in INDEX_PLANS {
+            self.push(format_args!("SET LOCAL {name} = {value}"));
+        }
         let position = self.execute(statement, arguments);
-        self.execute(Prepared::ByIndex, false);
+        self.extend(&self.statements.restore_plans);
         position
     }
 

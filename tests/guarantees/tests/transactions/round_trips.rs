@@ -159,8 +159,8 @@ const CLAIM: usize = 4;
 const CLAIMS: usize = 6;
 /// The fence and COMMIT.
 const COMMIT: usize = 2;
-/// The read of the existing claim between two changes of planner settings, and COMMIT.
-const SKIP: usize = 4;
+/// The read of the existing claim, two planner settings before it and two after it, and COMMIT.
+const SKIP: usize = 6;
 /// One of the handler's statements.
 const OWN: usize = 1;
 
@@ -297,7 +297,7 @@ async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_nex
     // The reset, the driver's transaction count, and the pool's ping.
     assert_eq!(
         statements(&trips),
-        [9 - usize::from(scene.is_13), 1, 0],
+        [8 - usize::from(scene.is_13), 1, 0],
         "{}",
         listed(&trips)
     );
