@@ -103,11 +103,12 @@ WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status IN ('waitin
 -- name: existing
 -- Confirms duplicates. Returns the id, the payload hash and the age in microseconds of each claim that exists.
 -- If the server has synchronous standbys, a claim can be visible before they have it. The last column then writes to
--- the WAL once, which makes the COMMIT wait for them.
+-- the WAL, which makes the COMMIT wait for them.
 PREPARE {name} (text[], text) AS
 SELECT message_id, encode(payload_hash, 'hex'),
     (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint,
-    (SELECT pg_logical_emit_message(true, 'inbox', '') IS NULL WHERE current_setting('synchronous_standby_names') <> '')
+    CASE WHEN current_setting('synchronous_standby_names') <> ''
+        THEN pg_logical_emit_message(true, 'inbox', '') IS NULL END
 FROM {processed}
 WHERE message_id = ANY ($1) AND consumer_name = $2;
 
