@@ -80,7 +80,7 @@ pub const DROP_INBOX_TABLES: &str = "
     DROP TABLE IF EXISTS inbox_attempts; DROP TABLE IF EXISTS inbox_messages; DROP TABLE IF EXISTS inbox_locks;
     DROP TABLE IF EXISTS inbox_audit; DROP TABLE IF EXISTS inbox_outbox; DROP TABLE IF EXISTS inbox_steps;
     DROP TABLE IF EXISTS inbox_reports; DROP TABLE IF EXISTS inbox_consumers; DROP TABLE IF EXISTS inbox_namespace;
-    DROP TABLE IF EXISTS _inbox_migrations;";
+    DROP TABLE IF EXISTS inbox_partitioned_claims; DROP TABLE IF EXISTS _inbox_migrations;";
 
 pub(super) const LEDGER: &str = "
     CREATE TABLE accounts (id VARCHAR(255) PRIMARY KEY, balance BIGINT NOT NULL);

@@ -8,6 +8,8 @@ mod asynchronous_commit;
 #[cfg(feature = "servers")]
 mod clocks;
 #[cfg(feature = "servers")]
+mod created_at;
+#[cfg(feature = "servers")]
 mod dead_letter_store;
 #[cfg(feature = "servers")]
 mod durability;
