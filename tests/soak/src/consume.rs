@@ -31,6 +31,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::database::Engine;
 use crate::message::{Act, PARCELS, PLACES, Task};
+use crate::rollover::{self, Role};
 use crate::services::{Service, Services};
 use crate::tally::{self, Tally};
 
@@ -45,6 +46,8 @@ pub(crate) struct Config {
     pub(crate) engine: Engine,
     /// The chain service to run, or `None` to run the three inboxes.
     pub(crate) service: Option<Service>,
+    /// The role in a rollover run, which replaces the three inboxes.
+    pub(crate) rollover: Option<Role>,
     /// The database's URL or file path.
     pub(crate) database: String,
     pub(crate) amqp: String,
@@ -313,6 +316,24 @@ async fn serve<Db: Services>(
     inbox.run_until(until_stopped).await;
 }
 
+/// Runs a process of a rollover run.
+async fn roll_over(role: Role, pool: sqlx::PgPool, process: Arc<Process>, stop: Stop) {
+    if role == Role::Owner {
+        let dies = process.config.dies_at.is_some();
+        return tokio::select! {
+            _ = stop => {}
+            Err(error) = rollover::maintain(pool, dies) => tracing::warn!(?error, "maintenance failed"),
+        };
+    }
+    let inbox = process
+        .inbox(&pool, |_| false)
+        .source("orders", process.source(0));
+    match rollover::register(process.configure(inbox)).build().await {
+        Ok(inbox) => _ = inbox.run_until(stop.map(drop)).await,
+        Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
+    }
+}
+
 /// Runs the consumer process until it shuts down.
 pub(crate) fn consume(config: &str) -> Result<(), Failure> {
     let config: Config = serde_json::from_str(config)?;
@@ -376,12 +397,11 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
                 let options = Postgres::seeing_the_clock()
                     .max_connections(14)
                     .acquire_timeout(Duration::from_secs(5));
-                postgres::run(
-                    options.connect_lazy(&process.config.database)?,
-                    process,
-                    stop,
-                )
-                .await;
+                let pool = options.connect_lazy(&process.config.database)?;
+                match process.config.rollover {
+                    Some(role) => roll_over(role, pool, process, stop).await,
+                    None => postgres::run(pool, process, stop).await,
+                }
             }
             Engine::MySql => {
                 let options = MySql::seeing_the_clock()

@@ -14,6 +14,7 @@ mod message;
 mod options;
 mod producer;
 mod progress;
+mod rollover;
 mod run;
 mod servers;
 mod services;
@@ -48,9 +49,10 @@ fn main() -> ExitCode {
         Err(error) => return failed(&error),
     };
     println!("seed {}", options.seed);
-    match options.failovers {
-        Some(failovers) => runtime.block_on(failover::run(&options, failovers)),
-        None => runtime.block_on(all(options)),
+    match (options.failovers, options.rollovers) {
+        (Some(failovers), _) => runtime.block_on(failover::run(&options, failovers)),
+        (None, Some(rollovers)) => runtime.block_on(rollover::run(&options, rollovers)),
+        (None, None) => runtime.block_on(all(options)),
     }
 }
 

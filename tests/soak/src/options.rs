@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::database::Engine;
 
 const KNOWN: &str = "--seconds N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
-                     --failovers N, --primary-durability; tests/soak/run --help";
+                     --failovers N, --primary-durability, --rollovers N; tests/soak/run --help";
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Options {
@@ -25,6 +25,8 @@ pub(crate) struct Options {
     pub(crate) failovers: Option<u32>,
     /// Whether the services wait for a standby during the failovers.
     pub(crate) standby_durability: bool,
+    /// The number of partitions to create and drop instead of the other faults.
+    pub(crate) rollovers: Option<usize>,
 }
 
 impl Options {
@@ -41,6 +43,7 @@ impl Options {
             log: "info,inbox_runtime=debug".to_owned(),
             failovers: None,
             standby_durability: true,
+            rollovers: None,
         };
         while let Some(name) = arguments.next() {
             let mut value = || arguments.next().ok_or(format!("{name} needs a value"));
@@ -51,6 +54,7 @@ impl Options {
                 "--rate" => options.rate = within(&name, &value()?, 1, 10_000)?,
                 "--failovers" => options.failovers = Some(within(&name, &value()?, 1, 100_000)?),
                 "--primary-durability" => options.standby_durability = false,
+                "--rollovers" => options.rollovers = Some(within(&name, &value()?, 1, 100_000)?),
                 "--log" => options.log = value()?,
                 "--database" => {
                     let value = value()?;
@@ -63,6 +67,9 @@ impl Options {
         }
         if !options.standby_durability && options.failovers.is_none() {
             return Err("--primary-durability needs --failovers N".to_owned());
+        }
+        if options.failovers.is_some() && options.rollovers.is_some() {
+            return Err("choose either --failovers or --rollovers".to_owned());
         }
         Ok(options)
     }

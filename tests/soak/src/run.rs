@@ -148,6 +148,7 @@ impl<Db: SoakDatabase> Run<Db> {
         let config = Config {
             engine: Db::ENGINE,
             service: None,
+            rollover: None,
             database: sandbox.url.clone(),
             amqp: amqp.to_owned(),
             queues: names.clone(),
