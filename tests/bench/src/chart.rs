@@ -23,7 +23,7 @@ const TOP: f64 = 64.0;
 const BAR: f64 = 11.0;
 const GAP: f64 = 9.0;
 
-const STYLE: &str = "
+pub(crate) const STYLE: &str = "
   text { font: 12px system-ui, sans-serif; fill: #1f2328; }
   .title { font-size: 15px; font-weight: 600; }
   .figure, .tick { font-size: 10.5px; }

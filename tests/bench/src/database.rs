@@ -183,7 +183,7 @@ impl Database {
     }
 }
 
-fn address(name: &str) -> Result<PgConnectOptions> {
+pub(crate) fn address(name: &str) -> Result<PgConnectOptions> {
     let url = std::env::var(name)
         .map_err(|_| format!("{name} is not set: run `tests/bench/run`, which starts a server"))?;
     Ok(url.parse()?)

@@ -25,7 +25,7 @@ impl Latencies {
     }
 
     /// Returns the nearest-rank percentile.
-    fn percentile(&self, hundredths: usize) -> f64 {
+    pub(crate) fn percentile(&self, hundredths: usize) -> f64 {
         let place = (self.0.len() * hundredths).div_ceil(100).max(1) - 1;
         self.0.get(place).copied().unwrap_or(f64::NAN)
     }

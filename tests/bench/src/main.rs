@@ -9,6 +9,7 @@ mod chart;
 mod database;
 mod document;
 mod framework;
+mod growth;
 mod idle;
 mod latencies;
 mod line;
@@ -39,6 +40,9 @@ pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + S
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    if std::env::args().nth(1).as_deref() == Some(growth::COMMAND) {
+        return growth::main().await;
+    }
     let options = match Options::from_arguments(std::env::args().skip(1)) {
         Ok(options) => options,
         Err(problem) => {

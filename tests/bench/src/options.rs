@@ -127,7 +127,7 @@ impl Options {
     }
 }
 
-fn within<T: FromStr + PartialOrd + Display + Copy>(
+pub(crate) fn within<T: FromStr + PartialOrd + Display + Copy>(
     name: &str,
     text: &str,
     least: T,
