@@ -28,7 +28,7 @@ const RELEASE: &[u8] = b"DEALLOCATE inbox_";
 
 /// MariaDB's equivalents of `COMMIT`, `WORK` and `RELEASE`.
 const XA_COMMIT: &[u8] = b"ONE PHASE";
-const XA_WORK: &[u8] = b"claim_nonce) VALUES";
+const XA_WORK: &[u8] = b"payload_hash, claim_nonce";
 const XA_RELEASE: &[u8] = b"DO RELEASE_LOCK";
 
 /// The wire protocol.
