@@ -77,8 +77,12 @@ pub(crate) async fn delete<Db: Dialect>(
     key: ClaimKey<'_>,
 ) -> sqlx::Result<bool> {
     for rows in key.locations::<Db>(Db::table_names(statements)) {
-        let delete = key.query::<Db>(format!("DELETE FROM {rows}"));
-        if delete.uncached().execute(conn).await? > 0 {
+        let mut delete = key.query::<Db>(format!("DELETE FROM {rows}"));
+        // The text for a partition differs for each message.
+        if Db::HAS_PARTITIONS && key.is_timed() {
+            delete = delete.uncached();
+        }
+        if delete.execute(conn).await? > 0 {
             return Ok(true);
         }
     }
@@ -199,7 +203,7 @@ impl<'a> ClaimKey<'a> {
             .filter(|_| entry.reason != DeadLetterReason::InvalidCreatedAt.as_str())
     }
 
-    /// Like [`of_dead_letter`](Self::of_dead_letter), but a message with an invalid creation time is claimed without one.
+    /// Like [`of_dead_letter`](Self::of_dead_letter), but an invalid creation time counts as none.
     pub(crate) fn of_forced_replay(entry: &'a DeadLetterEntry) -> Option<Self> {
         let is_usable = |id: &&str| {
             entry.reason != DeadLetterReason::InvalidId.as_str() && MessageId::new(id).is_ok()
