@@ -84,8 +84,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::NotPartitioned`] unless an inbox has run the consumer with
-    /// [`Retention::partitioned`](crate::Retention::partitioned). Also returns an error if the consumer does not exist or
-    /// a statement fails.
+    /// [`Retention::partitioned`](crate::Retention::partitioned). Also returns an error if the consumer does not
+    /// exist or a statement fails.
     ///
     /// # Examples
     ///

@@ -32,8 +32,10 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             if config.settings.retention.partitions.is_some()
                 && !Db::supports_partitions(&inspection.statements)
             {
-                problems.push("`Retention::partitioned` requires PostgreSQL 14 or later; remove it, since `created_at` also works \
-                     without partitions".to_owned());
+                problems.push(
+                    "`Retention::partitioned` requires PostgreSQL 14 or later; remove the setting"
+                        .to_owned(),
+                );
             }
             for finding in &inspection.findings {
                 match finding.severity {

@@ -106,8 +106,8 @@ impl ConsumerRecords {
                 declared.warn_of_longer_retention(row);
                 if declared.partition_period.is_some() && row.partitioned_from.is_none() {
                     tracing::warn!(
-                        "consumer `{0}` has run before, so its claims are not partitioned yet; once every running instance \
-                         has `created_at`, run `inbox partitions start {0}`",
+                        "consumer `{0}` has run before, so its claims are not partitioned yet; once every running \
+                         instance has `created_at`, run `inbox partitions start {0}`",
                         row.name
                     );
                 }
@@ -137,8 +137,8 @@ impl ConsumerRecords {
             .filter(|(_, declared)| !declared.is_timed && !declared.id_rules.is_empty());
         let describe = |(name, _)| {
             format!(
-                "the claims of consumer `{name}` are partitioned by creation time, so a handler without `created_at` would \
-                 not find them and could apply a message twice; add the `created_at` that `inbox consumers list` shows"
+                "the claims of consumer `{name}` are partitioned by creation time, so a handler without `created_at` \
+                 would miss them and apply messages twice; add the `created_at` that `inbox consumers list` shows"
             )
         };
         untimed.map(describe).collect()

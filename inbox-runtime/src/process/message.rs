@@ -92,7 +92,7 @@ impl<'a> Message<'a> {
         self.row?.consumer.as_deref()
     }
 
-    /// Returns the leased row if it belongs to the consumer. While such a row exists, the purge keeps the message's claim.
+    /// Returns the leased row if it belongs to the consumer. The purge keeps the claim of such a row.
     pub(super) fn own_row(&self) -> Option<&LeasedRow> {
         self.row.filter(|row| row.consumer.is_some())
     }

@@ -144,7 +144,7 @@ impl Partitioning for Postgres {
             let oldest_start = oldest.as_ref().map(|table| table.period.start);
             let Some(table) = oldest.filter(|table| Some(table.period.end) <= record.watermark)
             else {
-                // After a long downtime, some expired periods never got a partition. Their messages must not wait for one.
+                // Periods that expired during a downtime have no partition. Their messages must not wait for one.
                 if let Some(watermark) = record.partitioned_from.and(record.watermark) {
                     let from = oldest_start.map_or(watermark, |start| start.min(watermark));
                     ConsumerRows::<Self>::new(&mut tx, statements)
@@ -311,7 +311,8 @@ fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> Stri
         "INSERT INTO {processed} ({COLUMNS}, received_at) SELECT claim.* FROM ( \
              SELECT message_id, created_at FROM {dead_letters} WHERE {is_inside} \
              UNION SELECT message_id, created_at FROM {messages} WHERE {is_inside} \
-                 AND (status = 'pending' OR claimed_at IS NOT NULL OR (ordering_key IS NOT NULL AND status >= 'pending')) \
+                 AND (status = 'pending' OR claimed_at IS NOT NULL \
+                     OR (ordering_key IS NOT NULL AND status >= 'pending')) \
          ) AS needed, LATERAL ( \
              SELECT {COLUMNS}, received_at FROM {partition} \
              WHERE created_at = needed.created_at AND message_id = needed.message_id LIMIT 1 \

@@ -96,7 +96,7 @@ async fn is_in_a_call<Db: InboxDatabase>(
 
 /// Locks the leased rows instead of renewing them, because a snapshot transaction cannot update a row that was renewed.
 ///
-/// A row below the watermark is locked too, because its claim is only sure to have been kept while the row is unfinished.
+/// A row below the watermark is locked too, because the purge keeps its claim only while it is unfinished.
 async fn hold_leases<Db: InboxDatabase>(
     group: &Group<'_, Db>,
     session: &mut Session<Db>,
