@@ -1,5 +1,6 @@
 //! The error that a handler returns, and helpers for formatting errors.
 
+use std::any::Any;
 use std::error::Error;
 use std::fmt;
 use std::ops::Deref;
@@ -20,10 +21,10 @@ pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 /// An error returned by a handler, which can also delay the next attempt or reject the message.
 ///
 /// The `?` operator converts any error into a `HandlerError`, and the message is then retried according to the retry
-/// policy. Use [`retry_after`](Self::retry_after) to wait longer, or [`reject`](Self::reject) to dead-letter the
-/// message.
+/// policy. Use [`retry_after`](Self::retry_after) to wait longer, [`postpone`](Self::postpone) to wait without counting
+/// an attempt, or [`reject`](Self::reject) to dead-letter the message.
 ///
-/// Anything that converts into [`BoxError`] also converts into this type, including `anyhow::Error` and strings. Like
+/// Any owned value that converts into [`BoxError`] converts into this type, including `anyhow::Error` and strings. Like
 /// `anyhow::Error`, it therefore cannot implement [`Error`] itself. It dereferences to `dyn Error`, so it can be the
 /// `#[source]` of your own error type, and `?` converts it into an `anyhow::Error`.
 ///
@@ -56,14 +57,27 @@ struct Outer(#[source] Marked);
 #[error("{source}")]
 struct Marked {
     source: BoxError,
-    kind: Kind,
+    action: ErrorAction,
 }
 
+/// The way in which the inbox treats a message whose handler returned an error.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// assert_eq!(HandlerError::reject("the amount is negative").action(), ErrorAction::Reject);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Failed,
+pub enum ErrorAction {
+    /// Counts an attempt, and retries according to the retry policy.
+    Retry,
+    /// Counts an attempt, and waits at least this long. See [`HandlerError::retry_after`].
     RetryAfter(Duration),
-    Rejected,
+    /// Waits this long without counting an attempt. See [`HandlerError::postpone`].
+    Postpone(Duration),
+    /// Dead-letters the message immediately. See [`HandlerError::reject`].
+    Reject,
 }
 
 impl HandlerError {
@@ -80,7 +94,7 @@ impl HandlerError {
         source.into()
     }
 
-    /// The maximum delay of [`retry_after`](Self::retry_after): ten years.
+    /// The maximum delay of [`retry_after`](Self::retry_after) and [`postpone`](Self::postpone): ten years.
     pub const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
     /// Creates an error that retries the message no earlier than `delay` from now.
@@ -96,7 +110,25 @@ impl HandlerError {
     /// assert_eq!(error.delay(), Some(Duration::from_secs(60)));
     /// ```
     pub fn retry_after(delay: Duration, source: impl Into<Self>) -> Self {
-        source.into().marked(Kind::RetryAfter(delay))
+        source.into().marked(ErrorAction::RetryAfter(delay))
+    }
+
+    /// Creates an error that runs the message again after `delay`, without counting an attempt.
+    ///
+    /// Use it when the message is waiting for something, such as an earlier event. The transaction is rolled back, and
+    /// the message waits in the database. It can be postponed any number of times, and is never dead-lettered for that.
+    /// The delay is at least 100 milliseconds, and at most [`MAX_DELAY`](Self::MAX_DELAY).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # use std::time::Duration;
+    /// let error = HandlerError::postpone(Duration::from_secs(30), "the order has not arrived yet");
+    /// assert_eq!(error.delay(), Some(Duration::from_secs(30)));
+    /// ```
+    pub fn postpone(delay: Duration, source: impl Into<Self>) -> Self {
+        source.into().marked(ErrorAction::Postpone(delay))
     }
 
     /// Creates an error that dead-letters the message immediately, regardless of `max_attempts`.
@@ -111,22 +143,28 @@ impl HandlerError {
     /// assert!(error.is_rejected());
     /// ```
     pub fn reject(source: impl Into<Self>) -> Self {
-        source.into().marked(Kind::Rejected)
+        source.into().marked(ErrorAction::Reject)
     }
 
-    /// Returns the delay that was passed to [`retry_after`](Self::retry_after), if any.
+    /// Returns the action that this error was created with.
+    #[must_use]
+    pub const fn action(&self) -> ErrorAction {
+        self.0.0.action
+    }
+
+    /// Returns the delay that was passed to [`retry_after`](Self::retry_after) or [`postpone`](Self::postpone), if any.
     #[must_use]
     pub const fn delay(&self) -> Option<Duration> {
-        match self.0.0.kind {
-            Kind::RetryAfter(delay) => Some(delay),
-            Kind::Failed | Kind::Rejected => None,
+        match self.0.0.action {
+            ErrorAction::RetryAfter(delay) | ErrorAction::Postpone(delay) => Some(delay),
+            ErrorAction::Retry | ErrorAction::Reject => None,
         }
     }
 
     /// Returns `true` if this error [rejects](Self::reject) the message.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
-        self.0.0.kind == Kind::Rejected
+        self.0.0.action == ErrorAction::Reject
     }
 
     /// Returns the wrapped error.
@@ -151,18 +189,23 @@ impl HandlerError {
         self.0
     }
 
-    const fn marked(mut self, kind: Kind) -> Self {
-        self.0.0.kind = kind;
+    const fn marked(mut self, action: ErrorAction) -> Self {
+        self.0.0.action = action;
         self
     }
 }
 
-impl<E: Into<BoxError>> From<E> for HandlerError {
-    fn from(error: E) -> Self {
-        let source = error.into();
+impl<E: Into<BoxError> + 'static> From<E> for HandlerError {
+    fn from(mut error: E) -> Self {
+        let source = match (&mut error as &mut dyn Any).downcast_mut::<anyhow::Error>() {
+            // anyhow's own conversion hides the type of the outermost error, which is needed to classify it.
+            Some(error) => std::mem::replace(error, anyhow::Error::msg(""))
+                .reallocate_into_boxed_dyn_error_without_backtrace(),
+            None => error.into(),
+        };
         let marked = chain(&*source).find_map(|error| error.downcast_ref::<Marked>());
-        let kind = marked.map_or(Kind::Failed, |marked| marked.kind);
-        Self(Outer(Marked { source, kind }))
+        let action = marked.map_or(ErrorAction::Retry, |marked| marked.action);
+        Self(Outer(Marked { source, action }))
     }
 }
 

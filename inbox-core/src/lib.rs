@@ -23,6 +23,7 @@ mod error;
 mod executor;
 mod fault;
 mod handler;
+mod interop;
 mod message;
 mod outgoing;
 mod publish;
@@ -35,14 +36,16 @@ pub use broker::{
     SourceError,
 };
 pub use database::Database;
-pub use error::{BoxError, HandlerError};
+pub use error::{BoxError, ErrorAction, HandlerError};
 pub use handler::{
-    Attempt, Batch, BatchLimits, Batched, CallError, DecodeError, ExtractError, FromBatch,
-    FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec,
-    HandlerSteps, HandlerTx, IdempotencyKey, Incoming, IntoHandlerError, Isolation, Message,
-    Messages, Mode, OnDeadLetter, Requirements, RetryDelays, SameDatabase, SharedState,
-    SingleMessage, State, StateMap, StateRequirement, Steps, StepsTx,
+    Attempt, Batch, BatchLimits, Batched, CallError, DeadLetterHook, DecodeError, ExtractError,
+    FailedMessage, FromBatch, FromDelivery, Handled, Handler, HandlerCall, HandlerFn,
+    HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks,
+    IdempotencyKey, Incoming, IntoHandlerError, Isolation, Message, Messages, Middleware, Mode,
+    OnDeadLetter, Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State,
+    StateMap, StateRequirement, Steps, StepsTx,
 };
+pub use interop::SqlxTx;
 pub use message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, CreatedAt, Envelope, Headers, IdFrom,
     IdProblem, IdSource, InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId,

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
@@ -28,6 +29,9 @@ const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 
 const NO_CAUSE: &str = "a batch handler must name the message that caused it with `.caused_by(message.id())`, or \
     set its id with `.id(..)`, so that it keeps its id when messages are processed again in different batches";
+
+const NO_HEADERS: &str = "a batch handler must name the message that caused it with `.caused_by(message.id())`, so \
+    that it inherits the headers in `propagate_headers`";
 
 /// The outbox that a transaction publishes to, and the checks that apply to its messages.
 #[derive(Clone)]
@@ -119,6 +123,67 @@ impl fmt::Debug for Target {
     }
 }
 
+/// The outbox as one handler transaction uses it.
+pub(crate) struct HandlerOutbox {
+    pub(crate) target: Arc<Target>,
+    causes: Mutex<Causes>,
+    /// Whether the open transaction may have written to the outbox.
+    pub(crate) has_published: AtomicBool,
+}
+
+/// The running handler calls, by the address of their connection.
+///
+/// A handler can lend its connection to code that sees only sqlx's `Transaction`, which has no room for our data. The
+/// messages of such code must still get deterministic ids and go to the inbox's outbox.
+static RUNNING_CALLS: Mutex<Vec<(usize, Arc<HandlerOutbox>)>> = Mutex::new(Vec::new());
+
+impl HandlerOutbox {
+    pub(crate) fn new(target: Arc<Target>) -> Arc<Self> {
+        Arc::new(Self {
+            target,
+            causes: Mutex::default(),
+            has_published: false.into(),
+        })
+    }
+
+    /// Returns the outbox of the handler that is running on this connection, if there is one.
+    pub(crate) fn of(conn: &impl sqlx::Connection) -> Option<Arc<Self>> {
+        let calls = lock(&RUNNING_CALLS);
+        let (_, outbox) = calls.iter().find(|(at, _)| *at == address(conn))?;
+        Some(Arc::clone(outbox))
+    }
+
+    pub(crate) fn causes(&self) -> MutexGuard<'_, Causes> {
+        lock(&self.causes)
+    }
+}
+
+/// Marks a connection as a handler's until this is dropped. The connection must not move meanwhile.
+#[derive(Debug)]
+#[must_use]
+pub struct RunningCall(usize);
+
+impl RunningCall {
+    pub(crate) fn new(conn: &impl sqlx::Connection, outbox: Arc<HandlerOutbox>) -> Self {
+        lock(&RUNNING_CALLS).push((address(conn), outbox));
+        Self(address(conn))
+    }
+}
+
+impl Drop for RunningCall {
+    fn drop(&mut self) {
+        lock(&RUNNING_CALLS).retain(|(at, _)| *at != self.0);
+    }
+}
+
+fn address(conn: &impl sqlx::Connection) -> usize {
+    std::ptr::from_ref(conn).addr()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// The messages of the running handler call, and what each has published so far.
 #[derive(Default)]
 pub(crate) struct Causes {
@@ -174,6 +239,9 @@ impl Causes {
                 Some(id) => Err(format!(
                     "its cause {id:?} is not being handled; pass the id of one of the handler's messages to `caused_by`"
                 )),
+                None if self.messages.iter().any(|cause| !cause.headers.is_empty()) => {
+                    Err(NO_HEADERS.to_owned())
+                }
                 None if envelope.id.is_some() => Ok(None),
                 None => Err(NO_CAUSE.to_owned()),
             };
@@ -226,6 +294,8 @@ pub struct Cause {
     rerun: String,
     correlation_id: Option<String>,
     trace: [Option<String>; TRACE.len()],
+    /// The headers that the application propagates.
+    headers: Vec<(String, Vec<u8>)>,
 }
 
 impl Cause {
@@ -245,7 +315,16 @@ impl Cause {
             rerun: rerun.to_owned(),
             correlation_id: correlation_id.and_then(portable),
             trace: TRACE.map(|name| trace.get_str(name).and_then(portable)),
+            headers: Vec::new(),
         }
+    }
+
+    /// Passes the headers with these names on to published messages.
+    #[must_use]
+    pub fn propagating(mut self, names: &[String], headers: &Headers) -> Self {
+        let with_value = |name: &String| Some((name.clone(), headers.get(name)?.to_vec()));
+        self.headers.extend(names.iter().filter_map(with_value));
+        self
     }
 
     /// Fills in the values that the handler has not set.
@@ -266,6 +345,11 @@ impl Cause {
                 if let Some(value) = value {
                     headers.push(name, value);
                 }
+            }
+        }
+        for (name, value) in &self.headers {
+            if headers.get(name).is_none() {
+                headers.push(name, value.clone());
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +17,7 @@ use crate::broker::PublishError;
 use crate::database::Database;
 use crate::error::BoxError;
 use crate::message::{Envelope, MessageId};
-use crate::outgoing::{CREATED_AT, Sequence, Target, default_created_at, rfc_3339};
+use crate::outgoing::{CREATED_AT, HandlerOutbox, Sequence, Target, default_created_at, rfc_3339};
 use crate::tables::{TableKind, Tables};
 use crate::tx::Tx;
 
@@ -67,10 +68,10 @@ impl<Db: Database> Tx<Db> {
         destination: impl Into<String>,
         payload: impl Into<Bytes>,
     ) -> Publishing<'_, Db> {
-        let target = Arc::clone(&self.target);
+        let handler = Some(Arc::clone(&self.outbox));
         Publishing::new(
-            Writer::Handler(self),
-            target,
+            Writer::Tx(self),
+            handler,
             destination.into(),
             payload.into(),
         )
@@ -79,7 +80,8 @@ impl<Db: Database> Tx<Db> {
 
 /// An extension trait that lets any sqlx transaction publish through the outbox, like [`Tx::publish`] in a handler.
 ///
-/// The process does not need to run an inbox. See [`Publishing`] for options, errors and cancel safety.
+/// The process does not need to run an inbox. If the transaction is [borrowed from a handler](Tx::as_sqlx), its messages
+/// are treated like the handler's own. See [`Publishing`] for options, errors and cancel safety.
 ///
 /// # Examples
 ///
@@ -117,10 +119,10 @@ impl<Db: Database> Publish<Db> for Transaction<'_, Db> {
         destination: impl Into<String>,
         payload: impl Into<Bytes>,
     ) -> Publishing<'_, Db> {
-        let target = Arc::new(Target::new::<Db>(&Tables::default()));
+        let handler = HandlerOutbox::of(&**self);
         Publishing::new(
-            Writer::Application(&mut **self),
-            target,
+            Writer::Connection(&mut **self),
+            handler,
             destination.into(),
             payload.into(),
         )
@@ -170,6 +172,8 @@ impl<Db: Database> Publish<Db> for Transaction<'_, Db> {
 #[must_use = "nothing is published without `.await`"]
 pub struct Publishing<'t, Db: Database> {
     writer: Writer<'t, Db>,
+    /// `None` in the application's own transaction.
+    handler: Option<Arc<HandlerOutbox>>,
     target: Arc<Target>,
     destination: String,
     envelope: Envelope,
@@ -179,19 +183,24 @@ pub struct Publishing<'t, Db: Database> {
 }
 
 enum Writer<'t, Db: Database> {
-    Handler(&'t mut Tx<Db>),
-    Application(&'t mut Db::Connection),
+    Tx(&'t mut Tx<Db>),
+    Connection(&'t mut Db::Connection),
 }
 
 impl<'t, Db: Database> Publishing<'t, Db> {
     fn new(
         writer: Writer<'t, Db>,
-        target: Arc<Target>,
+        handler: Option<Arc<HandlerOutbox>>,
         destination: String,
         payload: Bytes,
     ) -> Self {
+        let target = match &handler {
+            Some(handler) => Arc::clone(&handler.target),
+            None => Arc::new(Target::new::<Db>(&Tables::default())),
+        };
         Self {
             writer,
+            handler,
             target,
             destination,
             envelope: Envelope::new(payload),
@@ -445,17 +454,17 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             destination: destination.clone(),
             reason,
         };
-        let sequence = match &self.writer {
-            Writer::Handler(tx) => tx
-                .causes
+        let sequence = match &self.handler {
+            Some(handler) => handler
+                .causes()
                 .apply(
-                    &tx.target.namespace,
+                    &handler.target.namespace,
                     self.cause.as_ref(),
                     destination,
                     envelope,
                 )
                 .map_err(invalid)?,
-            Writer::Application(_) => None,
+            None => None,
         };
         // `check` rejects a longer delay, which could overflow here.
         let due_at = SystemTime::now() + self.delay.min(MAX_DELAY);
@@ -471,27 +480,30 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     async fn write(mut self) -> sqlx::Result<MessageId> {
         let (message_id, sequence) = self.prepare().map_err(sqlx::Error::Encode)?;
         let (target, destination) = (&*self.target, &*self.destination);
+        if let Some(handler) = &self.handler {
+            handler.has_published.store(true, Relaxed);
+        }
         match self.writer {
-            Writer::Handler(tx) => {
+            Writer::Tx(tx) => {
                 if let Some(fault) = tx.due_fault() {
                     return Err(tx.inject(&fault, &format!("publish({destination:?}, ..)")));
                 }
-                tx.has_published = true;
                 let (conn, last_error, _) = tx.start_statement();
                 let inserted = target
                     .insert::<Db>(conn, destination, &self.envelope, self.delay)
                     .await;
                 inserted.inspect_err(|error| last_error.note::<Db>(error))?;
-                if let Some(sequence) = sequence {
-                    tx.causes.advance(sequence);
-                }
             }
-            Writer::Application(conn) => {
+            Writer::Connection(conn) => {
                 target
                     .insert::<Db>(conn, destination, &self.envelope, self.delay)
                     .await?;
-                with_signal(&target.name, |written| written.send_replace(()));
             }
+        }
+        match (self.handler, sequence) {
+            (Some(handler), Some(sequence)) => handler.causes().advance(sequence),
+            (Some(_), None) => {}
+            (None, _) => with_signal(&target.name, |written| written.send_replace(())),
         }
         Ok(message_id)
     }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::future::{Ready, ready};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
@@ -13,17 +14,18 @@ use crate::database::Database;
 use crate::database::errors::ErrorClass;
 use crate::fault::StatementFault;
 use crate::message::ConsumerName;
-use crate::outgoing::{Cause, Causes, Target};
+use crate::outgoing::{Cause, HandlerOutbox, RunningCall, Target};
 use crate::tables::Tables;
 
 /// The transaction in which a handler runs. It already contains the claim of the message.
 ///
-/// `&mut Tx<Db>` is an sqlx executor, so pass `&mut *tx` to any query. `Tx` also dereferences to the connection.
+/// `&mut Tx<Db>` is an sqlx executor, so pass `&mut *tx` to any query. It also implements `Acquire`, and dereferences
+/// to the connection. For a function that takes sqlx's `Transaction`, use [`as_sqlx`](Self::as_sqlx).
 ///
 /// A handler cannot commit the transaction. The inbox commits when the handler returns `Ok`, and rolls back when it
 /// returns `Err`, panics or times out.
 ///
-/// In a unit test, create a transaction with [`Tx::begin`].
+/// In a unit test, create a transaction with [`Tx::for_test`].
 ///
 /// # Examples
 ///
@@ -41,10 +43,7 @@ pub struct Tx<Db: Database> {
     conn: PoolConnection<Db>,
     last_error: LastError,
     on_drop: OnDrop,
-    pub(crate) target: Arc<Target>,
-    pub(crate) causes: Causes,
-    /// Whether the open transaction may have written to the outbox.
-    pub(crate) has_published: bool,
+    pub(crate) outbox: Arc<HandlerOutbox>,
     /// Set only in tests.
     fault: Option<Arc<StatementFault>>,
 }
@@ -79,11 +78,11 @@ impl<Db: Database> Tx<Db> {
     /// # use inbox_core::Tx;
     /// # async fn charge(_: i64, _: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> { Ok(()) }
     /// # async fn example(pool: sqlx::PgPool, order: i64) -> sqlx::Result<()> {
-    /// let mut tx = Tx::begin(&pool).await?;
+    /// let mut tx = Tx::for_test(&pool).await?;
     /// charge(order, &mut tx).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn begin(pool: &Pool<Db>) -> Result<Self, sqlx::Error> {
+    pub async fn for_test(pool: &Pool<Db>) -> Result<Self, sqlx::Error> {
         let target = Arc::new(Target::new::<Db>(&Tables::default()));
         // Until BEGIN returns, the driver does not know that it has a transaction to roll back.
         let mut tx = Self::new(pool.acquire().await?, OnDrop::Close, target);
@@ -117,8 +116,9 @@ impl<Db: Database> Tx<Db> {
     /// ```
     pub async fn savepoint(&mut self) -> Result<Savepoint<'_, Db>, sqlx::Error> {
         Db::TransactionManager::begin(&mut self.conn, None).await?;
+        let published = self.outbox.causes().mark();
         Ok(Savepoint {
-            published: self.causes.mark(),
+            published,
             tx: self,
             open: true,
         })
@@ -147,9 +147,7 @@ impl<Db: Database> Tx<Db> {
             conn,
             last_error: LastError::default(),
             on_drop,
-            target,
-            causes: Causes::default(),
-            has_published: false,
+            outbox: HandlerOutbox::new(target),
             fault: None,
         }
     }
@@ -274,25 +272,30 @@ impl<Db: Database> WorkerTx<Db> {
         is_batch: bool,
         causes: impl Iterator<Item = Cause>,
     ) {
-        self.0.causes.reset(consumer, is_batch, causes);
+        self.0.outbox.causes().reset(consumer, is_batch, causes);
     }
 
     /// Returns `true` if the open transaction may have written to the outbox.
     #[must_use]
-    pub const fn has_published(&self) -> bool {
-        self.0.has_published
+    pub fn has_published(&self) -> bool {
+        self.0.outbox.has_published.load(Relaxed)
+    }
+
+    /// Makes sqlx transactions on this connection publish like the handler, until the result is dropped.
+    pub fn start_call(&self) -> RunningCall {
+        RunningCall::new(&*self.0.conn, Arc::clone(&self.0.outbox))
     }
 
     /// Clears what was recorded about the previous transaction.
     pub fn forget_transaction(&mut self) {
         self.0.last_error = LastError::default();
-        self.0.has_published = false;
+        self.0.outbox.has_published.store(false, Relaxed);
     }
 }
 
 /// The error of the last statement that used [`Tx`] as its executor.
 ///
-/// Wrappers such as `anyhow::Error` can hide a database error from the source chain. This copy lets the inbox
+/// A wrapper can hide a database error from the source chain. This copy lets the inbox
 /// classify the failure anyway.
 #[derive(Debug, Default)]
 pub(crate) struct LastError {
@@ -357,7 +360,7 @@ impl<Db: Database> Savepoint<'_, Db> {
     /// This method is not cancel safe. See [`Tx::savepoint`].
     pub async fn rollback(mut self) -> Result<(), sqlx::Error> {
         Db::TransactionManager::rollback(&mut self.tx.conn).await?;
-        self.tx.causes.rewind(self.published);
+        self.tx.outbox.causes().rewind(self.published);
         self.open = false;
         Ok(())
     }
@@ -367,7 +370,7 @@ impl<Db: Database> Drop for Savepoint<'_, Db> {
     fn drop(&mut self) {
         if self.open {
             Db::TransactionManager::start_rollback(&mut self.tx.conn);
-            self.tx.causes.rewind(self.published);
+            self.tx.outbox.causes().rewind(self.published);
         }
     }
 }

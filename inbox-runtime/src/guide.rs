@@ -50,6 +50,10 @@ pub mod webhooks {}
 pub mod failures {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/middleware.md")]
+pub mod middleware {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/throughput.md")]
 pub mod throughput {}
 

@@ -160,8 +160,9 @@ pub use signal::shutdown_signal;
 pub use inbox_core::__private;
 #[doc(inline)]
 pub use inbox_core::{
-    Attempt, Batch, BoxError, Envelope, HandlerError, Headers, IdempotencyKey, InvalidTableNames,
-    MessageId, Publish, Response, State, Steps, TableKind, Tables, Tx,
+    Attempt, Batch, BoxError, Envelope, ErrorAction, FailedMessage, Handled, HandlerCall,
+    HandlerError, Headers, IdempotencyKey, InvalidTableNames, MessageId, Publish, Response, State,
+    Steps, TableKind, Tables, Tx,
 };
 
 /// Traits and types for writing a broker adapter.
@@ -183,13 +184,13 @@ pub mod adapter {
 pub mod handler {
     #[doc(inline)]
     pub use inbox_core::{
-        BatchLimits, Batched, CallError, ConsumerName, CreatedAt, Database, DecodeError,
-        ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn,
-        HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, IdFrom, IdProblem, Incoming,
-        IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId, InvalidTime,
-        Isolation, Message, Messages, Mode, NotBefore, OnDeadLetter, OrderBy, Requirements,
-        RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage, StateMap,
-        StateRequirement, StepsTx, UnreadablePayload,
+        BatchLimits, Batched, CallError, ConsumerName, CreatedAt, Database, DeadLetterHook,
+        DecodeError, ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture,
+        HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks, IdFrom, IdProblem,
+        Incoming, IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId,
+        InvalidTime, Isolation, Message, Messages, Middleware, Mode, NotBefore, OnDeadLetter,
+        OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage,
+        SqlxTx, StateMap, StateRequirement, StepsTx, UnreadablePayload,
     };
 }
 

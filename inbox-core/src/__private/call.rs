@@ -87,7 +87,7 @@ fn single<'a, 'm>(incoming: &'a [Incoming<'m>]) -> Result<&'a Incoming<'m>, Call
         [one] => Ok(one),
         other => {
             let count = other.len();
-            Err(ExtractError::new(format!(
+            Err(ExtractError::misconfigured(format!(
                 "a handler without `batch` was given {count} messages"
             ))
             .into())

@@ -18,8 +18,10 @@ pub use crate::database::errors::{self, ErrorClass};
 pub use crate::database::outbox::{channel, storable_key};
 pub use crate::error::{chain, with_causes};
 pub use crate::fault::StatementFault;
-pub use crate::handler::{StepRequest, StepResult, lend_tx, worker_steps};
+pub use crate::handler::{
+    StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
+};
 pub use crate::message::broker_side_time;
-pub use crate::outgoing::{Cause, Target};
+pub use crate::outgoing::{Cause, RunningCall, Target};
 pub use crate::publish::application_writes;
 pub use crate::tx::WorkerTx;

@@ -9,8 +9,11 @@ mod postgres;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 
+use std::error::Error;
+
 use errors::ErrorClass;
 use outbox::OutboxRow;
+use sqlx::error::DatabaseError;
 
 use crate::tables::{TableKind, Tables};
 
@@ -40,6 +43,18 @@ pub trait Database: sqlx::Database + Backend {}
 pub trait Backend: sqlx::Database {
     /// Classifies an error by its code.
     fn classify(error: &sqlx::Error) -> ErrorClass;
+
+    /// Classifies the error inside [`sqlx::Error::Database`].
+    fn classify_code(error: &dyn DatabaseError) -> ErrorClass;
+
+    /// Classifies an error of a source chain, if it comes from the database or its driver.
+    fn classify_source(error: &(dyn Error + 'static)) -> Option<ErrorClass> {
+        // `#[error(transparent)]` leaves the `sqlx::Error` out of the chain, but not its source.
+        match error.downcast_ref::<Box<dyn DatabaseError>>() {
+            Some(error) => Some(Self::classify_code(&**error)),
+            None => errors::sqlx_error(error).map(Self::classify),
+        }
+    }
 
     /// Returns `true` if an insert failed because of its values or the state of its transaction, not its table.
     fn is_callers_fault(error: &sqlx::Error) -> bool;

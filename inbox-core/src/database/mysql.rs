@@ -13,6 +13,10 @@ impl Backend for MySql {
         errors::mysql::classify(error)
     }
 
+    fn classify_code(error: &dyn sqlx::error::DatabaseError) -> ErrorClass {
+        errors::mysql::classify_code(error)
+    }
+
     fn is_callers_fault(error: &sqlx::Error) -> bool {
         errors::mysql::is_callers_fault(error)
     }

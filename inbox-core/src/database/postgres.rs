@@ -13,6 +13,10 @@ impl Backend for Postgres {
         errors::postgres::classify(error)
     }
 
+    fn classify_code(error: &dyn sqlx::error::DatabaseError) -> ErrorClass {
+        errors::postgres::classify_code(error)
+    }
+
     fn is_callers_fault(error: &sqlx::Error) -> bool {
         errors::postgres::is_callers_fault(error)
     }

@@ -13,6 +13,10 @@ impl Backend for Sqlite {
         errors::sqlite::classify(error)
     }
 
+    fn classify_code(error: &dyn sqlx::error::DatabaseError) -> ErrorClass {
+        errors::sqlite::classify_code(error)
+    }
+
     fn is_callers_fault(error: &sqlx::Error) -> bool {
         errors::sqlite::is_callers_fault(error)
     }

@@ -225,7 +225,7 @@ pub trait FromBatch: Sized {
     ///
     /// # Errors
     ///
-    /// Return an error only if the configuration is wrong. The messages are retried without counting an attempt.
+    /// See [`FromDelivery::from_delivery`]. The batch is split until the error applies to a single message.
     fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError>;
 }
 
@@ -237,7 +237,7 @@ impl<T: SharedState> FromBatch for State<T> {
     fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError> {
         match incoming.first() {
             Some(first) => Self::from_delivery(first),
-            None => Err(ExtractError::new("the batch is empty")),
+            None => Err(ExtractError::misconfigured("the batch is empty")),
         }
     }
 }

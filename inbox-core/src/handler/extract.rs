@@ -22,7 +22,8 @@ use crate::message::{Envelope, Headers, MessageId};
 /// impl FromDelivery for Tenant {
 ///     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {
 ///         let tenant = incoming.envelope().headers.get_str("x-tenant");
-///         Ok(Tenant(tenant.unwrap_or("default").to_owned()))
+///         let tenant = tenant.ok_or_else(|| ExtractError::reject("the header `x-tenant` is missing"))?;
+///         Ok(Tenant(tenant.to_owned()))
 ///     }
 /// }
 /// ```
@@ -42,8 +43,8 @@ pub trait FromDelivery: Sized {
     ///
     /// # Errors
     ///
-    /// Return an error only if the configuration is wrong. The message is retried without counting an attempt, and is
-    /// never dead-lettered for this error.
+    /// Return [`ExtractError::reject`] if the message is invalid, and [`ExtractError::misconfigured`] if no message
+    /// could succeed.
     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError>;
 }
 
@@ -82,7 +83,7 @@ impl<T: SharedState> FromDelivery for State<T> {
             .cloned()
             .map(Self)
             .ok_or_else(|| {
-                ExtractError::new(format!(
+                ExtractError::misconfigured(format!(
                     "no state of type `{}`; add `.state(value)` to the builder",
                     type_name::<T>()
                 ))

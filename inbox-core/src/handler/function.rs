@@ -3,10 +3,14 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
 
+use super::hooks::{DeadLetterHook, Hooks};
 use super::incoming::Incoming;
+use super::middleware::Middleware;
 use super::outcome::{CallError, ExtractError};
-use super::spec::HandlerSpec;
+use super::spec::{HandlerSpec, RetryDelays};
 use super::state::Requirements;
 use super::steps::Steps;
 use crate::database::Database;
@@ -36,6 +40,11 @@ pub trait Handler: Send + Sync + 'static {
     /// Declares the state that the handler needs, so that `build()` can check for it. Called once, at startup.
     fn requirements(&self, requirements: &mut Requirements);
 
+    /// Returns the handler's own middleware and dead-letter hook. Called once, at startup.
+    ///
+    /// Return `Hooks::default()` if there are none. A handler that wraps another must return that one's.
+    fn hooks(&self) -> Hooks<Self::Db>;
+
     /// Decodes the messages, runs the extractors and calls the handler in the open transaction.
     ///
     /// `incoming` has exactly one element unless this is a batch handler.
@@ -58,7 +67,9 @@ pub trait Handler: Send + Sync + 'static {
 
 /// Returns a future that fails with a configuration error.
 pub(super) fn failed_call(why: &'static str) -> HandlerFuture<'static> {
-    Box::pin(std::future::ready(Err(ExtractError::new(why).into())))
+    Box::pin(std::future::ready(Err(
+        ExtractError::misconfigured(why).into()
+    )))
 }
 
 /// A handler function and its options, as returned by `name::handler()`.
@@ -93,6 +104,74 @@ pub struct HandlerFn<Db: Database> {
     spec: HandlerSpec,
     requirements: &'static [fn(&mut Requirements)],
     call: Call<Db>,
+    hooks: Hooks<Db>,
+}
+
+impl<Db: Database> HandlerFn<Db> {
+    /// Adds [`Middleware`] for this handler only. It runs inside the builder's middleware and any added before it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # fn example<Db: Database>(handler: HandlerFn<Db>, audit: impl Middleware<Db>) {
+    /// let handler = handler.middleware(audit);
+    /// # }
+    /// ```
+    pub fn middleware(mut self, middleware: impl Middleware<Db>) -> Self {
+        self.hooks.middleware.push(Arc::new(middleware));
+        self
+    }
+
+    /// Sets the [`DeadLetterHook`], which commits with the dead letter of a rejected or exhausted message.
+    ///
+    /// Every delivery for this consumer then checks for an open dead letter, which adds a statement to its claim.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # fn example<Db: Database>(handler: HandlerFn<Db>, mark_failed: impl DeadLetterHook<Db>) {
+    /// let handler = handler.dead_letter_hook(mark_failed);
+    /// # }
+    /// ```
+    pub fn dead_letter_hook(mut self, hook: impl DeadLetterHook<Db>) -> Self {
+        self.hooks.dead_letter = Some(Arc::new(hook));
+        self
+    }
+
+    /// Overrides the attribute's `timeout`, which limits how long one call may take.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # use std::time::Duration;
+    /// # fn example<Db: Database>(handler: HandlerFn<Db>) {
+    /// let handler = handler
+    ///     .timeout(Duration::from_secs(5))
+    ///     .max_attempts(20)
+    ///     .retry(RetryDelays::new().max_delay(Duration::from_secs(600)));
+    /// # }
+    /// ```
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.spec.timeout = timeout;
+        self
+    }
+
+    /// Overrides the attribute's `max_attempts`. See [`timeout`](Self::timeout) for an example.
+    pub const fn max_attempts(mut self, attempts: u32) -> Self {
+        self.spec.max_attempts = Some(attempts);
+        self
+    }
+
+    /// Overrides the attribute's `retry` with the delays that are set. See [`timeout`](Self::timeout) for an example.
+    pub fn retry(mut self, delays: RetryDelays) -> Self {
+        let own = &mut self.spec.retry;
+        own.first = delays.first.or(own.first);
+        own.max_delay = delays.max_delay.or(own.max_delay);
+        self
+    }
 }
 
 enum Call<Db: Database> {
@@ -118,6 +197,10 @@ impl<Db: Database> Handler for HandlerFn<Db> {
         for ask in self.requirements {
             ask(requirements);
         }
+    }
+
+    fn hooks(&self) -> Hooks<Db> {
+        self.hooks.clone()
     }
 
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
@@ -186,6 +269,7 @@ impl<Db: Database> HandlerTx for Tx<Db> {
             spec,
             requirements,
             call: Call::InTx(call),
+            hooks: Hooks::default(),
         }
     }
 }
@@ -224,6 +308,7 @@ impl<Db: Database> HandlerSteps for Steps<Db> {
             spec,
             requirements,
             call: Call::WithSteps(call),
+            hooks: Hooks::default(),
         }
     }
 }

@@ -32,15 +32,39 @@ impl DecodeError {
     }
 }
 
-/// The error returned when an extractor fails. It indicates a configuration problem, not a bad message.
+/// The error returned when an extractor fails, which blames either the message or the configuration.
+///
+/// See [`FromDelivery`](crate::FromDelivery) for an example.
 #[derive(Debug, thiserror::Error)]
-#[error("a handler argument cannot be provided: {0}")]
-pub struct ExtractError(#[source] BoxError);
+#[error("a handler argument cannot be provided: {source}")]
+pub struct ExtractError {
+    source: BoxError,
+    is_rejected: bool,
+}
 
 impl ExtractError {
-    /// Wraps an error or an error message.
-    pub fn new(source: impl Into<BoxError>) -> Self {
-        Self(source.into())
+    /// Creates an error that dead-letters the message, for example because it lacks a required header.
+    pub fn reject(source: impl Into<BoxError>) -> Self {
+        Self {
+            source: source.into(),
+            is_rejected: true,
+        }
+    }
+
+    /// Creates an error for a problem that affects every message, such as missing state.
+    ///
+    /// It raises an alert. The message stays unacknowledged, and is retried without counting an attempt.
+    pub fn misconfigured(source: impl Into<BoxError>) -> Self {
+        Self {
+            source: source.into(),
+            is_rejected: false,
+        }
+    }
+
+    /// Returns `true` if this error [rejects](Self::reject) the message.
+    #[must_use]
+    pub const fn is_rejected(&self) -> bool {
+        self.is_rejected
     }
 }
 
@@ -54,7 +78,7 @@ pub enum CallError {
     /// The messages at these positions of a batch cannot be decoded. The batch is retried without them.
     #[error("some messages of the batch cannot be decoded")]
     DecodeBatch(Vec<usize>),
-    /// An extractor failed because of the configuration. The message is retried, and never dead-lettered for this.
+    /// An extractor rejected the message, or found a problem in the configuration.
     #[error(transparent)]
     Extract(#[from] ExtractError),
     /// The handler returned an error. The message is retried until it runs out of attempts, and then dead-lettered.

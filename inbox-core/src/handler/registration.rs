@@ -1,6 +1,7 @@
 //! The bounds of `register`, which give clear compile errors for anything but a handler on the right database.
 
 use super::function::{Handler, HandlerFuture, failed_call};
+use super::hooks::Hooks;
 use super::incoming::Incoming;
 use super::spec::HandlerSpec;
 use super::state::Requirements;
@@ -20,6 +21,9 @@ pub trait HandlerOn<Db: Database>: Send + Sync + 'static {
 
     /// Calls [`Handler::requirements`].
     fn requirements(&self, requirements: &mut Requirements);
+
+    /// Calls [`Handler::hooks`].
+    fn hooks(&self) -> Hooks<Db>;
 
     /// Calls [`Handler::call`] with the inbox's transaction.
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a>;
@@ -46,6 +50,10 @@ where
         Handler::requirements(self, requirements);
     }
 
+    fn hooks(&self) -> Hooks<Db> {
+        H::Db::same_hooks(Handler::hooks(self))
+    }
+
     fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
         Handler::call(self, incoming, H::Db::same(tx))
     }
@@ -63,7 +71,20 @@ where
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rejected(());
 
+/// Mirrors the methods of [`HandlerFn`](super::function::HandlerFn).
+macro_rules! ignored_options {
+    ($($name:ident),*) => {$(
+        /// Does nothing.
+        #[must_use]
+        pub fn $name<T>(self, _: T) -> Self {
+            self
+        }
+    )*};
+}
+
 impl Rejected {
+    ignored_options!(middleware, dead_letter_hook, timeout, max_attempts, retry);
+
     /// Creates the placeholder.
     #[must_use]
     pub const fn new() -> Self {
@@ -78,6 +99,10 @@ impl<Db: Database> HandlerOn<Db> for Rejected {
     }
 
     fn requirements(&self, _requirements: &mut Requirements) {}
+
+    fn hooks(&self) -> Hooks<Db> {
+        Hooks::default()
+    }
 
     fn call<'a>(&'a self, _incoming: &'a [Incoming<'_>], _tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
         failed_call("the handler did not compile")
@@ -104,6 +129,9 @@ pub trait SameDatabase<Db: Database>: Database {
 
     /// Returns the inbox's steps as the handler's steps type.
     fn same_steps(steps: Steps<Db>) -> Steps<Self>;
+
+    /// Returns the handler's hooks as the inbox's hooks type.
+    fn same_hooks(hooks: Hooks<Self>) -> Hooks<Db>;
 }
 
 impl<Db: Database> SameDatabase<Db> for Db {
@@ -113,5 +141,9 @@ impl<Db: Database> SameDatabase<Db> for Db {
 
     fn same_steps(steps: Steps<Db>) -> Steps<Self> {
         steps
+    }
+
+    fn same_hooks(hooks: Hooks<Self>) -> Hooks<Db> {
+        hooks
     }
 }

@@ -214,7 +214,7 @@ impl<Db: Database> Steps<Db> {
     /// # use inbox_core::{Steps, Tx};
     /// # async fn charge(_: (), _: Steps<sqlx::Postgres>) {}
     /// # async fn example(pool: sqlx::PgPool, order: ()) -> Result<(), sqlx::Error> {
-    /// let (steps, afterwards) = Steps::for_test(Tx::begin(&pool).await?);
+    /// let (steps, afterwards) = Steps::for_test(Tx::for_test(&pool).await?);
     /// charge(order, steps).await;
     /// let mut tx = afterwards.await;
     /// let charges: i64 = sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&mut *tx).await?;

@@ -21,6 +21,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
+-- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -40,6 +41,7 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     last_failed_at  DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     replayed_at     DATETIME(6),
     replays         INT NOT NULL DEFAULT 0,
+    hook_ran_at     DATETIME(6),
     created_at      DATETIME(6),
     rerun           TEXT,
     replayed_by     TEXT,

@@ -39,6 +39,7 @@ CREATE TABLE inbox_partitioned_claims (
 -- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
+-- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE inbox_dead_letters (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -58,6 +59,7 @@ CREATE TABLE inbox_dead_letters (
     last_failed_at  timestamptz NOT NULL DEFAULT statement_timestamp(),
     replayed_at     timestamptz,
     replays         integer NOT NULL DEFAULT 0,
+    hook_ran_at     timestamptz,
     created_at      timestamptz,
     rerun           text,
     replayed_by     text

@@ -54,9 +54,14 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let backlog = backlog(&config, Owners::union(owners.values()));
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
+    let hooked = config
+        .handlers
+        .iter()
+        .filter(|it| it.hooks.dead_letter.is_some());
+    let hooked = Vec::from_iter(hooked.map(|it| it.spec.consumer));
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let handlers =
-        candidates.map(|candidate| register(&config, &session_config, &consumers, candidate));
+    let handlers = candidates
+        .map(|candidate| register(&config, &session_config, &consumers, &hooked, candidate));
     let unrouted = Arc::new(Counters::new(""));
     let any_source = Route {
         source: String::new(),
@@ -118,6 +123,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         settings: config.settings,
         concurrency,
         state: config.state,
+        classifiers: config.classifiers,
+        propagated_headers: config.propagated_headers,
         varying_sources: receivers
             .iter()
             .filter(|receiver| receiver.route.capabilities.retries_vary)
@@ -255,10 +262,12 @@ fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue
     queue
 }
 
+/// `hooked` lists the consumers that have a dead-letter hook.
 fn register<Db: InboxDatabase>(
     config: &Config<Db>,
     session_config: &SessionConfig<Db>,
     consumers: &[&str],
+    hooked: &[&str],
     candidate: Candidate<Db>,
 ) -> Option<Arc<Subscriber<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
@@ -269,10 +278,16 @@ fn register<Db: InboxDatabase>(
             idle_limit: spec.timeout.saturating_add(IDLE_MARGIN),
         })
     };
+    let mut hooks = candidate.hooks;
+    hooks
+        .middleware
+        .splice(..0, config.middleware.iter().cloned());
     let handler = Arc::new(Registered {
         consumer: ConsumerName::new(spec.consumer).ok()?,
         spec,
         function: candidate.handler,
+        hooks,
+        always_reads_history: spec.has_steps || hooked.contains(&spec.consumer),
         begin: begin(settings.claim_timeout),
         begin_impatient: begin(settings.claim_timeout.min(IMPATIENT_CLAIM_TIMEOUT)),
         retry: settings.retry.of_handler(spec.retry),

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{HandlerOn, Publisher, Requirements, SharedState, Source, Tables};
+use inbox_core::{
+    ErrorAction, HandlerOn, Middleware, Publisher, Requirements, SharedState, Source, Tables,
+};
 use sqlx::Pool;
 
 use super::build::{BuildError, build};
@@ -168,8 +170,87 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self.config.handlers.push(Candidate {
             spec: handler.spec(),
             requirements,
+            hooks: handler.hooks(),
             handler: Box::new(handler),
         });
+        self
+    }
+
+    /// Adds [middleware](crate::guide::middleware), which runs around every handler, inside its transaction.
+    ///
+    /// The middleware that is added first is the outermost. It also applies to handlers that were registered earlier.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{Handled, HandlerCall, HandlerError, InboxBuilder};
+    /// # use sqlx::Postgres;
+    /// async fn as_app(mut call: HandlerCall<'_, Postgres>) -> Result<Handled<'_, Postgres>, HandlerError> {
+    ///     sqlx::query("SET LOCAL ROLE app").execute(call.tx()).await?;
+    ///     call.run().await
+    /// }
+    ///
+    /// # fn example(builder: InboxBuilder<Postgres>) {
+    /// let builder = builder.middleware(as_app);
+    /// # }
+    /// ```
+    pub fn middleware(mut self, middleware: impl Middleware<Db>) -> Self {
+        self.config.middleware.push(Arc::new(middleware));
+        self
+    }
+
+    /// Sets how the inbox treats errors of the type `E` from handlers and middleware. By default, they are retried.
+    ///
+    /// Call it once for each error type. The outermost error in the `source()` chain that has a classifier decides. An
+    /// explicit choice such as [`HandlerError::reject`](crate::HandlerError::reject) takes precedence, and so does a
+    /// database outage or conflict.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{ErrorAction, InboxBuilder};
+    /// #[derive(Debug, thiserror::Error)]
+    /// enum OrderError {
+    ///     #[error("the account is closed")]
+    ///     Closed,
+    ///     #[error(transparent)]
+    ///     Database(#[from] sqlx::Error),
+    /// }
+    ///
+    /// # fn example(builder: InboxBuilder<sqlx::Postgres>) {
+    /// let builder = builder.classify(|error: &OrderError| match error {
+    ///     OrderError::Closed => ErrorAction::Reject,
+    ///     OrderError::Database(_) => ErrorAction::Retry,
+    /// });
+    /// # }
+    /// ```
+    pub fn classify<E: std::error::Error + 'static>(
+        mut self,
+        classifier: impl Fn(&E) -> ErrorAction + Send + Sync + 'static,
+    ) -> Self {
+        self.config.classifiers.add(classifier);
+        self
+    }
+
+    /// Copies these headers from the message being handled to every message that its handler publishes.
+    ///
+    /// Names are case-insensitive. A header that the handler sets is kept. A batch handler must name the cause of each
+    /// message with `caused_by`. The correlation id and the trace context are always propagated.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: inbox_runtime::InboxBuilder<sqlx::Postgres>) {
+    /// let builder = builder.propagate_headers(["x-tenant", "x-user"]);
+    /// # }
+    /// ```
+    pub fn propagate_headers<S: Into<String>>(
+        mut self,
+        names: impl IntoIterator<Item = S>,
+    ) -> Self {
+        self.config
+            .propagated_headers
+            .extend(names.into_iter().map(Into::into));
         self
     }
 

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::__private::StatementFault;
-use inbox_core::{HandlerOn, HandlerSpec, Peer, Publisher, Requirements, Source, StateMap, Tables};
+use inbox_core::{
+    HandlerOn, HandlerSpec, Hooks, Middleware, Peer, Publisher, Requirements, Source, StateMap,
+    Tables,
+};
 use sqlx::Pool;
 
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
-use crate::process::SharingLimits;
+use crate::process::{Classifiers, SharingLimits};
 use crate::settings::{Durability, Settings};
 
 const DEFAULT_MESSAGES_PER_TRANSACTION: usize = 16;
@@ -25,6 +28,9 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) id_scopes: Vec<(String, String)>,
     pub(super) shared_id_spaces: Vec<BTreeSet<String>>,
     pub(super) handlers: Vec<Candidate<Db>>,
+    pub(super) middleware: Vec<Arc<dyn Middleware<Db>>>,
+    pub(super) classifiers: Classifiers,
+    pub(super) propagated_headers: Vec<String>,
     /// The checks reject more than one.
     pub(super) publishers: Vec<Arc<dyn Publisher>>,
     /// The broker that the outbox must belong to. `None` if no relay will run.
@@ -52,6 +58,7 @@ pub(super) struct Candidate<Db: InboxDatabase> {
     pub(super) spec: HandlerSpec,
     pub(super) requirements: Requirements,
     pub(super) handler: Box<dyn HandlerOn<Db>>,
+    pub(super) hooks: Hooks<Db>,
 }
 
 impl<Db: InboxDatabase> Config<Db> {
@@ -64,6 +71,9 @@ impl<Db: InboxDatabase> Config<Db> {
             id_scopes: Vec::new(),
             shared_id_spaces: Vec::new(),
             handlers: Vec::new(),
+            middleware: Vec::new(),
+            classifiers: Classifiers::default(),
+            propagated_headers: Vec::new(),
             publishers: Vec::new(),
             broker_name: None,
             state: StateMap::new(),

@@ -71,6 +71,24 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         Ok(())
     }
 
+    /// Records that the dead-letter hook runs in this transaction, which has claimed the message and stored `letter`.
+    /// Returns `false` if the hook has already committed for this message.
+    pub(crate) async fn mark_hook(
+        self,
+        key: ClaimKey<'_>,
+        letter: &DeadLetter<'_>,
+    ) -> sqlx::Result<bool> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let select = format!("SELECT id FROM {table} WHERE {BY_KEY} AND hook_ran_at IS NOT NULL");
+        if key.query::<Db>(select).optional(self.conn).await?.is_some() {
+            return Ok(false);
+        }
+        let update = Query::<Db>::new(format!(
+            "UPDATE {table} SET hook_ran_at = {now} WHERE entry_key = $1"
+        ));
+        check_written(update.bytes(&letter.entry_key()).execute(self.conn).await?).and(Ok(true))
+    }
+
     /// Counts the entries that match a filter, up to its limit.
     pub(crate) async fn count(self, filter: &Filter) -> sqlx::Result<u64> {
         let limit = filter.limit.map_or(i64::MAX.unsigned_abs(), u64::from);

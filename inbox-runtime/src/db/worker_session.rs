@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use inbox_core::__private::{Cause, ErrorClass, StatementFault, Target, WorkerTx, chain};
+use inbox_core::__private::{
+    Cause, ErrorClass, RunningCall, StatementFault, Target, WorkerTx, chain,
+};
 use inbox_core::{ConsumerName, HandlerError, Publisher, Response, Tx};
 use sqlx::Pool;
 
@@ -259,6 +261,11 @@ impl<Db: InboxDatabase> Session<Db> {
         self.tx.for_handler()
     }
 
+    /// Marks the connection as a handler's. The session must not move until the result is dropped.
+    pub(crate) fn start_call(&self) -> RunningCall {
+        self.tx.start_call()
+    }
+
     /// Sets the messages of the next handler call, from which published messages get their ids and metadata.
     pub(crate) fn set_causes(
         &mut self,
@@ -270,7 +277,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Returns `true` if the open transaction may have written to the outbox.
-    pub(crate) const fn has_published(&self) -> bool {
+    pub(crate) fn has_published(&self) -> bool {
         self.tx.has_published()
     }
 
@@ -359,8 +366,8 @@ impl<Db: InboxDatabase> Session<Db> {
     /// then the last statement error in [`Tx`]. `returned` is `None` if the handler panicked.
     pub(crate) fn error_class(&self, returned: Option<&HandlerError>) -> Option<ErrorClass> {
         let errors = || returned.into_iter().flat_map(|error| chain(error.inner()));
-        if let Some(error) = errors().find_map(|error| error.downcast_ref()) {
-            return Some(Db::classify(error));
+        if let Some(class) = errors().find_map(Db::classify_source) {
+            return Some(class);
         }
         let (class, text) = self.tx.last_error()?;
         // A handler may catch a constraint violation and continue, so it is the cause only if the error quotes it.

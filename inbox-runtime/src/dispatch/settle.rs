@@ -136,7 +136,9 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 !is_requested && delay > MAX_DELAY_AT_SOURCE.max(in_memory),
             ),
             // A broker may count a delayed message against its limit of unacknowledged ones.
-            Retry::Postponed { delay, fault } => (delay, fault == Fault::Connection),
+            Retry::Postponed { delay, fault } => {
+                (delay, matches!(fault, Fault::Connection | Fault::NotReady))
+            }
             Retry::ProbeFailed { retry_after } => (job.probe_delay(retry_after), true),
             _ => return None,
         };

@@ -5,11 +5,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{CallError, Response};
+use inbox_core::__private::chain;
+use inbox_core::{CallError, ErrorAction, Response};
 
 use super::context::Context;
 use super::failure::{Failure, FailureKind};
-use crate::db::{FailureText, InboxDatabase, Session};
+use crate::db::{InboxDatabase, Session};
 
 pub(super) type Returned = Result<Option<Response>, CallError>;
 
@@ -23,7 +24,6 @@ pub(super) enum Interrupted {
 /// The reason why a call did not succeed.
 pub(super) enum Unhandled {
     Failed(Failure),
-    Undecodable(FailureText),
     /// The messages of a batch at these positions cannot be decoded.
     SomeUndecodable(Vec<usize>),
     TimedOut,
@@ -57,6 +57,7 @@ pub(super) async fn supervise<Db: InboxDatabase, T>(
 
 /// Classifies the result of a call. Also catches panics in the `Display` of the handler's error.
 pub(super) fn interpret<Db: InboxDatabase>(
+    cx: &Context<Db>,
     ended: Result<Returned, Interrupted>,
     session: &Session<Db>,
     messages: usize,
@@ -69,8 +70,10 @@ pub(super) fn interpret<Db: InboxDatabase>(
     };
     Err(match ended {
         Ok(Ok(returned)) => return Ok(returned),
-        Ok(Err(error)) => catch_unwind(AssertUnwindSafe(|| classify(error, session, messages)))
-            .unwrap_or_else(|panic| panicked(panic_text(&*panic))),
+        Ok(Err(error)) => catch_unwind(AssertUnwindSafe(move || {
+            classify(cx, &error, session, messages)
+        }))
+        .unwrap_or_else(|panic| panicked(panic_text(&*panic))),
         Err(Interrupted::Panicked(text)) => panicked(text),
         Err(Interrupted::TimedOut) => Unhandled::TimedOut,
         Err(Interrupted::Aborted) => Unhandled::Aborted,
@@ -78,7 +81,8 @@ pub(super) fn interpret<Db: InboxDatabase>(
 }
 
 fn classify<Db: InboxDatabase>(
-    error: CallError,
+    cx: &Context<Db>,
+    error: &CallError,
     session: &Session<Db>,
     messages: usize,
 ) -> Unhandled {
@@ -86,21 +90,29 @@ fn classify<Db: InboxDatabase>(
         CallError::DecodeBatch(positions)
             if messages > 1 && positions.iter().any(|at| *at < messages) =>
         {
-            return Unhandled::SomeUndecodable(positions);
+            return Unhandled::SomeUndecodable(positions.clone());
         }
-        CallError::Decode(error) => return Unhandled::Undecodable(FailureText::of_error(&error)),
+        CallError::Decode(error) => Failure::new(FailureKind::Undecodable, error),
+        CallError::Extract(error) if error.is_rejected() => {
+            Failure::new(FailureKind::Rejected, error)
+        }
         CallError::Handler(error) => {
-            let kind = if error.is_rejected() {
-                FailureKind::Rejected
-            } else {
-                FailureKind::Handler(error.delay())
+            // Middleware sees the errors of decoders and extractors as a `HandlerError`.
+            if let Some(inner) = chain(error.inner()).find_map(|error| error.downcast_ref()) {
+                return classify(cx, inner, session, messages);
+            }
+            let kind = match cx.classifiers.action(error) {
+                ErrorAction::Retry => FailureKind::Handler(None),
+                ErrorAction::RetryAfter(delay) => FailureKind::Handler(Some(delay)),
+                ErrorAction::Postpone(delay) => FailureKind::Postponed(delay),
+                ErrorAction::Reject => FailureKind::Rejected,
             };
             Failure {
-                cause: session.error_class(Some(&error)),
+                cause: session.error_class(Some(error)),
                 ..Failure::new(kind, error.inner())
             }
         }
-        other => Failure::new(FailureKind::Configuration, &other),
+        other => Failure::new(FailureKind::Configuration, other),
     })
 }
 

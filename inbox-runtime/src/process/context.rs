@@ -10,6 +10,7 @@ use sqlx::Pool;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::classifiers::Classifiers;
 use super::exclusive::{Exclusive, Permit};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, limited, timed_out};
@@ -26,6 +27,8 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) settings: Settings,
     pub(crate) concurrency: NonZeroUsize,
     pub(crate) state: StateMap,
+    pub(crate) classifiers: Classifiers,
+    pub(crate) propagated_headers: Vec<String>,
     /// The sources whose retries can have different payloads. They are listed by name, because a parked message has
     /// only the name of its source.
     pub(crate) varying_sources: BTreeSet<String>,

@@ -38,7 +38,6 @@ pub(super) enum Blocked {
     Late,
     /// It has used up its attempts.
     Exhausted,
-    Undecodable(FailureText),
 }
 
 #[derive(Debug)]
@@ -57,6 +56,10 @@ pub(super) enum FailureKind {
     Bug,
     /// The handler says that the message can never succeed.
     Rejected,
+    /// The handler wants to wait without spending an attempt.
+    Postponed(Duration),
+    /// The payload cannot be decoded.
+    Undecodable,
     /// A handler's argument cannot be provided.
     Configuration,
     /// One of the inbox's own statements failed.

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::{Envelope, Incoming, MessageId};
+use inbox_core::__private::Cause;
+use inbox_core::{Envelope, Headers, Incoming, MessageId};
 use smallvec::SmallVec;
 
 use super::connection::Connection;
@@ -113,8 +114,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     let claim = |(key, envelope, row): (ClaimKey<'a>, &'a Envelope, Option<&LeasedRow>)| {
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id);
         Claim::new(key, envelope).looking_up(match row {
-            // Steps make external calls before the real claim, so a copy of a dead letter must not get that far.
-            None if is_first_delivery && !handler.spec.has_steps => HistoryLookup::None,
+            None if is_first_delivery && !handler.always_reads_history => HistoryLookup::None,
             Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
             _ => HistoryLookup::All,
         })
@@ -229,6 +229,18 @@ impl<'a> Member<'a> {
             &cx.state,
         )
         .with_namespace(cx.session_config.namespace())
+    }
+
+    /// Returns the values that published messages get from this one.
+    pub(super) fn cause<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        rerun: &str,
+        trace: &Headers,
+    ) -> Cause {
+        let envelope = self.message.envelope;
+        Cause::new(self.id, self.message.created_at, rerun, envelope, trace)
+            .propagating(&cx.propagated_headers, &envelope.headers)
     }
 
     /// Returns the open dead letter or parked copy that keeps this message from running.

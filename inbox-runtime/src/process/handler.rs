@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
-use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, MessageId};
+use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, Hooks, MessageId};
 
 use super::attempts::Attempts;
 use super::sharing::Sharing;
@@ -16,6 +16,11 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) consumer: ConsumerName,
     pub(crate) spec: HandlerSpec,
     pub(crate) function: Box<dyn HandlerOn<Db>>,
+    /// Includes the builder's middleware.
+    pub(crate) hooks: Hooks<Db>,
+    /// Whether even a first delivery must not run if its message is a dead letter. Steps make external calls before the
+    /// real claim, and a dead-letter hook has committed the failure.
+    pub(crate) always_reads_history: bool,
     /// The SQL that begins its transactions.
     pub(crate) begin: Arc<str>,
     /// The same with a short claim timeout, for when a client or all other workers are waiting.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::{Envelope, HandlerSpec, MessageId, PayloadHash, Reply};
 
-use super::outcome::{Finished, Outcome, Retry};
+use super::outcome::{Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, LASTING_TRIES};
 use crate::db::{ClaimMark, Lease, StoredKey};
 use crate::observe::{Counters, Event};
@@ -138,6 +138,10 @@ impl<'a> Message<'a> {
             Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
             Err(Retry::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
             Err(Retry::Refused) => ("refused", None),
+            Err(Retry::Postponed {
+                fault: Fault::NotReady,
+                ..
+            }) => ("postponed", None),
             Err(Retry::Infrastructure(_) | Retry::LostConnection | Retry::Postponed { .. }) => {
                 ("undecided", Some(Event::Infrastructure))
             }

@@ -5,6 +5,7 @@
 
 mod attempts;
 mod call;
+mod classifiers;
 mod connection;
 mod context;
 mod dry_run;
@@ -23,6 +24,7 @@ mod steps;
 mod suspended;
 
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS};
+pub(crate) use classifiers::Classifiers;
 pub(crate) use connection::Connection;
 pub(crate) use context::Context;
 pub(crate) use dry_run::dry_run;

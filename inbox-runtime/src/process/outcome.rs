@@ -65,6 +65,8 @@ pub(crate) enum Fault {
     OwnStatement,
     /// An argument of the handler cannot be provided.
     Configuration,
+    /// The handler has postponed the message.
+    NotReady,
 }
 
 impl Retry {

@@ -1,10 +1,13 @@
 //! A handler with steps, before it has its transaction. It runs only while its worker polls it.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::{StepRequest, StepResult, lend_tx, worker_steps};
-use inbox_core::{HandlerFuture, IdempotencyKey, Incoming, Response, StepsTx};
+use inbox_core::__private::{
+    StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
+};
+use inbox_core::{CallError, HandlerFuture, IdempotencyKey, Incoming, Response, StepsTx};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
 use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};
@@ -12,6 +15,9 @@ use super::context::Context;
 use super::failure::Failure;
 use super::handler::Registered;
 use crate::db::{InboxDatabase, Session};
+
+const KEPT: &str = "the handler kept its transaction after returning, for example in a task or in shared state; \
+    nothing was committed";
 
 pub(super) struct Suspended<Db: InboxDatabase> {
     state: State<Db>,
@@ -114,32 +120,51 @@ impl<Db: InboxDatabase> Suspended<Db> {
         }
     }
 
-    /// Lends the open transaction to the handler, if it is waiting for one. The outer error means that it kept it.
+    /// Runs the middleware, and inside it the rest of the handler. The outer error means that it kept its transaction.
     pub(super) async fn finish(
         self,
         cx: &Context<Db>,
-        mut session: Session<Db>,
+        handler: &Registered<Db>,
+        message: Incoming<'_>,
+        session: Session<Db>,
     ) -> Result<(Session<Db>, Result<Option<Response>, Unhandled>), Failure> {
-        let ended = match self.state {
+        let (running, reply): (HandlerFuture<'static>, _) = match self.state {
+            State::WaitsForTx(running, reply) => (running, Some(reply)),
+            // Middleware also runs for a handler that needed no transaction.
+            State::Ended(Ok(returned)) => (Box::pin(ready(returned)), None),
+            State::Ended(Err(why)) => {
+                let called = interpret(cx, Err(why), &session, 1);
+                return Ok((session, called));
+            }
+            State::Running(_) => return Ok((session, Err(Unhandled::TimedOut))),
             State::Failed(problem) => {
                 return Ok((session, Err(Unhandled::Failed(Failure::bug(problem)))));
             }
-            State::Ended(ended) => ended,
-            State::Running(_) => Err(Interrupted::TimedOut),
-            State::WaitsForTx(running, reply) => {
-                let lent = Arc::new(Mutex::new(session));
-                let tx = OwnedMutexGuard::map(Arc::clone(&lent).lock_owned().await, Session::tx);
-                let _ = reply.send(lend_tx(tx));
-                let ended = supervise(cx, self.time_left, running).await;
-                let kept = "the handler kept its transaction after returning, for example in a task or in shared \
-                    state; nothing was committed";
-                session = Arc::into_inner(lent)
-                    .ok_or_else(|| Failure::bug(kept))?
-                    .into_inner();
-                ended
-            }
         };
-        let called = interpret(ended, &session, 1);
+        let lent = Arc::new(Mutex::new(session));
+        let borrow = &|| match Arc::clone(&lent).try_lock_owned() {
+            Ok(session) => Ok(OwnedMutexGuard::map(session, Session::tx)),
+            Err(_) => Err(CallError::Handler(KEPT.into())),
+        };
+        let resuming = async {
+            let _call = lent.lock().await.start_call();
+            let (middleware, tx) = (&handler.hooks.middleware, Box::new(borrow()?));
+            with_middleware(middleware, &[message], false, tx, |tx| async move {
+                // The handler's guard must be `'static`, so it replaces the middleware's for a while.
+                drop(tx);
+                if let Some(reply) = reply {
+                    let _ = reply.send(lend_tx(borrow()?));
+                }
+                let response = running.await?;
+                Ok((Box::new(borrow()?) as TxGuard<'_, Db>, response))
+            })
+            .await
+        };
+        let ended = supervise(cx, self.time_left, resuming).await;
+        let session = Arc::into_inner(lent)
+            .ok_or_else(|| Failure::bug(KEPT))?
+            .into_inner();
+        let called = interpret(cx, ended, &session, 1);
         Ok((session, called))
     }
 }

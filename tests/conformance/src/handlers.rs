@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_runtime::adapter::Source;
 use inbox_runtime::handler::{
-    BatchLimits, CallError, DecodeError, Handler, HandlerFuture, HandlerSpec, Incoming,
+    BatchLimits, CallError, DecodeError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming,
     Requirements,
 };
 use inbox_runtime::testing::TimeLimit;
@@ -86,6 +86,10 @@ impl Handler for Bill {
 
     fn requirements(&self, _needs: &mut Requirements) {}
 
+    fn hooks(&self) -> Hooks<Self::Db> {
+        Hooks::default()
+    }
+
     fn call<'a>(
         &'a self,
         incoming: &'a [Incoming<'_>],
@@ -132,6 +136,10 @@ impl Handler for Notify {
 
     fn requirements(&self, _needs: &mut Requirements) {}
 
+    fn hooks(&self) -> Hooks<Self::Db> {
+        Hooks::default()
+    }
+
     fn call<'a>(
         &'a self,
         incoming: &'a [Incoming<'_>],
@@ -163,6 +171,10 @@ impl Handler for BillBatch {
 
     fn requirements(&self, _needs: &mut Requirements) {}
 
+    fn hooks(&self) -> Hooks<Self::Db> {
+        Hooks::default()
+    }
+
     fn call<'a>(
         &'a self,
         incoming: &'a [Incoming<'_>],
@@ -172,7 +184,7 @@ impl Handler for BillBatch {
     }
 }
 
-fn failed(error: impl Into<BoxError>) -> CallError {
+fn failed(error: impl Into<BoxError> + 'static) -> CallError {
     CallError::Handler(HandlerError::new(error))
 }
 

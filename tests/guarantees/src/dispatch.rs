@@ -11,7 +11,7 @@ use std::slice;
 use std::time::Duration;
 
 use inbox_runtime::handler::{
-    BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Incoming, Requirements,
+    BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Requirements,
 };
 use inbox_runtime::{InboxBuilder, InboxDatabase, Tx};
 
@@ -122,6 +122,10 @@ impl<H: Handler> Handler for InBatches<H> {
 
     fn requirements(&self, needs: &mut Requirements) {
         self.0.requirements(needs);
+    }
+
+    fn hooks(&self) -> Hooks<Self::Db> {
+        self.0.hooks()
     }
 
     fn call<'a>(

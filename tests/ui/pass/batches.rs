@@ -162,7 +162,7 @@ async fn a_batch_handler_can_be_called() {
     let pool = SqlitePool::connect("sqlite::memory:")
         .await
         .expect("a database in memory");
-    let mut tx = Tx::begin(&pool).await.expect("a transaction");
+    let mut tx = Tx::for_test(&pool).await.expect("a transaction");
     let order = |account: &str, amount_cents| OrderPlaced {
         account: account.to_owned(),
         amount_cents,

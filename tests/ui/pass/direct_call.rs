@@ -18,7 +18,7 @@ async fn charge(
 #[tokio::test]
 async fn the_function_is_called_as_it_is_written() -> Result<(), sqlx::Error> {
     let pool = SqlitePool::connect("sqlite::memory:").await?;
-    let mut tx = Tx::begin(&pool).await?;
+    let mut tx = Tx::for_test(&pool).await?;
     sqlx::query("CREATE TABLE charges (cents INTEGER)")
         .execute(&mut tx)
         .await?;

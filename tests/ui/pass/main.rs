@@ -52,7 +52,7 @@ async fn deliver_all<H: Handler<Db = Sqlite>>(
     let pool = SqlitePool::connect("sqlite::memory:")
         .await
         .expect("a database in memory");
-    let mut tx = Tx::begin(&pool).await.expect("a transaction");
+    let mut tx = Tx::for_test(&pool).await.expect("a transaction");
     let consumer = ConsumerName::new(handler.spec().consumer).expect("a consumer name");
     let messages: Vec<(Envelope, MessageId)> = (1..)
         .zip(payloads)

@@ -54,6 +54,13 @@ pub fn inbox_table_error(text: String, source: Option<sqlx::Error>) -> sqlx::Err
     sqlx::Error::Configuration(Box::new(InboxTableError { text, source }))
 }
 
+/// Returns the driver's error, if `error` is one.
+pub(super) fn sqlx_error<'e>(
+    error: &'e (dyn std::error::Error + 'static),
+) -> Option<&'e sqlx::Error> {
+    error.downcast_ref()
+}
+
 /// Classifies an error that has no code from the database.
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
 fn classify_driver_error(error: &sqlx::Error) -> ErrorClass {

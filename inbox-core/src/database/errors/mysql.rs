@@ -1,5 +1,6 @@
 //! Classifies the error numbers of MariaDB and MySQL.
 
+use sqlx::error::DatabaseError;
 use sqlx::mysql::MySqlDatabaseError;
 
 use super::{ErrorClass, classify_driver_error};
@@ -14,14 +15,21 @@ const ER_XA_RBROLLBACK: u16 = 1402;
 const ER_XA_RBTIMEOUT: u16 = 1613;
 const ER_XA_RBDEADLOCK: u16 = 1614;
 
+pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
+    match error {
+        sqlx::Error::Database(error) => classify_code(&**error),
+        _ => classify_driver_error(error),
+    }
+}
+
 /// Follows the error references of both servers. Their numbers diverge from 1900 on, but a handler's statement cannot
 /// cause the ones listed here with a different meaning on the other server.
-pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
+pub(crate) fn classify_code(error: &dyn DatabaseError) -> ErrorClass {
     use ErrorClass::{Connection, Other, Outage, Schema, Statement, Transient};
-    let Some(number) = number(error) else {
-        return classify_driver_error(error);
+    let Some(error) = error.try_downcast_ref::<MySqlDatabaseError>() else {
+        return Other;
     };
-    match number {
+    match error.number() {
         ER_LOCK_DEADLOCK | ER_LOCK_WAIT_TIMEOUT => Transient,
         ER_XA_RBROLLBACK | ER_XA_RBTIMEOUT | ER_XA_RBDEADLOCK => Transient,
         // A row changed since it was read; NOWAIT; a conflict within a replication group.
@@ -58,7 +66,10 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
 /// Returns `true` for a bad value, an aborted or read-only transaction, a size limit or a statement timeout.
 pub(crate) fn is_callers_fault(error: &sqlx::Error) -> bool {
     is_aborted(error)
-        || matches!(sqlstate_class(error), Some("22" | "25"))
+        || matches!(
+            from_server(error).and_then(sqlstate_class),
+            Some("22" | "25")
+        )
         || matches!(number(error), Some(1118 | 1153 | 1301 | 1969))
 }
 
@@ -81,8 +92,8 @@ pub fn number(error: &sqlx::Error) -> Option<u16> {
     from_server(error).map(MySqlDatabaseError::number)
 }
 
-fn sqlstate_class(error: &sqlx::Error) -> Option<&str> {
-    from_server(error)?.code()?.get(..2)
+fn sqlstate_class(error: &MySqlDatabaseError) -> Option<&str> {
+    error.code()?.get(..2)
 }
 
 fn from_server(error: &sqlx::Error) -> Option<&MySqlDatabaseError> {

@@ -1,5 +1,6 @@
 //! Classifies PostgreSQL's error codes.
 
+use sqlx::error::DatabaseError;
 use sqlx::postgres::{PgDatabaseError, PgSeverity};
 
 use super::{ErrorClass, classify_driver_error};
@@ -13,11 +14,18 @@ pub const SERIALIZATION_FAILURE: &str = "40001";
 pub const LOCK_NOT_AVAILABLE: &str = "55P03";
 pub const QUERY_CANCELED: &str = "57014";
 
-/// Follows appendix A of PostgreSQL's manual. If a code has two meanings, the routine that raised it decides.
 pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
+    match error {
+        sqlx::Error::Database(error) => classify_code(&**error),
+        _ => classify_driver_error(error),
+    }
+}
+
+/// Follows appendix A of PostgreSQL's manual. If a code has two meanings, the routine that raised it decides.
+pub(crate) fn classify_code(error: &dyn DatabaseError) -> ErrorClass {
     use ErrorClass::{Connection, Other, Outage, Schema, Statement, Transient};
-    let Some(error) = from_server(error) else {
-        return classify_driver_error(error);
+    let Some(error) = error.try_downcast_ref::<PgDatabaseError>() else {
+        return Other;
     };
     let raised_in = |routine| error.routine() == Some(routine);
     match error.code() {

@@ -1,5 +1,7 @@
 //! Classifies SQLite's result codes.
 
+use sqlx::error::DatabaseError;
+
 use super::{ErrorClass, classify_driver_error};
 
 pub const ERROR: i32 = 1;
@@ -32,11 +34,22 @@ const OF_THE_SCHEMA: [&str; 7] = [
     "ON CONFLICT clause does not match",
 ];
 
-/// Follows SQLite's list of result codes.
 pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
+    match error {
+        sqlx::Error::Database(error) => classify_code(&**error),
+        // There is no network connection to break, so the driver rejected the statement.
+        sqlx::Error::Protocol(_) => ErrorClass::Statement,
+        // SQLite types values, not columns, so a type mismatch does not indicate a schema change.
+        sqlx::Error::ColumnDecode { .. } => ErrorClass::Connection,
+        _ => classify_driver_error(error),
+    }
+}
+
+/// Follows SQLite's list of result codes.
+pub(crate) fn classify_code(error: &dyn DatabaseError) -> ErrorClass {
     use ErrorClass::{Other, Outage, Schema, Statement, Transient};
     let says = |words| error.to_string().contains(words);
-    match result_code(error) {
+    match extended_code(error).map(|code| code & 0xff) {
         // PROTOCOL is a race for the lock of the write-ahead log.
         Some(BUSY | LOCKED | PROTOCOL) => Transient,
         // Memory, the disk, the file.
@@ -45,14 +58,7 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
         Some(ERROR) if OF_THE_SCHEMA.into_iter().any(says) => Schema,
         // A read-only file would fail at the claim, so READONLY was caused by the handler.
         Some(CONSTRAINT | TOOBIG | MISMATCH | READONLY) => Statement,
-        Some(_) => Other,
-        None => match error {
-            // There is no network connection to break, so the driver rejected the statement.
-            sqlx::Error::Protocol(_) => Statement,
-            // SQLite types values, not columns, so a type mismatch does not indicate a schema change.
-            sqlx::Error::ColumnDecode { .. } => ErrorClass::Connection,
-            _ => classify_driver_error(error),
-        },
+        _ => Other,
     }
 }
 
@@ -70,15 +76,15 @@ pub fn is_known_rollback(error: &sqlx::Error) -> bool {
 
 #[must_use]
 pub fn is_from_commit_hook(error: &sqlx::Error) -> bool {
-    extended_code(error) == Some(CONSTRAINT_COMMITHOOK)
+    error.as_database_error().and_then(extended_code) == Some(CONSTRAINT_COMMITHOOK)
 }
 
 /// Returns the primary result code.
 #[must_use]
 pub fn result_code(error: &sqlx::Error) -> Option<i32> {
-    Some(extended_code(error)? & 0xff)
+    Some(extended_code(error.as_database_error()?)? & 0xff)
 }
 
-fn extended_code(error: &sqlx::Error) -> Option<i32> {
-    error.as_database_error()?.code()?.parse().ok()
+fn extended_code(error: &dyn DatabaseError) -> Option<i32> {
+    error.code()?.parse().ok()
 }

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Handler, HandlerFuture, HandlerSpec, IdFrom, IdSource, Incoming, Isolation, Mode, NotBefore,
-    Requirements, RetryDelays, Tx,
+    Handler, HandlerFuture, HandlerSpec, Hooks, IdFrom, IdSource, Incoming, Isolation, Mode,
+    NotBefore, Requirements, RetryDelays, Tx,
 };
 use sqlx::Sqlite;
 use sqlx::pool::PoolOptions;
@@ -25,6 +25,10 @@ impl Handler for Stub {
     }
 
     fn requirements(&self, _: &mut Requirements) {}
+
+    fn hooks(&self) -> Hooks<Self::Db> {
+        Hooks::default()
+    }
 
     fn call<'a>(&'a self, _: &'a [Incoming<'_>], _: &'a mut Tx<Sqlite>) -> HandlerFuture<'a> {
         Box::pin(std::future::ready(Ok(None)))

@@ -90,6 +90,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
             ("replayed_at", Time, Sometimes),
             ("replayed_by", NAME, Sometimes),
             ("replays", Integer(4), ByDefault("0")),
+            ("hook_ran_at", Time, Sometimes),
             ("created_at", Time, Sometimes),
             ("rerun", NOTE, Sometimes),
         ],

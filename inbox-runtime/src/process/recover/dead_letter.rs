@@ -2,7 +2,8 @@
 
 use inbox_core::{IdProblem, InvalidCreatedAt, MessageId};
 
-use super::reclaim::{commit_without_claim, reclaim, try_claim};
+use super::hook::Hook;
+use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
 use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
     InboxDatabase, Owners, Session, StoredCopy,
@@ -79,7 +80,7 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
         message_id,
         created_at: message.created_at,
     };
-    match try_claim(conn, key, message).await? {
+    match try_claim(conn, &conn.cx.begin, key, message).await? {
         Some((
             session,
             ClaimOutcome::Won {
@@ -115,7 +116,7 @@ pub(crate) async fn dead_letter_other_payload<Db: InboxDatabase>(
     store(conn, message, &letter).await
 }
 
-/// Dead-letters a message that has failed for the last time.
+/// Dead-letters a message that has failed for the last time, together with the changes of its dead-letter hook.
 pub(super) async fn failed<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
@@ -123,12 +124,26 @@ pub(super) async fn failed<Db: InboxDatabase>(
     reason: DeadLetterReason,
     failure: &FailureText,
 ) -> Outcome {
-    let session = reclaim(conn, handler, member).await?;
-    if member.is_late() {
-        return late(conn, handler, member, session).await;
+    let (cx, key) = (conn.cx, member.key(handler));
+    let mut hook = Hook::new(handler, member, reason);
+    // If the hook fails, the transaction is repeated, and eventually without it.
+    loop {
+        let begin = if hook.is_due() {
+            &handler.begin
+        } else {
+            &cx.begin
+        };
+        let mut session = reclaim_with(conn, begin, handler, member).await?;
+        if member.is_late() {
+            return late(conn, handler, member, session).await;
+        }
+        let (text, message) = (hook.annotate(failure), &member.message);
+        let mut letter = letter(member, reason, &text);
+        replace_claim(cx, &mut session, message, key, &mut letter).await?;
+        if hook.commit(conn, session, member, &letter).await? {
+            return Ok(report(message, &letter));
+        }
     }
-    let (key, letter) = (member.key(handler), letter(member, reason, failure));
-    store_under_claim(conn, session, &member.message, key, letter).await
 }
 
 /// Dead-letters a late message. A copy that is already waiting or dead-lettered stays as it is, because that copy
@@ -173,24 +188,14 @@ pub(crate) async fn dead_letter_late<Db: InboxDatabase>(
     late(conn, handler, member, session).await
 }
 
-pub(super) async fn undecodable<Db: InboxDatabase>(
-    conn: &mut Connection<'_, Db>,
-    handler: &Registered<Db>,
-    member: &Member<'_>,
-    session: Session<Db>,
-    text: &FailureText,
-) -> Outcome {
-    let letter = letter(member, DeadLetterReason::Undecodable, text);
-    store_under_claim(conn, session, &member.message, member.key(handler), letter).await
-}
-
 /// Dead-letters a message whose claim found no attempts left, because of crashes during or just after its attempts.
 pub(super) async fn exhausted<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
-    member: &Member<'_>,
+    member: &mut Member<'_>,
     session: Session<Db>,
 ) -> Outcome {
+    conn.roll_back(session).await;
     let failures = member.counted().attempts;
     let text = match member.earlier().all().saturating_sub(failures) {
         0 => FailureText::new("the message had already used up its attempts"),
@@ -199,8 +204,14 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
              killed), and {failures} failed"
         )),
     };
-    let letter = letter(member, DeadLetterReason::AttemptsExhausted, &text);
-    store_under_claim(conn, session, &member.message, member.key(handler), letter).await
+    failed(
+        conn,
+        handler,
+        member,
+        DeadLetterReason::AttemptsExhausted,
+        &text,
+    )
+    .await
 }
 
 /// Finishes a message whose id has an open dead letter. A copy changes nothing, and another payload gets its own entry.
@@ -293,21 +304,26 @@ async fn store_under_claim<Db: InboxDatabase>(
     key: ClaimKey<'_>,
     mut letter: DeadLetter<'_>,
 ) -> Outcome {
+    replace_claim(conn.cx, &mut session, message, key, &mut letter).await?;
+    conn.commit(session).await?;
+    Ok(report(message, &letter))
+}
+
+/// Writes a dead letter and deletes the claim. Copies of the message still wait for the transaction to end.
+async fn replace_claim<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    session: &mut Session<Db>,
+    message: &Message<'_>,
+    key: ClaimKey<'_>,
+    letter: &mut DeadLetter<'_>,
+) -> Result<(), Retry> {
     if letter.reason != DeadLetterReason::AttemptsExhausted {
         // This failure has not been counted yet.
         let counting = session.record_failure(key, letter.text, message.history.has_open_start);
         letter.attempts = statement(STORING, counting).await?;
     }
-    write(
-        conn.cx,
-        &mut session,
-        message,
-        &letter,
-        ExistingEntry::Reopen,
-    )
-    .await?;
-    commit_without_claim(conn, session, key).await?;
-    Ok(report(message, &letter))
+    write(cx, session, message, letter, ExistingEntry::Reopen).await?;
+    statement("deleting the claim", session.withdraw_claim(key)).await
 }
 
 /// Stores a dead letter for a message that cannot be claimed.

@@ -8,7 +8,7 @@ use inbox_core::Reply;
 use super::policy::{Action, Facts, decide};
 use super::{attempt, dead_letter, in_doubt};
 use crate::backoff;
-use crate::db::{DeadLetterReason, FoundClaim, InboxDatabase};
+use crate::db::{FoundClaim, InboxDatabase};
 use crate::observe::{Event, Monitor};
 use crate::process::connection::Connection;
 use crate::process::failure::Failure;
@@ -78,12 +78,26 @@ async fn apply_policy<Db: InboxDatabase>(
     match action {
         Action::Retry(fault) => Err(retry(monitor, handler, message, fault, text)),
         Action::Postpone(fault) => Err(postpone(monitor, handler, message, fault, text)),
+        // The client does the waiting, as it does for `retry_after`.
+        Action::Wait(delay) if message.is_request => Err(Retry::Failed {
+            delay,
+            attempts: 0,
+            is_requested: true,
+        }),
+        Action::Wait(delay) => {
+            tracing::info!(reason = text, ?delay, "the handler postponed the message");
+            Err(Retry::Postponed {
+                delay,
+                fault: Fault::NotReady,
+            })
+        }
         Action::FailProbe { retry_after } => {
             tracing::warn!(failure = text, "the probe failed; no attempt is counted");
             Err(Retry::ProbeFailed { retry_after })
         }
         // This is the client's mistake, so it raises no alert.
         Action::RejectRequest => Err(message.refuse(Reply::Rejected)),
+        Action::InvalidRequest => Err(message.refuse(Reply::Invalid(text.to_owned()))),
         Action::FailRequest { retry_after } => {
             message.counters.count(Event::Failure);
             tracing::warn!(
@@ -100,8 +114,7 @@ async fn apply_policy<Db: InboxDatabase>(
                 None => message.refuse(Reply::Failed),
             })
         }
-        Action::Reject => {
-            let reason = DeadLetterReason::Rejected;
+        Action::DeadLetter(reason) => {
             dead_letter::failed(conn, handler, member, reason, &failure.text).await
         }
         Action::CountAttempt {
@@ -149,7 +162,7 @@ fn retry<Db: InboxDatabase>(
             monitor.report_fault(&what, failure);
             Retry::Infrastructure(Some(MISCONFIGURED_DELAY))
         }
-        Fault::OwnStatement | Fault::Outage | Fault::InboxTable => {
+        Fault::OwnStatement | Fault::Outage | Fault::InboxTable | Fault::NotReady => {
             tracing::warn!(
                 error = failure,
                 "ending the transaction failed; the message will be retried"

@@ -6,8 +6,12 @@ use inbox_core::__private::ErrorClass;
 use inbox_core::HandlerError;
 
 use crate::backoff::LASTING_TRIES;
+use crate::db::DeadLetterReason;
 use crate::process::failure::FailureKind;
 use crate::process::outcome::Fault;
+
+/// Keeps a postponed message from running in a busy loop.
+const MIN_REQUESTED_DELAY: Duration = Duration::from_millis(100);
 
 /// The facts about a message that failed alone in its transaction.
 #[derive(Debug, Clone, Copy)]
@@ -29,14 +33,18 @@ pub(super) enum Action {
     Retry(Fault),
     /// Retries with backoff, without counting an attempt. The caller may park the message meanwhile.
     Postpone(Fault),
+    /// Waits for as long as the handler asked, without counting an attempt.
+    Wait(Duration),
     /// Reports the failure of a probe, without counting an attempt.
     FailProbe { retry_after: Option<Duration> },
     /// Tells the client that its request was rejected.
     RejectRequest,
+    /// Tells the client that its request cannot be decoded.
+    InvalidRequest,
     /// Tells the client that its request failed.
     FailRequest { retry_after: Option<Duration> },
-    /// Dead-letters the message, because its handler rejected it.
-    Reject,
+    /// Dead-letters the message immediately.
+    DeadLetter(DeadLetterReason),
     /// Counts an attempt. By default, a permanent failure gets fewer attempts.
     CountAttempt {
         retry_after: Option<Duration>,
@@ -68,9 +76,14 @@ pub(super) fn decide(facts: Facts) -> Action {
         (_, FailureKind::Infrastructure) => Action::Retry(Fault::OwnStatement),
         (_, FailureKind::Configuration) => Action::Retry(Fault::Configuration),
         (_, FailureKind::Rejected) if facts.is_request => Action::RejectRequest,
-        (_, FailureKind::Rejected) => Action::Reject,
+        (_, FailureKind::Rejected) => Action::DeadLetter(DeadLetterReason::Rejected),
+        (_, FailureKind::Postponed(delay)) => {
+            Action::Wait(delay.clamp(MIN_REQUESTED_DELAY, HandlerError::MAX_DELAY))
+        }
+        (_, FailureKind::Undecodable) if facts.is_request => Action::InvalidRequest,
         _ if facts.is_request => Action::FailRequest { retry_after },
         _ if facts.is_probe => Action::FailProbe { retry_after },
+        (_, FailureKind::Undecodable) => Action::DeadLetter(DeadLetterReason::Undecodable),
         (cause, kind) => Action::CountAttempt {
             retry_after,
             is_permanent: retry_after.is_none()
@@ -81,9 +94,11 @@ pub(super) fn decide(facts: Facts) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use Action::{Postpone, Reject, RejectRequest, Retry};
+    use Action::{DeadLetter, InvalidRequest, Postpone, RejectRequest, Retry, Wait};
     use ErrorClass::{Connection, InboxTable, Other, Outage, Schema, Statement, Transient};
-    use FailureKind::{Bug, Configuration, Handler, Infrastructure, Rejected};
+    use FailureKind::{
+        Bug, Configuration, Handler, Infrastructure, Postponed, Rejected, Undecodable,
+    };
 
     use super::*;
 
@@ -105,7 +120,9 @@ mod tests {
             (first(Bug, None),                          count(None, true)),
             (first(Handler(minute), Some(Statement)),   count(minute, false)),
             (first(Handler(Some(Duration::MAX)), None), count(Some(HandlerError::MAX_DELAY), false)),
-            (first(Rejected, Some(Statement)),          Reject),
+            (first(Rejected, Some(Statement)),          DeadLetter(DeadLetterReason::Rejected)),
+            (first(Undecodable, None),                  DeadLetter(DeadLetterReason::Undecodable)),
+            (first(Postponed(Duration::ZERO), None),    Wait(MIN_REQUESTED_DELAY)),
 
             (first(Rejected, Some(Transient)),          Retry(Fault::Conflict)),
             (lasting(error, Some(Transient)),           Postpone(Fault::Conflict)),
@@ -121,13 +138,16 @@ mod tests {
             (request(Bug, None),                        fail_request(None)),
             (request(Handler(minute), None),            fail_request(minute)),
             (request(Rejected, None),                   RejectRequest),
+            (request(Undecodable, None),                InvalidRequest),
             (request(error, Some(Transient)),           Retry(Fault::Conflict)),
 
             (probe(error, None),                        fail_probe(None)),
             (probe(Bug, Some(Statement)),               fail_probe(None)),
             (probe(error, Some(Schema)),                fail_probe(None)),
             (probe(Handler(minute), None),              fail_probe(minute)),
-            (probe(Rejected, None),                     Reject),
+            (probe(Rejected, None),                     DeadLetter(DeadLetterReason::Rejected)),
+            (probe(Undecodable, None),                  fail_probe(None)),
+            (probe(Postponed(Duration::MAX), None),     Wait(HandlerError::MAX_DELAY)),
             (probe(error, Some(Outage)),                Postpone(Fault::Outage)),
         ];
         for (facts, action) in table {

@@ -2,6 +2,8 @@
 //!
 //! This ensures that the message is not also processed, even if other processes are handling copies of it.
 
+use std::sync::Arc;
+
 use crate::db::{Claim, ClaimKey, ClaimOutcome, Claims, InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Member;
@@ -16,7 +18,17 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
     handler: &Registered<Db>,
     member: &mut Member<'_>,
 ) -> Result<Session<Db>, Retry> {
-    let won = try_claim(conn, member.key(handler), &member.message).await?;
+    reclaim_with(conn, &conn.cx.begin, handler, member).await
+}
+
+/// Like [`reclaim`], with the SQL that begins the transaction.
+pub(super) async fn reclaim_with<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    begin: &Arc<str>,
+    handler: &Registered<Db>,
+    member: &mut Member<'_>,
+) -> Result<Session<Db>, Retry> {
+    let won = try_claim(conn, begin, member.key(handler), &member.message).await?;
     // A copy was processed meanwhile: the next pass skips this one as a duplicate.
     let (session, result) = won.ok_or(Retry::ALONE)?;
     member.note_claim(result);
@@ -26,11 +38,12 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
 /// Returns a transaction that holds the claim, or `None` if the message was already processed.
 pub(super) async fn try_claim<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
+    begin: &Arc<str>,
     key: ClaimKey<'_>,
     message: &Message<'_>,
 ) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
     let claims = Claims {
-        begin: &conn.cx.begin,
+        begin,
         claims: &[Claim::new(key, message.envelope)],
         gives_way: false,
     };

@@ -53,7 +53,9 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
     }
 }
 
-fn outcome_of_timeout<Db: InboxDatabase>(session: &Session<Db>) -> CommitOutcome {
+pub(in crate::process) fn outcome_of_timeout<Db: InboxDatabase>(
+    session: &Session<Db>,
+) -> CommitOutcome {
     if session.may_have_committed() {
         CommitOutcome::Unknown(timed_out("COMMIT"))
     } else {

@@ -1,10 +1,10 @@
-//! The handle stage decodes the message and calls the handler, with a timeout and with its panics caught.
+//! The handle stage runs the middleware, decodes the message and calls the handler, with a timeout and panics caught.
 //!
 //! A crash here rolls back the claim and the effect together.
 
 use std::borrow::Cow;
 
-use inbox_core::__private::{Cause, ErrorClass};
+use inbox_core::__private::{ErrorClass, with_middleware};
 use inbox_core::{Incoming, Response};
 use tracing::{Instrument as _, Span};
 
@@ -15,7 +15,7 @@ use crate::observe::FailPoint;
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
 use crate::process::context::Context;
-use crate::process::failure::{Abort, Blocked, Failure, FailureKind};
+use crate::process::failure::{Abort, Failure, FailureKind};
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
 use crate::process::outcome::Retry;
@@ -30,9 +30,10 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
 ) -> Result<Session<Db>, Abort<Db>> {
     let handled = if let Some(suspended) = suspended {
         set_causes(conn.cx, group.handler, &mut session, group.members.iter());
-        let (_, member) = group.first();
+        let (handler, member) = group.first();
+        let message = member.incoming(conn.cx, handler);
         let called;
-        (session, called) = Box::pin(suspended.finish(conn.cx, session))
+        (session, called) = Box::pin(suspended.finish(conn.cx, handler, message, session))
             .await
             .map_err(Abort::Failed)?;
         conn.cx
@@ -48,13 +49,6 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     };
     match handled {
         Ok(()) if !group.has_no_claim() => return Ok(session),
-        // No handler has run, so the transaction holds nothing but the claim.
-        Err(Unhandled::Undecodable(text)) if group.is_single() => {
-            return Err(Abort::Blocked(
-                Blocked::Undecodable(text),
-                Box::new(session),
-            ));
-        }
         // It may be in the middle of a statement.
         Err(Unhandled::TimedOut | Unhandled::Aborted) => session.close().await,
         // Roll back before closing, so that the locks are released before the retry.
@@ -68,7 +62,6 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
         // Every handled member failed and was rolled back to its savepoint, so only duplicates remain.
         Ok(()) => Retry::Requeue.into(),
         Err(Unhandled::Failed(failure)) => Abort::Failed(failure),
-        Err(Unhandled::Undecodable(text)) => Abort::Failed(Failure::of_handler(text.as_str())),
         Err(Unhandled::SomeUndecodable(positions)) => {
             let claimed = group
                 .members
@@ -148,13 +141,10 @@ async fn call_with_each<Db: InboxDatabase>(
                     ..Failure::of_handler("a shared transaction met a lock")
                 }));
             }
-            Err(
-                Unhandled::Undecodable(_)
-                | Unhandled::Failed(Failure {
-                    cause: None | Some(ErrorClass::Statement | ErrorClass::Other),
-                    ..
-                }),
-            ) if has_savepoints => {
+            Err(Unhandled::Failed(Failure {
+                cause: None | Some(ErrorClass::Statement | ErrorClass::Other),
+                ..
+            })) if has_savepoints => {
                 savepoint(session.roll_back_message(member.key(handler))).await?;
                 handler.sharing.note_failure();
                 member.leave(Retry::ALONE);
@@ -189,13 +179,7 @@ fn set_causes<'m, 'a: 'm, Db: InboxDatabase>(
         } else {
             cx.traces.current(&envelope.headers)
         };
-        Cause::new(
-            member.id,
-            member.message.created_at,
-            member.message.rerun,
-            envelope,
-            &trace,
-        )
+        member.cause(cx, member.message.rerun, &trace)
     });
     session.set_causes(&handler.consumer, is_batch, causes);
 }
@@ -206,7 +190,24 @@ async fn call<Db: InboxDatabase>(
     session: &mut Session<Db>,
     messages: &[Incoming<'_>],
 ) -> Result<Option<Response>, Unhandled> {
-    let running = async { handler.function.call(messages, session.tx()).await };
+    let _call = session.start_call();
+    let running = async {
+        let (middleware, tx) = (&handler.hooks.middleware, session.tx());
+        if middleware.is_empty() {
+            return handler.function.call(messages, tx).await;
+        }
+        with_middleware(
+            middleware,
+            messages,
+            false,
+            Box::new(tx),
+            |mut tx| async move {
+                let response = handler.function.call(messages, &mut tx).await?;
+                Ok((tx, response))
+            },
+        )
+        .await
+    };
     let ended = supervise(cx, handler.spec.timeout, running).await;
-    interpret(ended, session, messages.len())
+    interpret(cx, ended, session, messages.len())
 }

@@ -12,7 +12,7 @@ mod skip;
 pub(super) mod starts;
 
 pub(super) use claim::{claim, claim_after_steps};
-pub(super) use commit::commit;
+pub(super) use commit::{commit, outcome_of_timeout};
 pub(super) use fence::{Fence, fence};
 pub(super) use handle::handle;
 pub(super) use skip::skip;

@@ -12,7 +12,6 @@ use inbox_guarantees::{
     order, workers,
 };
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::handler::{Handler, HandlerFuture, HandlerSpec, Incoming, Requirements};
 use inbox_runtime::{
     Attempt, Batch, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, Tx,
     inbox_handler,
@@ -67,30 +66,11 @@ on_each_database! {
     }
 
     /// Raises a handler's `max_attempts`, because these tests interrupt the same messages many times.
-    #[derive(Debug)]
-    struct Patient<H>(H);
-
-    impl<H: Handler<Db = Db>> Handler for Patient<H> {
-        type Db = Db;
-
-        fn spec(&self) -> HandlerSpec {
-            self.0.spec().max_attempts(1000)
-        }
-
-        fn requirements(&self, needs: &mut Requirements) {
-            self.0.requirements(needs);
-        }
-
-        fn call<'a>(&'a self, incoming: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-            self.0.call(incoming, tx)
-        }
-    }
-
     fn register_patient(builder: InboxBuilder<Db>, way: Way) -> InboxBuilder<Db> {
         match way {
-            Way::Alone => builder.register(Patient(charge::handler())).messages_per_transaction(1),
-            Way::Batches => builder.register(Patient(charge_many::handler())),
-            _ => builder.register(Patient(charge::handler())).messages_per_transaction(4).skip_slow_start(),
+            Way::Alone => builder.register(charge::handler().max_attempts(1000)).messages_per_transaction(1),
+            Way::Batches => builder.register(charge_many::handler().max_attempts(1000)),
+            _ => builder.register(charge::handler().max_attempts(1000)).messages_per_transaction(4).skip_slow_start(),
         }
     }
 

@@ -34,7 +34,7 @@ on_each_database! {
         let sandbox = Db::fresh(3).await;
         let (pool, _tap) = Db::unhurried(&sandbox).await;
         drop_at_each_poll(&pool, async || {
-            let mut tx = Tx::begin(&pool).await.unwrap();
+            let mut tx = Tx::for_test(&pool).await.unwrap();
             tx.savepoint().await.unwrap().release().await.unwrap();
             tx.savepoint().await.unwrap().rollback().await.unwrap();
         })

@@ -34,7 +34,7 @@ async fn assert_classes<Db: TestDatabase + ScriptDatabase>(
     let positive = "CREATE TABLE positive (n INTEGER CHECK (n > 0))";
     Db::run(&sandbox.pool, &format!("{tables} {positive}")).await;
     for (sql, class) in everywhere.iter().chain(own) {
-        let mut tx = Tx::begin(&sandbox.pool).await.unwrap();
+        let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
         let error = Db::ask(&mut tx, sql).await.expect_err(sql);
         assert_eq!(Db::classify(&error), *class, "{sql}: {error}");
     }

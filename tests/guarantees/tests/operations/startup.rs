@@ -14,7 +14,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
-use inbox_runtime::handler::{Handler, HandlerSpec, IdFrom, Incoming, Requirements};
+use inbox_runtime::handler::{Handler, HandlerSpec, Hooks, IdFrom, Incoming, Requirements};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{
@@ -38,6 +38,10 @@ impl<Db: InboxDatabase> Handler for ByDeliveryCount<Db> {
     }
 
     fn requirements(&self, _needs: &mut Requirements) {}
+
+    fn hooks(&self) -> Hooks<Self::Db> {
+        Hooks::default()
+    }
 
     fn call<'a>(&'a self, _: &'a [Incoming<'_>], _: &'a mut Tx<Db>) -> HandlerFuture<'a> {
         Box::pin(std::future::ready(Ok(None)))

@@ -159,7 +159,7 @@ async fn to_nowhere(_: OrderPlaced, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unpublishable_message_is_rejected_when_it_is_written() {
     let scene = Scene::<Sqlite>::new().await;
-    let mut tx = Tx::begin(&scene.sandbox.pool).await.unwrap();
+    let mut tx = Tx::for_test(&scene.sandbox.pool).await.unwrap();
     let no_json = HashMap::from([((1, 2), 3)]);
     for (refused, word) in [
         (tx.publish("", "x").await, "1 to 1000 bytes"),

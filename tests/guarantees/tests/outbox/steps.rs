@@ -468,7 +468,7 @@ async fn shutdown_waits_for_a_call_and_cancels_one_that_does_not_return() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_unit_test_calls_a_handler_with_steps_and_inspects_its_transaction() {
     let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
-    let (steps, afterwards) = Steps::for_test(Tx::begin(&scene.sandbox.pool).await.unwrap());
+    let (steps, afterwards) = Steps::for_test(Tx::for_test(&scene.sandbox.pool).await.unwrap());
     let order = serde_json::from_slice(&order("").payload).unwrap();
     sqlite::charge(order, steps, MessageId::new("m-1").unwrap(), State(card))
         .await

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, eventually};
 use inbox_runtime::handler::{
-    CallError, Handler, HandlerFuture, HandlerSpec, Incoming, Requirements,
+    CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Requirements,
 };
 use inbox_runtime::{Envelope, HandlerError, Tx};
 use tokio::sync::watch;
@@ -144,6 +144,10 @@ impl<Db: TestDatabase> Handler for Booking<Db> {
     }
 
     fn requirements(&self, _: &mut Requirements) {}
+
+    fn hooks(&self) -> Hooks<Self::Db> {
+        Hooks::default()
+    }
 
     fn call<'a>(&'a self, batch: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
         Box::pin(async {

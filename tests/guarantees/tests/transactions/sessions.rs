@@ -130,7 +130,7 @@ async fn keeps_settings<Db, H>(
     stage.stop().await;
     let mut all = Vec::new();
     for _ in 0..pool.options().get_max_connections() {
-        all.push(Tx::begin(pool).await.unwrap());
+        all.push(Tx::for_test(pool).await.unwrap());
     }
     for mut tx in all {
         for &(query, result) in everywhere.iter().chain(outside) {

@@ -63,7 +63,7 @@ on_each_database! {
         // With one connection, the next transaction must reuse it.
         let sandbox = Db::fresh(1).await;
         for _ in 0..3 {
-            let mut tx = Tx::begin(&sandbox.pool).await.unwrap();
+            let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
             charge(example(100), &mut tx).await.unwrap();
             let inside: i64 = sqlx::query_scalar::<Db, i64>("SELECT balance FROM accounts WHERE id = 'acc-1'")
                 .fetch_one(&mut tx)
@@ -80,15 +80,15 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rejection_and_a_failed_statement_leave_the_connection_clean() {
         let sandbox = Db::fresh(1).await;
-        let mut tx = Tx::begin(&sandbox.pool).await.unwrap();
+        let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
         let refused = charge(example(-1), &mut tx).await.unwrap_err();
         assert!(refused.is_rejected());
         drop(tx);
-        let mut tx = Tx::begin(&sandbox.pool).await.unwrap();
+        let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
         sqlx::query::<Db>("SELECT no_such_column FROM ledger").execute(&mut tx).await.unwrap_err();
         drop(tx);
         // With a savepoint that was never closed.
-        let mut tx = Tx::begin(&sandbox.pool).await.unwrap();
+        let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
         let mut savepoint = tx.savepoint().await.unwrap();
         charge(example(100), &mut savepoint).await.unwrap();
         std::mem::forget(savepoint);

@@ -1,0 +1,113 @@
+//! Lets code that was written for plain sqlx run in a handler's transaction.
+
+use std::future::{Ready, ready};
+use std::mem::ManuallyDrop;
+use std::ops::{Deref, DerefMut};
+
+use futures_core::future::BoxFuture;
+use sqlx::{Acquire, Transaction};
+use sqlx_core::transaction::TransactionManager as _;
+
+use crate::database::Database;
+use crate::tx::Tx;
+
+impl<Db: Database> Tx<Db> {
+    /// Borrows this transaction as sqlx's [`Transaction`], for a function that takes `&mut Transaction<'_, Db>`.
+    ///
+    /// It is the same transaction, so there is nothing to commit. Messages that the function
+    /// [publishes](crate::Publish) are treated like the handler's own.
+    ///
+    /// This takes two round trips, because sqlx creates a `Transaction` only together with a savepoint, which is
+    /// released immediately. Keep the result in a variable to call several functions. Functions that take
+    /// `impl Acquire`, `impl Executor` or a connection accept `&mut *tx` directly.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the connection is lost or the transaction is aborted.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is not cancel safe. See [`Tx::savepoint`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use sqlx::{Postgres, Transaction};
+    /// async fn save(tx: &mut Transaction<'_, Postgres>, cents: i64) -> sqlx::Result<()> {
+    ///     sqlx::query("INSERT INTO charges (cents) VALUES ($1)").bind(cents).execute(&mut **tx).await?;
+    ///     Ok(())
+    /// }
+    ///
+    /// # async fn example(tx: &mut inbox_core::Tx<Postgres>) -> sqlx::Result<()> {
+    /// save(&mut *tx.as_sqlx().await?, 4200).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn as_sqlx(&mut self) -> Result<SqlxTx<'_, Db>, sqlx::Error> {
+        let mut transaction = Acquire::begin(self).await?;
+        Db::TransactionManager::commit(&mut transaction).await?;
+        Ok(SqlxTx(ManuallyDrop::new(transaction)))
+    }
+
+    /// Not available: it hides sqlx's `begin`, whose changes are silently lost without a `commit`.
+    #[doc(hidden)]
+    pub fn begin(&mut self) -> Ready<sqlx::Result<Transaction<'_, Db>>>
+    where
+        Self: TransactionIsAlreadyOpen,
+    {
+        ready(Err(sqlx::Error::BeginFailed))
+    }
+}
+
+/// `begin` creates a savepoint, as it does in sqlx's own transactions.
+impl<'t, Db: Database> Acquire<'t> for &'t mut Tx<Db> {
+    type Database = Db;
+    type Connection = &'t mut Db::Connection;
+
+    fn acquire(self) -> BoxFuture<'t, sqlx::Result<Self::Connection>> {
+        Box::pin(ready(Ok(self.start_statement().0)))
+    }
+
+    fn begin(self) -> BoxFuture<'t, sqlx::Result<Transaction<'t, Db>>> {
+        Transaction::begin(self.start_statement().0, None)
+    }
+}
+
+/// A handler's transaction that dereferences to sqlx's [`Transaction`]. See [`Tx::as_sqlx`] for an example.
+// Dropping the `Transaction` would roll back. It only holds a reference, so nothing leaks.
+#[derive(Debug)]
+pub struct SqlxTx<'t, Db: Database>(ManuallyDrop<Transaction<'t, Db>>);
+
+impl<Db: Database> SqlxTx<'_, Db> {
+    /// Not available: the inbox commits.
+    #[doc(hidden)]
+    pub fn commit(&self) -> Ready<sqlx::Result<()>>
+    where
+        Self: crate::tx::CommitBelongsToTheRuntime,
+    {
+        ready(Ok(()))
+    }
+}
+
+impl<'t, Db: Database> Deref for SqlxTx<'t, Db> {
+    type Target = Transaction<'t, Db>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<Db: Database> DerefMut for SqlxTx<'_, Db> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
+/// Never implemented, so that calling `begin` gives a helpful compile error.
+#[doc(hidden)]
+#[diagnostic::on_unimplemented(
+    message = "the handler's transaction is already open",
+    label = "a nested transaction would lose its changes unless it is committed",
+    note = "to call a function that takes `&mut Transaction`, pass `&mut *tx.as_sqlx().await?`",
+    note = "to roll back a part of the handler's work, use `tx.savepoint()`"
+)]
+pub trait TransactionIsAlreadyOpen {}

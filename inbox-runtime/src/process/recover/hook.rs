@@ -1,0 +1,182 @@
+//! Runs a handler's dead-letter hook at the end of the transaction that writes the dead letter.
+//!
+//! The claim has already been deleted by then, so no mistake of the hook can make the message count as processed.
+
+use inbox_core::__private::{ErrorClass, with_middleware};
+use inbox_core::{CallError, DeadLetterHook, FailedMessage};
+
+use crate::backoff;
+use crate::db::{
+    AttemptCounts, CommitOutcome, DeadLetter, DeadLetterReason, FailureText, InboxDatabase, Session,
+};
+use crate::process::call::{Unhandled, interpret, supervise};
+use crate::process::connection::Connection;
+use crate::process::context::Context;
+use crate::process::failure::Failure;
+use crate::process::group::Member;
+use crate::process::handler::Registered;
+use crate::process::outcome::Retry;
+use crate::process::report::statement;
+use crate::process::stages::{Fence, outcome_of_timeout};
+
+/// The number of runs for a hook that fails through no fault of its own, for example in a deadlock.
+const MAX_RUNS: u32 = 10;
+
+/// After this many crashes beyond the handler's last attempt, the dead letter is stored without the hook.
+const MAX_CRASHES: u32 = 2;
+
+/// The dead-letter hook of one message.
+pub(super) struct Hook<'h, Db: InboxDatabase> {
+    handler: &'h Registered<Db>,
+    /// `None` if there is no hook, it does not apply, or it has failed.
+    function: Option<&'h dyn DeadLetterHook<Db>>,
+    runs: u32,
+    failure: Option<FailureText>,
+}
+
+impl<'h, Db: InboxDatabase> Hook<'h, Db> {
+    pub(super) fn new(
+        handler: &'h Registered<Db>,
+        member: &Member<'_>,
+        reason: DeadLetterReason,
+    ) -> Self {
+        let applies = matches!(
+            reason,
+            DeadLetterReason::Rejected | DeadLetterReason::AttemptsExhausted
+        );
+        let mut hook = Self {
+            handler,
+            function: handler.hooks.dead_letter.as_deref().filter(|_| applies),
+            runs: 0,
+            failure: None,
+        };
+        let earlier = member.earlier();
+        if hook.is_due()
+            && let Some(starts) = earlier.starts.checked_sub(MAX_CRASHES)
+            && handler
+                .attempts
+                .forbid_another(AttemptCounts::new(earlier.attempts, starts))
+        {
+            hook.fail(FailureText::new("the process died while it ran"));
+        }
+        hook
+    }
+
+    pub(super) const fn is_due(&self) -> bool {
+        self.function.is_some()
+    }
+
+    /// Returns the text of the dead letter. The hook's failure comes first, so that lists show it.
+    pub(super) fn annotate(&self, failure: &FailureText) -> FailureText {
+        match &self.failure {
+            None => failure.clone(),
+            Some(own) => FailureText::new(format_args!(
+                "the dead-letter hook failed ({:.1000}) after this error: {}",
+                own.as_str(),
+                failure.as_str()
+            )),
+        }
+    }
+
+    /// Runs the hook if it is due, and commits. Returns `false` if the hook failed and the transaction was rolled back.
+    pub(super) async fn commit(
+        &mut self,
+        conn: &mut Connection<'_, Db>,
+        mut session: Session<Db>,
+        member: &Member<'_>,
+        letter: &DeadLetter<'_>,
+    ) -> Result<bool, Retry> {
+        let (cx, spec, key) = (conn.cx, &self.handler.spec, member.key(self.handler));
+        if self.is_due()
+            && !statement(
+                "recording the hook",
+                session.dead_letters().mark_hook(key, letter),
+            )
+            .await?
+        {
+            self.function = None;
+        }
+        let Some(function) = self.function else {
+            return conn.commit(session).await.and(Ok(true));
+        };
+        let failure = match self.call(cx, function, &mut session, member, letter).await {
+            Ok(()) => {
+                let fence = Fence::of_one(key, spec.isolation, &session);
+                let (request, has_published) = (fence.request(), session.has_published());
+                let committing = session.fence_and_commit(&request, None);
+                let committed = tokio::time::timeout(cx.settings.commit_timeout, committing).await;
+                match committed
+                    .map_or_else(|_| outcome_of_timeout(&session), |(outcome, _)| outcome)
+                {
+                    CommitOutcome::Committed => {
+                        if has_published {
+                            cx.note_published();
+                        }
+                        conn.keep_committed(session, None);
+                        return Ok(true);
+                    }
+                    // The next pass finds out whether the dead letter exists.
+                    CommitOutcome::Unknown(_) => return Err(Retry::UnknownCommit),
+                    CommitOutcome::Failed(_) => return Err(Retry::Infrastructure(None)),
+                    outcome => fence.failure::<Db>(&outcome),
+                }
+            }
+            Err(Unhandled::Aborted) => {
+                conn.aborted += 1;
+                session.close().await;
+                return Err(Retry::Aborted);
+            }
+            Err(Unhandled::Failed(failure)) => failure,
+            Err(_) => Failure::too_slow(spec),
+        };
+        session.close().await;
+        self.runs += 1;
+        match failure.cause {
+            Some(ErrorClass::Transient | ErrorClass::Connection | ErrorClass::Outage)
+                if self.runs < MAX_RUNS =>
+            {
+                cx.sleep(backoff::conflict(self.runs)).await;
+            }
+            _ => self.fail(failure.text),
+        }
+        Ok(false)
+    }
+
+    async fn call(
+        &self,
+        cx: &Context<Db>,
+        function: &dyn DeadLetterHook<Db>,
+        session: &mut Session<Db>,
+        member: &Member<'_>,
+        letter: &DeadLetter<'_>,
+    ) -> Result<(), Unhandled> {
+        let handler = self.handler;
+        let messages = [member.incoming(cx, handler)];
+        // The handler may still succeed in a replay, and its messages must not look like duplicates of the hook's.
+        let rerun = format!("hook:{}", member.message.rerun);
+        let cause = member.cause(
+            cx,
+            &rerun,
+            &cx.traces.current(&messages[0].envelope().headers),
+        );
+        session.set_causes(&handler.consumer, false, [cause].into_iter());
+
+        let is_rejected = letter.reason == DeadLetterReason::Rejected;
+        let failed = FailedMessage::new(messages[0], letter.text.as_str(), is_rejected);
+        let _call = session.start_call();
+        let (middleware, tx) = (&handler.hooks.middleware, Box::new(session.tx()));
+        let running = with_middleware(middleware, &messages, true, tx, |mut tx| async move {
+            function
+                .call(failed, &mut tx)
+                .await
+                .map_err(CallError::Handler)?;
+            Ok((tx, None))
+        });
+        let ended = supervise(cx, handler.spec.timeout, running).await;
+        interpret(cx, ended, session, 1).map(drop)
+    }
+
+    fn fail(&mut self, failure: FailureText) {
+        (self.function, self.failure) = (None, Some(failure));
+    }
+}
