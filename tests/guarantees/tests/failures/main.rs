@@ -6,6 +6,8 @@
 #[cfg(feature = "servers")]
 mod blame;
 mod circuit_breaker;
+#[cfg(feature = "servers")]
+mod classified;
 mod dead_letters;
 #[cfg(feature = "servers")]
 mod dependencies;
@@ -13,5 +15,7 @@ mod dependencies;
 mod errors;
 #[cfg(feature = "servers")]
 mod failure_policy;
+#[cfg(feature = "servers")]
+mod hook;
 #[cfg(feature = "servers")]
 mod parking;

@@ -11,7 +11,11 @@ mod leftovers;
 #[cfg(feature = "servers")]
 mod lost_updates;
 #[cfg(feature = "servers")]
+mod middleware;
+#[cfg(feature = "servers")]
 mod pooler;
+#[cfg(feature = "servers")]
+mod repositories;
 #[cfg(feature = "servers")]
 mod round_trips;
 #[cfg(feature = "servers")]
