@@ -51,6 +51,8 @@ pub struct Capabilities {
     pub redelivery_window: Option<Duration>,
     /// The broker's name for the redelivery window, for use in error messages, such as JetStream's `max_age`.
     pub redelivery_setting: Option<&'static str>,
+    /// The settings that would limit the redelivery window, as an instruction for when no retention can cover it.
+    pub redelivery_remedy: Option<&'static str>,
     /// The size of the largest payload that the broker delivers, in bytes, or `None` if it is unknown. A payload that
     /// is too large for the database cannot be parked or dead-lettered.
     pub max_payload: Option<u64>,
@@ -77,6 +79,7 @@ impl Capabilities {
             order_remedy: None,
             redelivery_window: None,
             redelivery_setting: None,
+            redelivery_remedy: None,
             max_payload: None,
             retries_vary: false,
         }
@@ -156,6 +159,13 @@ impl Capabilities {
     #[must_use]
     pub const fn order_remedy(mut self, remedy: &'static str) -> Self {
         self.order_remedy = Some(remedy);
+        self
+    }
+
+    /// Sets the instruction that would limit the redelivery window, such as "set `max_age` on the stream".
+    #[must_use]
+    pub const fn redelivery_remedy(mut self, remedy: &'static str) -> Self {
+        self.redelivery_remedy = Some(remedy);
         self
     }
 

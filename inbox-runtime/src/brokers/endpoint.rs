@@ -9,12 +9,14 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use inbox_core::{BoxError, SourceError};
 
+use super::tls::Tls;
+
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A broker's address and credentials.
+/// A broker's address, credentials and certificates.
 ///
 /// Pass an endpoint to a broker's `new` to supply credentials without escaping them in a URL, or return one from a
-/// provider. The `Debug` output never contains passwords or tokens.
+/// provider. The `Debug` output never contains passwords, tokens or keys.
 ///
 /// # Providers
 ///
@@ -38,13 +40,19 @@ const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Endpoint {
     pub(super) address: String,
     pub(super) credentials: Option<Credentials>,
+    tls: Option<Tls>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) enum Credentials {
     User(String, String),
     Token(String),
+    Nats(String),
 }
+
+#[cfg(any(feature = "kafka", feature = "rabbitmq", feature = "redis"))]
+pub(super) const ONLY_NATS: &str =
+    "only NATS supports `Endpoint::nats_credentials`; use `Endpoint::user`";
 
 impl Endpoint {
     /// Creates an endpoint for `address`, which has the format that the broker's `new` expects.
@@ -52,6 +60,7 @@ impl Endpoint {
         Self {
             address: address.into(),
             credentials: None,
+            tls: None,
         }
     }
 
@@ -85,6 +94,50 @@ impl Endpoint {
         self.credentials = Some(Credentials::Token(token.into()));
         self
     }
+
+    /// Sets the contents of a NATS `.creds` file to use instead of a user and password. Requires the `tls` feature.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::brokers::Endpoint;
+    /// let credentials = std::fs::read_to_string("billing.creds")?;
+    /// let endpoint = Endpoint::new("tls://nats.internal").nats_credentials(credentials);
+    /// # std::io::Result::Ok(())
+    /// ```
+    #[must_use]
+    pub fn nats_credentials(mut self, contents: impl Into<String>) -> Self {
+        self.credentials = Some(Credentials::Nats(contents.into()));
+        self
+    }
+
+    /// Encrypts connections with these certificates, regardless of the address's scheme. Requires the `tls` feature.
+    ///
+    /// By default, the schemes `amqps://`, `rediss://` and `tls://` use [`Tls::new`], and others are not encrypted.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Endpoint, Tls};
+    /// let endpoint = Endpoint::new("kafka.example.com:9093").tls(Tls::new());
+    /// ```
+    #[must_use]
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Returns the validated TLS settings, or `None` for an unencrypted connection.
+    pub(super) fn encryption(&self, has_tls_scheme: bool) -> Result<Option<Tls>, String> {
+        let tls = self.tls.clone().or_else(|| has_tls_scheme.then(Tls::new));
+        if let Some(Err(problem)) = tls.as_ref().map(Tls::check) {
+            let address = redacted(&self.address);
+            return Err(format!(
+                "cannot encrypt connections to {address}: {problem}"
+            ));
+        }
+        Ok(tls)
+    }
 }
 
 impl<T: Into<String>> From<T> for Endpoint {
@@ -97,6 +150,7 @@ impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Endpoint")
             .field("address", &redacted(&self.address))
+            .field("tls", &self.tls)
             .finish_non_exhaustive()
     }
 }
@@ -118,10 +172,10 @@ impl Locator {
         Self::Provided(Arc::new(move || provider().boxed()))
     }
 
-    /// The address, if it can be checked before the first connection.
-    pub(super) fn fixed(&self) -> Option<&str> {
+    /// The endpoint, if it can be checked before the first connection.
+    pub(super) fn fixed(&self) -> Option<&Endpoint> {
         match self {
-            Self::Fixed(endpoint) => Some(&endpoint.address),
+            Self::Fixed(endpoint) => Some(endpoint),
             Self::Provided(_) => None,
         }
     }
@@ -129,10 +183,10 @@ impl Locator {
     /// Implements `Publisher::broker_name`. It leaves out the scheme, credentials and options, which do not change the
     /// broker, and a provider's address, which may change at any time.
     pub(super) fn broker_name(&self, system: &str) -> String {
-        let Some(address) = self.fixed() else {
+        let Some(endpoint) = self.fixed() else {
             return system.to_owned();
         };
-        let shown = redacted(address);
+        let shown = redacted(&endpoint.address);
         let places = shown.trim_matches('`').rsplit('@').next();
         let places = places.unwrap_or_default().split(',');
         let mut places =
@@ -164,7 +218,10 @@ impl Locator {
 impl Hash for Locator {
     fn hash<H: Hasher>(&self, state: &mut H) {
         match self {
-            Self::Fixed(endpoint) => (&endpoint.address, &endpoint.credentials).hash(state),
+            Self::Fixed(endpoint) => {
+                let identity = endpoint.tls.as_ref().and_then(|tls| tls.identity.as_ref());
+                (&endpoint.address, &endpoint.credentials, identity).hash(state);
+            }
             Self::Provided(provider) => Arc::as_ptr(provider).addr().hash(state),
         }
     }

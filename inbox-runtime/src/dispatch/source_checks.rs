@@ -117,7 +117,12 @@ impl SourceChecks {
         let remedy = if needed <= MAX_RETENTION {
             format!("set `.retention(..)` to at least {}", in_words(needed))
         } else {
-            "shorten the broker's retention".to_owned()
+            let remedy = capabilities
+                .redelivery_remedy
+                .filter(|_| known == Some(window));
+            remedy
+                .unwrap_or("shorten the broker's retention")
+                .to_owned()
         };
         Some(format!(
             "source `{}` can redeliver a message {}{}, but the retention of {} does not cover that plus a margin of \

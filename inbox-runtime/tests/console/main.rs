@@ -7,3 +7,7 @@ mod cli;
 mod dashboard;
 mod partitions;
 mod scene;
+
+mod slow {
+    mod tls;
+}

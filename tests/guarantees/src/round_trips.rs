@@ -92,6 +92,8 @@ impl Listener for Conversation {
                     self.asks(kind, &body);
                 }
             }
+            // The single byte with which the server declines TLS.
+            From::Server if !self.started => {}
             From::Server => {
                 self.server.extend_from_slice(bytes);
                 while let Some((kind, _)) = take_message(&mut self.server) {
@@ -153,19 +155,23 @@ fn take_message(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     Some((message[0], message[5..].to_vec()))
 }
 
-/// The startup message has no type byte. TLS negotiation is not supported.
+/// Removes the startup message or the request for TLS that precedes it. Returns `true` for the startup message.
 fn take_start(bytes: &mut Vec<u8>) -> bool {
     const VERSION_3: u32 = 196_608;
+    const SSL_REQUEST: u32 = 80_877_103;
     let Some([length, version]) = bytes
         .first_chunk::<8>()
         .map(|head| [&head[..4], &head[4..]].map(|n| u32::from_be_bytes(n.try_into().unwrap())))
     else {
         return false;
     };
-    assert_eq!(version, VERSION_3, "unexpected startup message");
+    assert!(
+        matches!(version, VERSION_3 | SSL_REQUEST),
+        "unexpected startup message"
+    );
     let whole = bytes.len() >= length as usize;
     if whole {
         bytes.drain(..length as usize);
     }
-    whole
+    whole && version == VERSION_3
 }

@@ -5,13 +5,17 @@ use std::time::{Duration, Instant};
 
 use inbox_core::{BoxError, SourceError};
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
-use rdkafka::consumer::{BaseConsumer, ConsumerContext};
+use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::types::RDKafkaConfRes;
 
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
+use super::context::Client;
+use crate::brokers::common::lock;
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
+use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const BROKERS: &str = "bootstrap.servers";
+const PROTOCOL: &str = "security.protocol";
 
 /// How long a client that timed out is polled for the cause.
 const REASON_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -38,7 +42,7 @@ pub struct Kafka {
 impl Kafka {
     /// Creates the settings for a cluster from its bootstrap brokers, a comma-separated list of `host:port`.
     ///
-    /// This does not connect to the cluster.
+    /// This does not connect to the cluster. For [TLS and SASL](crate::guide::tls), pass an [`Endpoint`].
     pub fn new(brokers: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(brokers.into()))
     }
@@ -49,17 +53,16 @@ impl Kafka {
     /// credentials or when no broker responds. See [`Endpoint`] for how provider errors are handled.
     ///
     /// The user and password become `sasl.username` and `sasl.password`. You must also [`set`](Self::set)
-    /// `security.protocol` and `sasl.mechanisms`.
+    /// `sasl.mechanisms`, and `security.protocol` unless you use [`Endpoint::tls`].
     ///
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Endpoint, Kafka};
+    /// # use inbox_runtime::brokers::{Endpoint, Kafka, Tls};
     /// let cluster = Kafka::from_provider(|| async {
     ///     let password = std::fs::read_to_string("/run/secrets/kafka")?;
-    ///     Ok(Endpoint::new("kafka.internal:9093").user("billing", password.trim()))
+    ///     Ok(Endpoint::new("kafka.internal:9093").tls(Tls::new()).user("billing", password.trim()))
     /// })
-    /// .set("security.protocol", "sasl_ssl")
     /// .set("sasl.mechanisms", "SCRAM-SHA-512");
     /// ```
     pub fn from_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
@@ -78,8 +81,8 @@ impl Kafka {
 
     /// Sets a librdkafka property for all sources and publishers created from this value.
     ///
-    /// If a source has an invalid property, [`InboxBuilder::build`](crate::InboxBuilder::build) fails. TLS and SASL
-    /// require the `kafka-ssl` feature. For `gssapi`, `zstd` or a CMake build, add `rdkafka` to your dependencies and
+    /// If a source has an invalid property, [`InboxBuilder::build`](crate::InboxBuilder::build) fails. TLS and SCRAM
+    /// require the `tls` feature. For `gssapi`, `zstd` or a CMake build, add `rdkafka` to your dependencies and
     /// enable the corresponding feature there.
     ///
     /// # Examples
@@ -114,22 +117,7 @@ impl Kafka {
         mut config: ClientConfig,
     ) -> Result<ClientConfig, SourceError> {
         let endpoint = self.locator.endpoint().await?;
-        check_brokers(&endpoint.address).map_err(SourceError::new)?;
-        config.set(BROKERS, endpoint.address);
-        match endpoint.credentials {
-            Some(Credentials::User(user, password)) => {
-                config
-                    .set("sasl.username", user)
-                    .set("sasl.password", password);
-            }
-            Some(Credentials::Token(_)) => {
-                return Err(SourceError::new(
-                    "Kafka does not support `Endpoint::token`: use `Endpoint::user`, or let librdkafka fetch tokens \
-                     with `sasl.oauthbearer.method`",
-                ));
-            }
-            None => {}
-        }
+        apply(&endpoint, &mut config).map_err(SourceError::new)?;
         Ok(config)
     }
 
@@ -149,8 +137,8 @@ impl Kafka {
     }
 
     pub(super) fn problems(&self, own: &Settings) -> Vec<String> {
-        let brokers = self.locator.fixed();
-        let mut problems = Vec::from_iter(brokers.and_then(|brokers| check_brokers(brokers).err()));
+        let problem = |endpoint| apply(endpoint, &mut ClientConfig::new()).err();
+        let mut problems = Vec::from_iter(self.locator.fixed().and_then(problem));
         if let Some((name, value)) = self.setting(own, &[BROKERS, "metadata.broker.list"]) {
             problems.push(format!(
                 "the Kafka setting `{name}` is {}: remove it, and pass the brokers to `Kafka::new` or return them from \
@@ -160,6 +148,49 @@ impl Kafka {
         }
         problems
     }
+}
+
+fn apply(endpoint: &Endpoint, config: &mut ClientConfig) -> Result<(), String> {
+    check_brokers(&endpoint.address)?;
+    config.set(BROKERS, &endpoint.address);
+    match &endpoint.credentials {
+        Some(Credentials::User(user, password)) => {
+            config
+                .set("sasl.username", user)
+                .set("sasl.password", password);
+        }
+        Some(Credentials::Token(_)) => {
+            return Err(String::from(
+                "Kafka does not support `Endpoint::token`: use `Endpoint::user`, or let librdkafka fetch tokens with \
+                 `sasl.oauthbearer.method`",
+            ));
+        }
+        Some(Credentials::Nats(_)) => return Err(ONLY_NATS.to_owned()),
+        None => {}
+    }
+    if let Some(tls) = endpoint.encryption(false)? {
+        encrypt(&tls, config);
+    }
+    Ok(())
+}
+
+fn encrypt(tls: &Tls, config: &mut ClientConfig) {
+    let uses_sasl = config.get("sasl.username").is_some() || protocol(config).starts_with("sasl");
+    config.set(PROTOCOL, if uses_sasl { "sasl_ssl" } else { "ssl" });
+    if let Some(ca) = &tls.ca {
+        config.set("ssl.ca.pem", String::from_utf8_lossy(ca));
+    }
+    if let Some(identity) = &tls.identity {
+        config.set(
+            "ssl.certificate.pem",
+            String::from_utf8_lossy(&identity.chain),
+        );
+        config.set("ssl.key.pem", String::from_utf8_lossy(&identity.key));
+    }
+}
+
+fn protocol(config: &ClientConfig) -> String {
+    config.get(PROTOCOL).unwrap_or_default().to_lowercase()
 }
 
 fn check_brokers(brokers: &str) -> Result<(), String> {
@@ -186,9 +217,9 @@ pub(super) fn brokers(config: &ClientConfig) -> &str {
 }
 
 /// Explains a timeout. librdkafka reports bad credentials and TLS errors only when it is polled.
-pub(super) fn connect_error<C: ConsumerContext>(
+pub(super) fn connect_error(
     config: &ClientConfig,
-    client: &BaseConsumer<C>,
+    client: &Client,
     error: &KafkaError,
 ) -> SourceError {
     let is_security = |code: &RDKafkaErrorCode| {
@@ -206,24 +237,23 @@ pub(super) fn connect_error<C: ConsumerContext>(
         .filter(is_security)
         .or_else(|| events.find(is_security));
     let (what, remedy) = match cause {
-        Some(RDKafkaErrorCode::SSL) => (
-            "failed the TLS handshake",
-            "check the `ssl.*` settings, and that the brokers accept TLS on this port",
-        ),
+        Some(RDKafkaErrorCode::SSL) => ("failed the TLS handshake", TLS_REMEDY),
         Some(_) => (
             "rejected the credentials",
             "check the user and password (`sasl.username`, `sasl.password`) and `sasl.mechanisms`",
         ),
+        None if protocol(config).ends_with("ssl") => ("does not respond", TLS_REMEDY),
         None => (
             "does not respond",
             "check that the brokers are running and that the hosts and ports in `Kafka::new` are correct; if the \
-             brokers require TLS or SASL, set `security.protocol`",
+             brokers require TLS or SASL, set `Endpoint::tls` or `security.protocol`",
         ),
     };
+    let reason = lock(&client.context().connection_error).clone();
     SourceError::new(format!(
         "Kafka at `{}` {what} ({}): {remedy}",
         brokers(config),
-        cause.map_or_else(|| error.to_string(), |code| code.to_string()),
+        reason.unwrap_or_else(|| error.to_string()),
     ))
 }
 
@@ -259,7 +289,7 @@ pub(super) fn config_error(error: &KafkaError) -> String {
     let remedy = if why.contains("not available at build time")
         || why.contains("not supported in this build")
     {
-        "for TLS and SASL, enable the `kafka-ssl` feature of inbox-runtime; for anything else, add `rdkafka` to your \
+        "for TLS and SASL, enable the `tls` feature of inbox-runtime; for anything else, add `rdkafka` to your \
          dependencies and enable the feature there"
     } else {
         "correct it in `set`; librdkafka's CONFIGURATION.md lists all settings"
@@ -297,6 +327,19 @@ mod tests {
         }
         let twice = Kafka::new("a:1").set("bootstrap.servers", "b:1");
         assert!(twice.problems(&Settings::default())[0].contains("`b:1`"));
+    }
+
+    #[test]
+    fn tls_always_encrypts_and_keeps_sasl() {
+        for (name, value, expected) in [
+            (PROTOCOL, "plaintext", "ssl"),
+            (PROTOCOL, "SASL_PLAINTEXT", "sasl_ssl"),
+            ("sasl.username", "billing", "sasl_ssl"),
+        ] {
+            let mut config = ClientConfig::new();
+            encrypt(&Tls::new(), config.set(name, value));
+            assert_eq!(protocol(&config), expected, "{name} = {value}");
+        }
     }
 
     #[test]

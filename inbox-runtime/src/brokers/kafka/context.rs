@@ -20,6 +20,8 @@ pub(super) struct Context {
     is_closing: AtomicBool,
     /// Set after an error that a new client with the current endpoint might avoid.
     pub(super) is_stale: Arc<AtomicBool>,
+    /// Why a connection failed. Requests report only that they timed out.
+    pub(super) connection_error: Arc<Mutex<Option<String>>>,
 }
 
 /// librdkafka waits until each rebalance is completed with [`assign`] or [`unassign`].
@@ -60,14 +62,18 @@ impl ClientContext for Context {
 
     fn error(&self, error: KafkaError, reason: &str) {
         tracing::warn!(%error, reason, "Kafka");
-        if let Some(
-            Code::Authentication
-            | Code::SaslAuthenticationFailed
-            | Code::SSL
-            | Code::AllBrokersDown,
-        ) = error.rdkafka_error_code()
-        {
+        let code = error.rdkafka_error_code();
+        let is_refused = matches!(
+            code,
+            Some(Code::Authentication | Code::SaslAuthenticationFailed | Code::SSL)
+        );
+        if is_refused || code == Some(Code::AllBrokersDown) {
             self.is_stale.store(true, Ordering::Relaxed);
+        }
+        // An unreachable broker must not hide a wrong certificate or password.
+        let mut known = lock(&self.connection_error);
+        if is_refused || (code == Some(Code::BrokerTransportFailure) && known.is_none()) {
+            *known = Some(reason.to_owned());
         }
     }
 

@@ -6,10 +6,10 @@ use inbox_core::SourceError;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
-use rdkafka::consumer::BaseConsumer;
 use rdkafka::error::RDKafkaErrorCode;
 
 use super::broker::{config_error, connect_error};
+use super::context::{Client, Context};
 
 /// Shorter than the startup timeout, so that the cause of a timeout can still be reported.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,10 +41,12 @@ pub(super) async fn describe(
         let options = AdminOptions::new().request_timeout(Some(RESPONSE_TIMEOUT));
         let responses = runtime
             .block_on(client.describe_configs(&topics, &options))
-            .map_err(|error| match config.create::<BaseConsumer>() {
-                Ok(other) => connect_error(&config, &other, &error),
-                Err(error) => SourceError::new(config_error(&error)),
-            })?;
+            .map_err(
+                |error| match config.create_with_context::<_, Client>(Context::default()) {
+                    Ok(other) => connect_error(&config, &other, &error),
+                    Err(error) => SourceError::new(config_error(&error)),
+                },
+            )?;
         let mut found = Topics::default();
         for (name, response) in names.iter().zip(responses) {
             found.add(name, response);

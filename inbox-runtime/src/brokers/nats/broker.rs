@@ -3,12 +3,13 @@
 use std::hash::Hash;
 use std::time::Duration;
 
-use async_nats::{ConnectErrorKind, ConnectOptions, ServerAddr};
+use async_nats::{ConnectError, ConnectErrorKind, ConnectOptions, ServerAddr};
 use inbox_core::{BoxError, SourceError};
 use percent_encoding::percent_decode_str;
 
 use super::connection::{Connection, LastError};
 use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
+use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -20,7 +21,7 @@ const NOWHERE: &str = "nats://127.0.0.1:0";
 /// The connection settings for a NATS server or cluster with JetStream.
 ///
 /// Create a source with [`consumer`](Self::consumer) and a publisher with [`publisher`](Self::publisher). Each open
-/// source and each publisher uses its own connection. TLS requires the `nats-tls` feature.
+/// source and each publisher uses its own connection.
 ///
 /// # Examples
 ///
@@ -44,7 +45,7 @@ impl Nats {
     /// Creates the settings for the server at `url`, which has the form `nats://user:password@host:port`.
     ///
     /// Separate the servers of a cluster with commas. The credentials of the first URL that has any are used for all of
-    /// them. Use the `tls://` scheme to require encryption.
+    /// them. The `tls://` scheme uses [TLS](crate::guide::tls).
     ///
     /// Percent-encode special characters in the user and password (`%40` for `@`), or pass an [`Endpoint`], which takes
     /// them unescaped. A user without a password is treated as a token.
@@ -126,8 +127,9 @@ impl Nats {
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
-        let urls = self.locator.fixed();
-        let mut problems = Vec::from_iter(urls.and_then(|urls| Self::addresses(urls).err()));
+        let endpoint = self.locator.fixed();
+        let mut problems =
+            Vec::from_iter(endpoint.and_then(|endpoint| Self::target(endpoint).err()));
         if let Some(domain) = &self.domain
             && !is_name(domain)
         {
@@ -146,16 +148,8 @@ impl Nats {
             };
             // The parser's error could contain the password.
             let address: ServerAddr = url.parse().map_err(|_| wrong("cannot be parsed", FORM))?;
-            match address.scheme() {
-                "nats" => {}
-                "tls" if cfg!(feature = "nats-tls") => {}
-                "tls" => {
-                    return Err(wrong(
-                        "requires TLS",
-                        "enable the `nats-tls` feature of inbox-runtime",
-                    ));
-                }
-                _ => return Err(wrong("uses WebSockets, which are not supported", FORM)),
+            if !matches!(address.scheme(), "nats" | "tls") {
+                return Err(wrong("uses WebSockets, which are not supported", FORM));
             }
             if address.host().is_empty() {
                 return Err(wrong("has no host", FORM));
@@ -174,6 +168,25 @@ impl Nats {
         })
     }
 
+    /// Returns the addresses, the client's options with the credentials, and the TLS settings.
+    fn target(
+        endpoint: &Endpoint,
+    ) -> Result<(Vec<ServerAddr>, ConnectOptions, Option<Tls>), String> {
+        let addresses = Self::addresses(&endpoint.address)?;
+        let tls = endpoint.encryption(addresses.iter().any(ServerAddr::tls_required))?;
+        let credentials = endpoint.credentials.clone();
+        // The client ignores credentials in the URL.
+        let options = match credentials.or_else(|| Self::url_credentials(&addresses)) {
+            Some(Credentials::User(user, password)) => {
+                ConnectOptions::with_user_and_password(user, password)
+            }
+            Some(Credentials::Token(token)) => ConnectOptions::with_token(token),
+            Some(Credentials::Nats(contents)) => with_credentials(&contents)?,
+            None => ConnectOptions::new(),
+        };
+        Ok((addresses, options, tls))
+    }
+
     /// Opens a connection that does not reconnect.
     pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
         self.connect_from(0, Duration::MAX).await
@@ -187,13 +200,13 @@ impl Nats {
         limit: Duration,
     ) -> Result<Connection, SourceError> {
         let endpoint = self.locator.endpoint().await?;
-        let mut addresses = Self::addresses(&endpoint.address).map_err(SourceError::new)?;
+        let (mut addresses, options, tls) = Self::target(&endpoint).map_err(SourceError::new)?;
         let servers = addresses.len().max(1);
         addresses.rotate_left(first % servers);
         let share = limit / u32::try_from(servers).unwrap_or(u32::MAX);
         let shown = redacted(&endpoint.address);
         let last_error = LastError::default();
-        let mut options = ConnectOptions::new()
+        let mut options = options
             .connection_timeout(CONNECT_TIMEOUT.min(share))
             .request_timeout(Some(REQUEST_TIMEOUT))
             .retain_servers_order()
@@ -206,28 +219,25 @@ impl Nats {
                     std::future::ready(())
                 }
             });
-        if !cfg!(feature = "nats-tls") {
-            // Without TLS support the client panics if the server requires TLS. An unreadable certificate turns that
-            // into an error.
-            options = options.add_root_certificates("".into());
-        }
-        // The client ignores credentials in the URL.
-        options = match endpoint
-            .credentials
-            .or_else(|| Self::url_credentials(&addresses))
-        {
-            Some(Credentials::User(user, password)) => options.user_and_password(user, password),
-            Some(Credentials::Token(token)) => options.token(token),
-            None => options,
+        options = match &tls {
+            #[cfg(feature = "tls")]
+            Some(tls) => {
+                let config = tls.config().await.map_err(|error| {
+                    SourceError::new(format!("failed to connect to NATS at {shown}: {error}"))
+                })?;
+                options.require_tls(true).tls_client_config(config)
+            }
+            // If the server requires TLS, the client panics unless the program has exactly one rustls provider. An
+            // unreadable certificate turns that into an error.
+            _ => options.add_root_certificates("".into()),
         };
         if let Some(name) = &self.connection_name {
             options = options.name(name);
         }
         let addresses: Vec<_> = addresses.into_iter().filter_map(without_login).collect();
-        let client = options
-            .connect(addresses)
-            .await
-            .map_err(|error| SourceError::new(Self::connect_error(&shown, error.kind(), &error)))?;
+        let client = options.connect(addresses).await.map_err(|error| {
+            SourceError::new(Self::connect_error(&shown, &error, tls.is_some()))
+        })?;
         // An automatic reconnect would send stale acks and pull requests. Without a reachable server, the client closes
         // instead.
         client.set_server_pool(NOWHERE).await.map_err(|error| {
@@ -237,21 +247,32 @@ impl Nats {
     }
 
     /// Explains a failed connect, with a remedy.
-    fn connect_error(shown: &str, kind: ConnectErrorKind, error: &dyn std::error::Error) -> String {
-        let remedy = match kind {
+    fn connect_error(shown: &str, error: &ConnectError, encrypted: bool) -> String {
+        let remedy = match error.kind() {
             ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
-                "check the user and password, or the token, passed to `Nats`"
+                "check the user and password, the token or the credentials passed to `Nats`"
             }
-            ConnectErrorKind::Tls if cfg!(feature = "nats-tls") => {
-                "check the server's certificate, and that it uses TLS on this port"
-            }
+            _ if encrypted => TLS_REMEDY,
             ConnectErrorKind::Tls => {
-                "the server requires TLS, so enable the `nats-tls` feature of inbox-runtime"
+                return format!("NATS at {shown} requires TLS; use the `tls://` scheme");
             }
             _ => "check that the server is running, and that the URL has the right host and port",
         };
         format!("failed to connect to NATS at {shown} ({error}); {remedy}")
     }
+}
+
+#[cfg(feature = "tls")]
+fn with_credentials(contents: &str) -> Result<ConnectOptions, &'static str> {
+    // The parser requires a final newline, which secret stores often trim.
+    ConnectOptions::with_credentials(&format!("{contents}\n")).map_err(|_| {
+        "`Endpoint::nats_credentials` has no valid JWT and seed; pass the contents of a `.creds` file, not its path"
+    })
+}
+
+#[cfg(not(feature = "tls"))]
+fn with_credentials(_contents: &str) -> Result<ConnectOptions, &'static str> {
+    Err("`Endpoint::nats_credentials` is not built in; enable the `tls` feature of inbox-runtime")
 }
 
 /// Removes the credentials, because the client logs the addresses that it tries.
@@ -300,7 +321,7 @@ mod tests {
             assert!(Nats::new(url).problems().is_empty(), "{url}");
         }
         let encrypted = Nats::new("tls://h").problems();
-        assert_eq!(encrypted.is_empty(), cfg!(feature = "nats-tls"));
+        assert_eq!(encrypted.is_empty(), cfg!(feature = "tls"));
     }
 
     #[test]
@@ -327,7 +348,7 @@ mod tests {
             ),
             (Nats::new("nats://s3cret@h"), token("s3cret")),
         ] {
-            let addresses = Nats::addresses(broker.locator.fixed().unwrap()).unwrap();
+            let addresses = Nats::addresses(&broker.locator.fixed().unwrap().address).unwrap();
             assert!(Nats::url_credentials(&addresses) == expected, "{broker:?}");
         }
     }
@@ -348,12 +369,7 @@ mod tests {
             panic!("connected without encryption");
         };
         let said = error.to_string();
-        let built = if cfg!(feature = "nats-tls") {
-            "failed to connect to NATS"
-        } else {
-            "`nats-tls` feature"
-        };
-        assert!(said.contains(built), "{said}");
+        assert!(said.contains("use the `tls://` scheme"), "{said}");
         server.await.unwrap();
     }
 

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, SourceError};
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
-use lapin::tcp::{AMQPUriTcpExt, AsyncTcpStream, OwnedTLSConfig};
-use lapin::uri::AMQPUri;
+use lapin::tcp::{AMQPUriTcpExt as _, AsyncTcpStream};
+use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Connection, ConnectionProperties, ErrorKind};
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::amqp::{is_soft, reason};
 use super::wire;
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
+use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 /// Applies unless the URL sets `connection_timeout`, in milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,7 +44,8 @@ pub struct RabbitMq {
 impl RabbitMq {
     /// Creates the settings for the server at `url`, which has the form `amqp://user:password@host:port/vhost`.
     ///
-    /// If the URL has no path, the virtual host is `/`. To select that one explicitly, write `/%2f`.
+    /// If the URL has no path, the virtual host is `/`. To select that one explicitly, write `/%2f`. The `amqps://`
+    /// scheme uses [TLS](crate::guide::tls).
     ///
     /// This does not parse the URL or connect. If a source has an invalid URL,
     /// [`InboxBuilder::build`](crate::InboxBuilder::build) fails.
@@ -111,8 +114,9 @@ impl RabbitMq {
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
-        let url = self.locator.fixed();
-        let mut problems = Vec::from_iter(url.and_then(|url| self.address(url).err()));
+        let endpoint = self.locator.fixed();
+        let mut problems =
+            Vec::from_iter(endpoint.and_then(|endpoint| self.target(endpoint).err()));
         if let Some(interval) = self.heartbeat {
             let whole = interval.subsec_nanos() == 0;
             if !whole || !(1..=u64::from(u16::MAX)).contains(&interval.as_secs()) {
@@ -162,18 +166,26 @@ impl RabbitMq {
         Ok(address)
     }
 
-    pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
-        let endpoint = self.locator.endpoint().await?;
-        let mut address = self.address(&endpoint.address).map_err(SourceError::new)?;
+    /// Returns the address with its credentials, and the TLS settings.
+    fn target(&self, endpoint: &Endpoint) -> Result<(AMQPUri, Option<Tls>), String> {
+        let mut address = self.address(&endpoint.address)?;
         let login = &mut address.authority.userinfo;
-        match endpoint.credentials {
+        match endpoint.credentials.clone() {
             Some(Credentials::User(user, password)) => {
                 (login.username, login.password) = (user, password)
             }
             // The server takes the user from the token.
             Some(Credentials::Token(token)) => login.password = token,
+            Some(Credentials::Nats(_)) => return Err(ONLY_NATS.to_owned()),
             None => {}
         }
+        let tls = endpoint.encryption(address.scheme == AMQPScheme::AMQPS)?;
+        Ok((address, tls))
+    }
+
+    pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
+        let endpoint = self.locator.endpoint().await?;
+        let (address, tls) = self.target(&endpoint).map_err(SourceError::new)?;
         let shown = redacted(&endpoint.address);
         let mut properties = ConnectionProperties::default();
         if let Some(name) = &self.connection_name {
@@ -183,21 +195,13 @@ impl RabbitMq {
             .query
             .connection_timeout
             .map_or(CONNECT_TIMEOUT, Duration::from_millis);
-        let encrypted = address.scheme == lapin::uri::AMQPScheme::AMQPS;
+        let encrypted = tls.is_some();
         let connecting = Connection::connector(
             address,
             wire::runtime(),
             // Without a timeout, the client waits for an unresponsive host as long as the operating system does.
             async move |address, _| {
-                let tls = OwnedTLSConfig::default();
-                let runtime = async_rs::Runtime::tokio_current();
-                let stream = address.connect_with_config_async(tls.as_ref(), &runtime);
-                match tokio::time::timeout(limit, stream).await {
-                    // If built without TLS, the client treats `amqps` as `amqp` and would send the password
-                    // unencrypted.
-                    Ok(Ok(AsyncTcpStream::Plain(_))) if encrypted => {
-                        Err(std::io::Error::other("the AMQP client is built without TLS").into())
-                    }
+                match tokio::time::timeout(limit, open(&address, tls.as_ref())).await {
                     // The guard has to see decrypted frames.
                     Ok(stream) => Ok(AsyncTcpStream::Plain(wire::Guarded::new(stream?))),
                     Err(_) => Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()),
@@ -215,6 +219,15 @@ impl RabbitMq {
     }
 }
 
+async fn open(address: &AMQPUri, tls: Option<&Tls>) -> std::io::Result<Box<dyn wire::Socket>> {
+    let (host, port) = (&address.authority.host, address.authority.port);
+    let runtime = async_rs::Runtime::tokio_current();
+    Ok(match tls {
+        Some(tls) => Box::new(tls.connect(host, port).await?.compat()),
+        None => Box::new(address.connect_async(&runtime).await?),
+    })
+}
+
 /// Explains a connection failure, with a remedy.
 fn connect_error(shown: &str, error: &lapin::Error, encrypted: bool) -> String {
     let why = reason(error);
@@ -228,10 +241,7 @@ fn connect_error(shown: &str, error: &lapin::Error, encrypted: bool) -> String {
             "check the virtual host passed to `RabbitMq::new` or returned by the provider, and the user's permissions \
              for it"
         }
-        _ if encrypted => {
-            "check that the server accepts TLS on this port, and that your application enables a TLS feature of \
-             `lapin`"
-        }
+        _ if encrypted => TLS_REMEDY,
         _ => {
             "check that the server is running, and the host and port passed to `RabbitMq::new` or returned by the \
              provider"
@@ -273,11 +283,13 @@ mod tests {
         for url in [
             "amqp://h",
             "amqp://h/%2f",
-            "amqps://u:p@h:1/v?heartbeat=5",
+            "amqp://u:p@h:1/v?heartbeat=5",
             "amqp://127.0.0.1:5672/v",
         ] {
             assert!(RabbitMq::new(url).problems().is_empty(), "{url}");
         }
+        let encrypted = RabbitMq::new("amqps://h").problems();
+        assert_eq!(encrypted.is_empty(), cfg!(feature = "tls"));
     }
 
     #[test]

@@ -15,7 +15,6 @@ use async_rs::util::RuntimeParts;
 use async_rs::{Runtime, Tokio};
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::stream::Stream;
-use lapin::tcp::AsyncTcpStream;
 
 /// Arrays and tables nested deeper than this reach the client as raw bytes.
 const MAX_DEPTH: usize = 64;
@@ -33,20 +32,23 @@ pub(super) fn runtime() -> GuardedRuntime {
     ))
 }
 
-type Plain = AsyncTcpStream<<Tokio as Reactor>::TcpStream>;
+/// A TCP stream, with or without TLS.
+pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 #[derive(Clone, Debug)]
 pub(super) struct GuardedReactor(Tokio);
 
 impl Reactor for GuardedReactor {
-    type TcpStream = Guarded<Plain>;
+    type TcpStream = Guarded<Box<dyn Socket>>;
     type Sleep = <Tokio as Reactor>::Sleep;
 
     fn register<H: Send + 'static>(
         &self,
         _: H,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static> {
-        Err::<Guarded<Plain>, _>(io::Error::from(io::ErrorKind::Unsupported))
+        Err::<Self::TcpStream, _>(io::Error::from(io::ErrorKind::Unsupported))
     }
 
     fn sleep(&self, duration: Duration) -> Self::Sleep {
@@ -62,7 +64,7 @@ impl Reactor for GuardedReactor {
         address: SocketAddr,
     ) -> impl Future<Output = io::Result<Self::TcpStream>> + Send + 'static {
         let connecting = self.0.tcp_connect_addr(address);
-        async move { Ok(Guarded::new(AsyncTcpStream::Plain(connecting.await?))) }
+        async move { Ok(Guarded::new(Box::new(connecting.await?) as Box<dyn Socket>)) }
     }
 }
 

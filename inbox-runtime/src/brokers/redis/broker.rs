@@ -1,13 +1,18 @@
 //! The address of a Redis server, its credentials, and connecting to it.
 
+use std::io;
 use std::time::Duration;
 
 use inbox_core::{BoxError, SourceError};
 use redis::aio::MultiplexedConnection;
 use redis::io::tcp::TcpSettings;
-use redis::{AsyncConnectionConfig, Client, ConnectionInfo, ErrorKind, ProtocolVersion};
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
+    RedisResult,
+};
 
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
+use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,8 +55,7 @@ impl Redis {
     /// Only the scheme and host are required. Percent-encode special characters in the user and password (`%40` for
     /// `@`).
     ///
-    /// The `rediss://` scheme uses TLS and requires the `redis-tls` feature. It trusts the system's certificates, and
-    /// installs `ring` as the rustls crypto provider unless the application has installed one.
+    /// The `rediss://` scheme uses [TLS](crate::guide::tls).
     ///
     /// This does not connect. An invalid URL is reported by [`InboxBuilder::build`](crate::InboxBuilder::build).
     ///
@@ -88,7 +92,7 @@ impl Redis {
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        parse(self.locator.fixed()?).err()
+        target(self.locator.fixed()?).err()
     }
 
     /// Opens a connection that does not reconnect. `timeout` limits the wait for each response.
@@ -96,53 +100,76 @@ impl Redis {
         &self,
         timeout: Duration,
     ) -> Result<MultiplexedConnection, SourceError> {
-        let Endpoint {
-            address,
-            credentials,
-        } = self.locator.endpoint().await?;
-        let server = parse(&address).map_err(SourceError::new)?;
-        #[cfg(feature = "redis-tls")]
-        if matches!(server.addr(), redis::ConnectionAddr::TcpTls { .. }) {
-            // Without a default, rustls panics in a program that has two providers.
-            let _ = rustls::crypto::ring::default_provider().install_default();
-        }
-        let login = server.redis_settings().clone();
-        let login = match credentials {
-            Some(Credentials::User(user, password)) => {
-                login.set_username(user).set_password(password)
-            }
-            Some(Credentials::Token(token)) => login.set_password(token),
-            None => login,
-        };
-        let server = server
-            // RESP3 responses have different shapes.
-            .set_redis_settings(login.set_protocol(ProtocolVersion::RESP2))
-            .set_tcp_settings(TcpSettings::default().set_nodelay(true));
+        let endpoint = self.locator.endpoint().await?;
+        let (server, tls) = target(&endpoint).map_err(SourceError::new)?;
         let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(CONNECT_TIMEOUT))
+            .set_connection_timeout(None)
             .set_response_timeout(Some(timeout));
-        let connecting = async {
-            Client::open(server)?
-                .get_multiplexed_async_connection_with_config(&config)
-                .await
-        };
-        connecting.await.map_err(|error| {
-            let address = redacted(&address);
-            match error.kind() {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, open(server, tls.as_ref(), config))
+            .await
+            .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
+        connected.map_err(|error| {
+            let address = redacted(&endpoint.address);
+            SourceError::new(match error.kind() {
                 ErrorKind::AuthenticationFailed => {
-                    SourceError::new(format!("Redis at {address} rejected the user and password"))
+                    format!("Redis at {address} rejected the user and password")
                 }
-                _ => SourceError::new(format!("failed to connect to Redis at {address}: {error}")),
-            }
+                _ if tls.is_some() => {
+                    format!("failed to connect to Redis at {address} ({error}); {TLS_REMEDY}")
+                }
+                _ => format!("failed to connect to Redis at {address}: {error}"),
+            })
         })
     }
+}
+
+async fn open(
+    server: ConnectionInfo,
+    tls: Option<&Tls>,
+    config: AsyncConnectionConfig,
+) -> RedisResult<MultiplexedConnection> {
+    let Some(tls) = tls else {
+        return Client::open(server)?
+            .get_multiplexed_async_connection_with_config(&config)
+            .await;
+    };
+    let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) =
+        server.addr()
+    else {
+        return Err(io::Error::other("TLS requires a host and port").into());
+    };
+    // The client's own TLS panics if the program has two rustls providers and no default.
+    let stream = tls.connect(host, *port).await?;
+    let (connection, driver) =
+        MultiplexedConnection::new_with_config(server.redis_settings(), stream, config).await?;
+    // The task ends when the last clone of the connection is dropped.
+    tokio::spawn(driver);
+    Ok(connection)
+}
+
+/// Returns the address with its credentials, and the TLS settings.
+fn target(endpoint: &Endpoint) -> Result<(ConnectionInfo, Option<Tls>), String> {
+    let server = parse(&endpoint.address)?;
+    let tls = endpoint.encryption(matches!(server.addr(), ConnectionAddr::TcpTls { .. }))?;
+    let login = server.redis_settings().clone();
+    let login = match &endpoint.credentials {
+        Some(Credentials::User(user, password)) => login.set_username(user).set_password(password),
+        Some(Credentials::Token(token)) => login.set_password(token),
+        Some(Credentials::Nats(_)) => return Err(ONLY_NATS.to_owned()),
+        None => login,
+    };
+    let server = server
+        // RESP3 responses have different shapes.
+        .set_redis_settings(login.set_protocol(ProtocolVersion::RESP2))
+        .set_tcp_settings(TcpSettings::default().set_nodelay(true));
+    Ok((server, tls))
 }
 
 fn parse(url: &str) -> Result<ConnectionInfo, String> {
     // The client's error may quote the URL.
     url.parse().map_err(|_| {
         format!(
-            "{} is not a valid Redis URL; use `redis://user:password@host:6379`, or `rediss://` with the `redis-tls` \
+            "{} is not a valid Redis URL; use `redis://user:password@host:6379`, or `rediss://` with the `tls` \
              feature",
             redacted(url)
         )

@@ -21,4 +21,5 @@ mod webhooks;
 
 mod slow {
     mod senders;
+    mod tls;
 }

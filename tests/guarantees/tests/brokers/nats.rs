@@ -498,7 +498,15 @@ async fn an_incompatible_broker_setting_is_rejected_by_name() {
             json!({ "headers_only": true }),
             ["`headers_only`", "no payloads", "without"],
         ),
-        (&forever, json!({}), ["forever", "`max_age`", "15 days"]),
+        (
+            &forever,
+            json!({}),
+            [
+                "forever (`max_age`)",
+                "15 days",
+                "`JetStreamSource::redelivery_window`",
+            ],
+        ),
     ] {
         let stream = TestStream::on(&url, stream.clone(), consumer).await;
         let builder = of(&sandbox, &Scene::new()).source("orders", stream.source());

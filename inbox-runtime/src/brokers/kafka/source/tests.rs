@@ -91,9 +91,9 @@ fn settings_that_match_the_required_values_are_accepted() {
 
 #[test]
 fn a_feature_that_is_not_built_in_is_named() {
-    if cfg!(feature = "kafka-ssl") {
+    if cfg!(feature = "tls") {
         return;
     }
     let problems = source().set("security.protocol", "ssl").problems();
-    assert!(problems[0].contains("kafka-ssl"), "{problems:?}");
+    assert!(problems[0].contains("`tls` feature"), "{problems:?}");
 }
