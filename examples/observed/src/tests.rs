@@ -5,9 +5,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use inbox_guarantees::http::Client;
-use inbox_guarantees::{Running, eventually};
-use inbox_runtime::Tables;
+use inbox_guarantees::{Running, all_acked, eventually};
 use inbox_runtime::admin::{Admin, ReplayOutcome};
+use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::{Batch, Tables};
+use opentelemetry::KeyValue;
+use opentelemetry::trace::{SpanId, Status};
 use opentelemetry_sdk::trace::SpanData;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -61,6 +64,44 @@ async fn prometheus(folder: &Path, target: &str) -> (Child, String) {
     (server, format!("http://{address}/api/v1/query"))
 }
 
+static SPANS: Mutex<Vec<SpanData>> = Mutex::new(Vec::new());
+
+/// The subscriber is global, because SQLite's threads also enter the spans. Another test may have installed it.
+fn record_spans() {
+    let subscriber = traces::subscriber(|span| SPANS.lock().unwrap().push(span));
+    let _ = tracing::subscriber::set_global_default(subscriber);
+}
+
+/// Waits for at least `count` matching spans, and returns them in the order in which they started.
+async fn spans(count: usize, matches: impl Fn(&&SpanData) -> bool) -> Vec<SpanData> {
+    let found = || Vec::from_iter(SPANS.lock().unwrap().iter().filter(&matches).cloned());
+    eventually("the spans", || async { found().len() >= count }).await;
+    let mut spans = found();
+    spans.sort_by_key(|span| span.start_time);
+    spans
+}
+
+async fn trace(order: u64, count: usize) -> Vec<SpanData> {
+    let id = format!("{order:032}");
+    spans(count, |span| span.span_context.trace_id().to_string() == id).await
+}
+
+fn attribute(span: &SpanData, name: &str) -> Option<String> {
+    let found = span.attributes.iter().find(|it| it.key.as_str() == name);
+    found.map(|it| it.value.to_string())
+}
+
+fn summary(span: &SpanData) -> String {
+    let error = attribute(span, "error.type").map(|error| format!(": {error}"));
+    assert_eq!(matches!(span.status, Status::Error { .. }), error.is_some());
+    format!(
+        "{:?} {}{}",
+        span.span_kind,
+        span.name,
+        error.unwrap_or_default()
+    )
+}
+
 #[inbox_handler(consumer = "stubborn", from = "orders")]
 async fn third_time(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     static RUNS: AtomicU32 = AtomicU32::new(0);
@@ -73,13 +114,7 @@ async fn third_time(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError>
 
 #[tokio::test]
 async fn a_trace_continues_through_parking_replay_and_the_outbox() {
-    static SPANS: Mutex<Vec<SpanData>> = Mutex::new(Vec::new());
-    // Collect only this order's spans. The subscriber is global, because SQLite's threads also enter the spans.
-    let subscriber = traces::subscriber(|span| {
-        let is_ours = span.span_context.trace_id().to_string() == format!("{:032}", 42);
-        SPANS.lock().unwrap().extend(is_ours.then_some(span));
-    });
-    tracing::subscriber::set_global_default(subscriber).unwrap();
+    record_spans();
     let (folder, broker) = (tempfile::tempdir().unwrap(), MemoryBroker::new());
     let pool = open(folder.path()).await.unwrap();
     // Its tables must not show in the other test's metrics.
@@ -105,17 +140,88 @@ async fn a_trace_continues_through_parking_replay_and_the_outbox() {
         )
     })
     .await;
-    eventually("four spans", || async { SPANS.lock().unwrap().len() >= 4 }).await;
+    let spans = trace(42, 5).await;
     running.stop().await;
 
-    let mut spans = SPANS.lock().unwrap();
-    spans.sort_by_key(|span| span.start_time);
-    let parents = Vec::from_iter(spans.iter().map(|span| span.parent_span_id.to_string()));
-    let (producer, publisher) = (
-        format!("{:016}", 42),
-        spans[2].span_context.span_id().to_string(),
+    assert_eq!(
+        Vec::from_iter(spans.iter().map(summary)),
+        [
+            "Consumer process orders: handler",
+            "Consumer process orders: rejected",
+            "Consumer process orders",
+            "Producer send charges",
+            "Consumer process charges",
+        ]
     );
-    assert_eq!(parents, [&*producer, &producer, &producer, &publisher]);
+    let parents = Vec::from_iter(spans.iter().map(|span| span.parent_span_id));
+    let (producer, id) = (SpanId::from(0x42), |at: usize| {
+        spans[at].span_context.span_id()
+    });
+    assert_eq!(parents, [producer, producer, producer, id(2), id(3)]);
+    for (span, operation) in [(&spans[3], "send"), (&spans[4], "process")] {
+        let names = [
+            "system",
+            "destination.name",
+            "operation.name",
+            "operation.type",
+        ];
+        let values = names.map(|name| attribute(span, &format!("messaging.{name}")).unwrap());
+        assert_eq!(values, ["memory", "charges", operation, operation]);
+    }
+}
+
+#[inbox_handler(consumer = "shared", from = "orders")]
+async fn one_by_one(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    if order == 52 {
+        return Err(HandlerError::reject("the account is closed"));
+    }
+    Ok(tx.publish("nowhere", &order).await.map(drop)?)
+}
+
+#[inbox_handler(consumer = "batched", from = "orders", batch(max = 2, linger = "10s"))]
+async fn all_at_once(_orders: Batch<u64>, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Err(HandlerError::reject("the accounts are closed"))
+}
+
+#[tokio::test]
+async fn failures_mark_the_spans_of_shared_transactions_batches_and_the_relay() {
+    record_spans();
+    let (folder, broker) = (tempfile::tempdir().unwrap(), MemoryBroker::new());
+    let pool = open(folder.path()).await.unwrap();
+    let start = async |handler, orders: [u64; 2]| {
+        let inbox = Inbox::builder(pool.clone())
+            .source("orders", broker.queue("orders"))
+            .register(handler)
+            .relay(RabbitMq::new("amqp://127.0.0.1:1").publisher())
+            .propagator(traces::propagator())
+            .report_interval(None)
+            .skip_slow_start()
+            .migrate_on_start();
+        orders.iter().for_each(|order| send_order(&broker, *order));
+        Running::start(inbox.build().await.unwrap())
+    };
+
+    let running = start(all_at_once::handler(), [61, 62]).await;
+    let batch = spans(1, |span| span.links.len() == 2).await.remove(0);
+    assert_eq!(summary(&batch), "Consumer process orders: rejected");
+    assert_eq!(batch.links[0].span_context.span_id(), SpanId::from(0x61));
+    assert!(
+        batch
+            .attributes
+            .contains(&KeyValue::new("messaging.batch.message_count", 2))
+    );
+    all_acked(&broker).await;
+    running.stop().await;
+
+    let running = start(one_by_one::handler(), [51, 52]).await;
+    // It fails in the shared transaction, and then alone.
+    for span in trace(52, 2).await {
+        assert_eq!(summary(&span), "Consumer process orders: rejected");
+    }
+    let innocent = trace(51, 3).await;
+    assert_eq!(summary(&innocent[0]), "Consumer process orders");
+    assert_eq!(summary(&innocent[2]), "Producer send nowhere: failed");
+    running.stop().await;
 }
 
 #[test]

@@ -4,8 +4,9 @@ use std::collections::HashMap;
 
 use inbox_runtime::Headers;
 use inbox_runtime::monitor::Propagator;
+use opentelemetry::Context;
 use opentelemetry::propagation::TextMapPropagator as _;
-use opentelemetry::trace::TracerProvider as _;
+use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
@@ -21,12 +22,22 @@ pub(crate) fn propagator() -> impl Propagator {
 
 struct W3c(TraceContextPropagator);
 
-impl Propagator for W3c {
-    fn extract(&self, headers: &Headers, span: &Span) {
+impl W3c {
+    fn context(&self, headers: &Headers) -> Context {
         let value = |name: &str| Some((name.to_owned(), headers.get_str(name)?.to_owned()));
         let carrier: HashMap<_, _> = self.0.fields().filter_map(value).collect();
+        self.0.extract(&carrier)
+    }
+}
+
+impl Propagator for W3c {
+    fn extract(&self, headers: &Headers, span: &Span) {
         // Fails only if nothing records the span.
-        let _ = span.set_parent(self.0.extract(&carrier));
+        let _ = span.set_parent(self.context(headers));
+    }
+
+    fn link(&self, headers: &Headers, span: &Span) {
+        span.add_link(self.context(headers).span().span_context().clone());
     }
 
     fn inject(&self, span: &Span) -> Headers {

@@ -45,6 +45,19 @@ pub trait Publisher: Send + Sync {
         "custom".to_owned()
     }
 
+    /// Returns the value of `messaging.system` in traces, such as `kafka`. The default implementation returns `custom`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(publisher: impl inbox_core::Publisher) {
+    /// println!("publishing to {}", publisher.system());
+    /// # }
+    /// ```
+    fn system(&self) -> &'static str {
+        "custom"
+    }
+
     /// Validates a message without contacting the broker. The default implementation accepts every message.
     ///
     /// # Errors

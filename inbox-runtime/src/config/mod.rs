@@ -6,8 +6,10 @@ mod builder;
 mod checks;
 #[cfg(feature = "testing")]
 mod for_test;
+mod loaded;
 mod manifest;
 mod values;
 
 pub use build::BuildError;
 pub use builder::InboxBuilder;
+pub use loaded::InboxSettings;

@@ -29,4 +29,4 @@ pub(crate) use monitor::SourceTracker;
 pub use relay::RelayStatus;
 pub(crate) use relay::RelayTracker;
 pub use trace::Propagator;
-pub(crate) use trace::Traces;
+pub(crate) use trace::{Traces, record_error};

@@ -1,10 +1,11 @@
-//! Propagates trace context between messages, without depending on a specific OpenTelemetry version.
+//! Creates spans that follow OpenTelemetry's messaging conventions, without depending on a specific version of its API.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use inbox_core::Headers;
+use inbox_core::{Envelope, Headers};
 use tracing::Span;
+use tracing::field::Empty;
 
 /// A bridge between `tracing` spans and the trace context in message headers.
 ///
@@ -38,6 +39,45 @@ pub trait Propagator: Send + Sync + 'static {
     ///
     /// If the result is empty, the outgoing message inherits the trace headers of the message being handled.
     fn inject(&self, span: &Span) -> Headers;
+
+    /// Links the span of a batch to the trace of one of its messages. The default implementation does nothing.
+    fn link(&self, headers: &Headers, span: &Span) {
+        let _ = (headers, span);
+    }
+}
+
+/// Creates a span with the fields that all messaging spans have.
+///
+/// Every log line repeats the fields of its span, so those that only OpenTelemetry needs require a propagator.
+macro_rules! messaging_span {
+    ($traces:expr, $name:literal, $kind:literal, $operation:literal, $destination:expr, $($fields:tt)*) => {
+        tracing::info_span!(
+            $name,
+            "otel.name" = $traces.is_enabled().then(|| span_name($operation, $destination)),
+            "otel.kind" = $traces.is_enabled().then_some($kind),
+            "otel.status_code" = Empty,
+            "error.type" = Empty,
+            "messaging.operation.name" = $traces.is_enabled().then_some($operation),
+            "messaging.operation.type" = $traces.is_enabled().then_some($operation),
+            "messaging.destination.name" = $destination,
+            $($fields)*
+        )
+    };
+}
+
+fn span_name(operation: &str, destination: Option<&str>) -> String {
+    match destination {
+        None | Some("") => operation.to_owned(),
+        Some(destination) => format!("{operation} {destination}"),
+    }
+}
+
+/// Marks a span as failed, if there is an error.
+pub(crate) fn record_error(span: &Span, error_type: Option<&'static str>) {
+    if let Some(error_type) = error_type {
+        span.record("otel.status_code", "error");
+        span.record("error.type", error_type);
+    }
 }
 
 /// The application's propagator, if it has one.
@@ -45,11 +85,85 @@ pub trait Propagator: Send + Sync + 'static {
 pub(crate) struct Traces(pub(crate) Option<Arc<dyn Propagator>>);
 
 impl Traces {
-    pub(crate) fn continued(&self, headers: &Headers, span: Span) -> Span {
+    const fn is_enabled(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Returns the span in which a consumer processes one message.
+    pub(crate) fn process(
+        &self,
+        system: &str,
+        source: &str,
+        consumer: &str,
+        id: &str,
+        headers: &Headers,
+    ) -> Span {
+        let span = messaging_span!(
+            self,
+            "inbox.process",
+            "consumer",
+            "process",
+            Some(source),
+            "messaging.system" = system,
+            "messaging.message.id" = id,
+            "messaging.consumer.group.name" = consumer,
+        );
         if let Some(propagator) = &self.0 {
             propagator.extract(headers, &span);
         }
         span
+    }
+
+    /// Returns the span of a batch. `source` is `None` if the messages come from several.
+    pub(crate) fn process_batch<'h>(
+        &self,
+        system: &str,
+        source: Option<&str>,
+        consumer: &str,
+        messages: impl Iterator<Item = &'h Headers> + Clone,
+    ) -> Span {
+        let span = messaging_span!(
+            self,
+            "inbox.process_batch",
+            "consumer",
+            "process",
+            source,
+            "messaging.system" = system,
+            "messaging.consumer.group.name" = consumer,
+            // `tracing-opentelemetry` exports unsigned numbers as text.
+            "messaging.batch.message_count" = messages.clone().count().cast_signed(),
+        );
+        if let Some(propagator) = &self.0 {
+            messages.for_each(|headers| propagator.link(headers, &span));
+        }
+        span
+    }
+
+    /// Returns the span in which the relay sends a message, and makes it the parent of the message's consumers.
+    pub(crate) fn send(
+        &self,
+        system: &str,
+        destination: &str,
+        envelope: &mut Envelope,
+    ) -> Option<Span> {
+        let propagator = self.0.as_ref()?;
+        let span = messaging_span!(
+            self,
+            "inbox.send",
+            "producer",
+            "send",
+            Some(destination),
+            "messaging.system" = system,
+            "messaging.message.id" = envelope.id.as_deref(),
+        );
+        propagator.extract(&envelope.headers, &span);
+        for (name, value) in propagator.inject(&span).iter() {
+            // A new header could exceed the broker's limits, which were checked when the message was published.
+            if envelope.headers.get(name).is_some() {
+                envelope.headers.set(name, value.to_vec());
+            }
+        }
+        Some(span)
     }
 
     /// Returns the trace headers for an outgoing message: those of the current span, or else the `received` ones.

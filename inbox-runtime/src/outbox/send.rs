@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::db::OutboxMessage;
+use crate::observe::{Traces, record_error};
 
 /// How long a round keeps starting calls, and how long it waits after starting the last one.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,6 +51,7 @@ pub(super) struct SendReport {
 /// Dropping it aborts its calls, and their messages are sent again.
 pub(super) struct Sender {
     publisher: Arc<dyn Publisher>,
+    traces: Traces,
     /// At most one for each destination.
     late: Vec<Call>,
     late_results: Vec<Attempt>,
@@ -68,9 +70,10 @@ struct Call {
 type Returned = (Vec<Attempt>, Duration);
 
 impl Sender {
-    pub(super) fn new(publisher: Arc<dyn Publisher>) -> Self {
+    pub(super) fn new(publisher: Arc<dyn Publisher>, traces: Traces) -> Self {
         Self {
             publisher,
+            traces,
             late: Vec::new(),
             late_results: Vec::new(),
             slow: HashMap::new(),
@@ -140,7 +143,12 @@ impl Sender {
 
     fn start(&self, destination: String, messages: Vec<OutboxMessage>) -> Call {
         let rows = Vec::from_iter(messages.iter().map(|message| message.row));
-        let calling = call(Arc::clone(&self.publisher), destination.clone(), messages);
+        let calling = call(
+            Arc::clone(&self.publisher),
+            self.traces.clone(),
+            destination.clone(),
+            messages,
+        );
         let timed = async move {
             let began = Instant::now();
             (calling.await, began.elapsed())
@@ -249,6 +257,7 @@ fn queues(messages: Vec<OutboxMessage>) -> Vec<VecDeque<OutboxMessage>> {
 /// Returns a result for every message, even if the publisher panics or hangs.
 async fn call(
     publisher: Arc<dyn Publisher>,
+    traces: Traces,
     destination: String,
     messages: Vec<OutboxMessage>,
 ) -> Vec<Attempt> {
@@ -262,16 +271,29 @@ async fn call(
         .iter_mut()
         .for_each(|envelope| envelope.published_at = now);
 
-    let publishing = AssertUnwindSafe(publish(&*publisher, &destination, &envelopes));
+    let mut spans = Vec::new();
+    let publishing = AssertUnwindSafe(async {
+        for envelope in &mut envelopes {
+            spans.extend(traces.send(publisher.system(), &destination, envelope));
+        }
+        publish(&*publisher, &destination, &envelopes).await
+    });
     let results = timeout(CALL_TIMEOUT, publishing.catch_unwind()).await;
     let mut results = results.into_iter().flatten().flatten();
+    let mut spans = spans.into_iter();
     let no_result = || PublishError::Failed {
         destination: destination.clone(),
         source: format!("the publisher panicked, or did not return within {CALL_TIMEOUT:?}").into(),
     };
     Vec::from_iter(messages.into_iter().map(|message| {
         let result = match &message.envelope {
-            Ok(_) => results.next().unwrap_or_else(|| Err(no_result())),
+            Ok(_) => {
+                let result = results.next().unwrap_or_else(|| Err(no_result()));
+                if let Some(span) = spans.next() {
+                    record_error(&span, result.as_ref().err().map(error_type));
+                }
+                result
+            }
             Err(error) => Err(PublishError::Invalid {
                 destination: destination.clone(),
                 reason: error.to_string(),
@@ -279,6 +301,15 @@ async fn call(
         };
         (message, result)
     }))
+}
+
+const fn error_type(error: &PublishError) -> &'static str {
+    match error {
+        PublishError::Unroutable { .. } => "unroutable",
+        PublishError::Rejected { .. } => "rejected",
+        PublishError::Invalid { .. } => "invalid",
+        _ => "failed",
+    }
 }
 
 /// Resends invalid messages one by one, because Kafka rejects a whole batch for one bad record.

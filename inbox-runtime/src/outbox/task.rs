@@ -18,7 +18,7 @@ use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{
     FailureText, FullPolls, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions,
 };
-use crate::observe::RelayTracker;
+use crate::observe::{RelayTracker, Traces};
 use crate::process::Context;
 
 /// How long a round waits for another relay's lock before it retries.
@@ -37,9 +37,9 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub(crate) fn new(publisher: Arc<dyn Publisher>, tables: &Tables) -> Self {
+    pub(crate) fn new(publisher: Arc<dyn Publisher>, tables: &Tables, traces: Traces) -> Self {
         Self {
-            sender: Sender::new(publisher),
+            sender: Sender::new(publisher, traces),
             watch: Arc::new(RelayTracker::new()),
             writes: application_writes(tables),
         }

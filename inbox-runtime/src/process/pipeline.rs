@@ -10,6 +10,7 @@ use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
 use super::connection::Connection;
+use super::error_type;
 use super::failure::Abort;
 use super::group::{Group, Lookahead, Outcomes};
 use super::outcome::{Finished, Retry};
@@ -18,6 +19,7 @@ use super::stages::{claim, claim_after_steps, commit, fence, handle, skip, start
 use super::steps::run_steps;
 use crate::backoff;
 use crate::db::InboxDatabase;
+use crate::observe::record_error;
 
 /// Runs one transaction. This is the only way for a message to become "processed".
 async fn transact<Db: InboxDatabase>(
@@ -47,13 +49,16 @@ pub(crate) async fn process<Db: InboxDatabase>(
     mut group: Group<'_, Db>,
     lookahead: &mut dyn Lookahead,
 ) -> Outcomes {
-    let span = group.span(conn.cx);
+    let (span, mut error) = (group.span(conn.cx), None);
     let pass = async {
         let outcome = match resume(conn, &mut group).await {
             Some(outcome) => outcome,
             None => match transact(conn, &mut group, lookahead).await {
                 Ok(finished) => Ok(finished),
                 Err(abort) => {
+                    if let Abort::Failed(failure) = &abort {
+                        error = error_type::of_failure(failure);
+                    }
                     // Recovery can take long, and other workers could run the next group meanwhile.
                     conn.claimed_ahead = None;
                     lookahead.cancel();
@@ -65,7 +70,9 @@ pub(crate) async fn process<Db: InboxDatabase>(
         outcome
     };
     // A bug in the inbox must not lose the caller's deliveries. A handler's panic is caught in `handle`.
-    let outcome = AssertUnwindSafe(pass.instrument(span)).catch_unwind().await;
+    let outcome = AssertUnwindSafe(pass.instrument(span.clone()))
+        .catch_unwind()
+        .await;
     let outcome = outcome.unwrap_or_else(|_| {
         tracing::error!("the delivery path panicked; the messages will be retried");
         conn.claimed_ahead = None;
@@ -74,5 +81,6 @@ pub(crate) async fn process<Db: InboxDatabase>(
         let delay = backoff::misconfigured(tries.saturating_add(1));
         Err(Retry::Infrastructure(Some(delay)))
     });
+    record_error(&span, error.or(error_type::of_outcome(outcome)));
     group.finish(outcome)
 }

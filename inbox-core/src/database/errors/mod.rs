@@ -54,10 +54,12 @@ pub fn inbox_table_error(text: String, source: Option<sqlx::Error>) -> sqlx::Err
     sqlx::Error::Configuration(Box::new(InboxTableError { text, source }))
 }
 
-/// Returns the driver's error, if `error` is one.
+/// Returns the driver's error, if `error` is one or hides one from the source chain.
 pub(super) fn sqlx_error<'e>(
     error: &'e (dyn std::error::Error + 'static),
 ) -> Option<&'e sqlx::Error> {
+#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite", feature = "mysql")))]
+if let Some(error) = crate::orm::sqlx_error(error) { return Some(error); }
     error.downcast_ref()
 }
 

@@ -1,8 +1,8 @@
 //! Publishing to Kafka, with an idempotent producer and delivery reports.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -15,7 +15,7 @@ use rdkafka::producer::{FutureProducer, FutureRecord};
 use super::broker::{Kafka, Settings, config_error, is_on};
 use super::context::Context;
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size, connected_within};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size, connected_within, lock};
 
 /// Without a minimum, an outage would create a new client for each waiting message.
 const MIN_LIFETIME: Duration = Duration::from_secs(2);
@@ -66,6 +66,7 @@ pub struct KafkaPublisher {
 struct Producer {
     client: FutureProducer<Context>,
     is_stale: Arc<AtomicBool>,
+    connection_error: Arc<Mutex<Option<String>>>,
     created_at: Instant,
 }
 
@@ -148,6 +149,7 @@ impl KafkaPublisher {
         let config = self.cluster.locate(config).await?;
         let context = Context::default();
         let is_stale = Arc::clone(&context.is_stale);
+        let connection_error = Arc::clone(&context.connection_error);
         // Does not block: it connects in the background.
         let client = FutureProducer::from_config_and_context(&config, context)
             .map_err(|error| config_error(&error))?;
@@ -155,6 +157,7 @@ impl KafkaPublisher {
             .insert(Producer {
                 client,
                 is_stale,
+                connection_error,
                 created_at: Instant::now(),
             })
             .clone())
@@ -186,7 +189,10 @@ impl KafkaPublisher {
             }
             _ => {
                 producer.is_stale.store(true, Ordering::Relaxed);
-                error.into()
+                match &*lock(&producer.connection_error) {
+                    Some(reason) => format!("{error}, after a connection failed: {reason}").into(),
+                    None => error.into(),
+                }
             }
         })
     }
@@ -227,6 +233,10 @@ impl fmt::Debug for KafkaPublisher {
 
 #[async_trait]
 impl Publisher for KafkaPublisher {
+    fn system(&self) -> &'static str {
+        "kafka"
+    }
+
     fn broker_name(&self) -> String {
         self.cluster.locator.broker_name("kafka")
     }

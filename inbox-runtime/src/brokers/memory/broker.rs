@@ -346,6 +346,10 @@ impl fmt::Debug for MemoryBroker {
 /// Publishes to the queue named `destination`.
 #[async_trait]
 impl Publisher for MemoryBroker {
+    fn system(&self) -> &'static str {
+        "memory"
+    }
+
     fn broker_name(&self) -> String {
         format!("memory:{}", self.shared.number.0)
     }

@@ -170,6 +170,10 @@ async fn explain_no_responders(connection: &Connection, subject: &str) -> Unpubl
 
 #[async_trait]
 impl Publisher for JetStreamPublisher {
+    fn system(&self) -> &'static str {
+        "nats"
+    }
+
     fn broker_name(&self) -> String {
         self.broker.locator.broker_name("nats")
     }

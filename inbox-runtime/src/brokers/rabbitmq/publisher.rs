@@ -278,6 +278,10 @@ fn classify(error: lapin::Error) -> Unpublished {
 
 #[async_trait]
 impl Publisher for RabbitMqPublisher {
+    fn system(&self) -> &'static str {
+        "rabbitmq"
+    }
+
     fn broker_name(&self) -> String {
         self.broker.locator.broker_name("rabbitmq")
     }

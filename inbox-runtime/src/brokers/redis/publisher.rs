@@ -176,6 +176,10 @@ impl RedisPublisher {
 
 #[async_trait]
 impl Publisher for RedisPublisher {
+    fn system(&self) -> &'static str {
+        "redis"
+    }
+
     fn broker_name(&self) -> String {
         self.broker.locator.broker_name("redis")
     }

@@ -169,6 +169,10 @@ fn add(batches: &mut Vec<Batch>, place: usize, (entry, bytes): (Entry, usize)) {
 
 #[async_trait]
 impl Publisher for SqsPublisher {
+    fn system(&self) -> &'static str {
+        "aws_sqs"
+    }
+
     fn broker_name(&self) -> String {
         let region = self.sqs.client.config().region();
         region.map_or_else(|| "sqs".to_owned(), |region| format!("sqs:{region}"))

@@ -1,5 +1,7 @@
 //! Checks the handlers, their options and their state.
 
+use std::time::Duration;
+
 use inbox_core::__private::broker_side_time;
 use inbox_core::{
     ConsumerName, CreatedAt, HandlerSpec, IdFrom, RetryDelays, broker_side_identifier,
@@ -7,7 +9,11 @@ use inbox_core::{
 
 use crate::config::values::{Candidate, Config};
 use crate::db::InboxDatabase;
-use crate::wording::{list, place};
+use crate::wording::{in_words, list, place};
+
+// The attribute has the same limits.
+const MAX_TIMEOUT: Duration = Duration::from_hours(12);
+const MAX_ATTEMPTS: u32 = 1000;
 
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
     if config.handlers.is_empty() && !config.is_relay_only() {
@@ -46,6 +52,15 @@ place(&earlier), spec.consumer,
             "`Retention::partitioned` needs a creation time; add `created_at` to a handler"
                 .to_owned(),
         );
+    }
+    let consumers = config.consumers();
+    for (name, _) in &config.consumer_settings {
+        if !consumers.contains(&name.as_str()) {
+            problems.push(format!(
+                "the setting `consumers.{name}` names an unknown consumer; the consumers are {}",
+                list(consumers.iter().copied())
+            ));
+        }
     }
     for repeated in &config.repeated_state {
         problems.push(format!(
@@ -93,11 +108,19 @@ fn handler_problems<Db: InboxDatabase>(
             "the header `{name}` cannot be a creation time: {reason}"
         ));
     }
-    if spec.timeout.is_zero() {
-        problems.push("`timeout` must be above zero".to_owned());
+    if spec.timeout.is_zero() || spec.timeout > MAX_TIMEOUT {
+        problems.push(format!(
+            "`timeout` must be above zero and at most {}, but is {}",
+            in_words(MAX_TIMEOUT),
+            in_words(spec.timeout)
+        ));
     }
-    if spec.max_attempts == Some(0) {
-        problems.push("`max_attempts` must be at least 1".to_owned());
+    if let Some(attempts) = spec.max_attempts
+        && !(1..=MAX_ATTEMPTS).contains(&attempts)
+    {
+        problems.push(format!(
+            "`max_attempts` must be at least 1 and at most {MAX_ATTEMPTS}, but is {attempts}"
+        ));
     }
     if spec.not_before.is_some() && !spec.is_stored() {
         problems.push("`not_before` requires `mode = \"stored\"`".to_owned());

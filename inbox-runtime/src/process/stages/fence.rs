@@ -101,7 +101,8 @@ impl<'a> Fence<'a> {
             )),
             CommitOutcome::Uneven(depth) => Failure::bug(format!(
                 "the handler left the driver at transaction depth {depth} instead of 1: a savepoint was neither \
-                 released nor rolled back (forgotten with `mem::forget`), or the transaction was ended"
+                 released nor rolled back (a nested SeaORM transaction was dropped, or `mem::forget` was used), or \
+                 the transaction was ended"
             )),
             CommitOutcome::Garbled => Failure::bug(
                 "the handler left a statement half-read (such as a COPY), so the connection is out of sync; read it \

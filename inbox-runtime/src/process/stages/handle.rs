@@ -11,10 +11,11 @@ use tracing::{Instrument as _, Span};
 use super::response;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{InboxDatabase, Session};
-use crate::observe::FailPoint;
+use crate::observe::{FailPoint, record_error};
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
 use crate::process::context::Context;
+use crate::process::error_type;
 use crate::process::failure::{Abort, Failure, FailureKind};
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
@@ -98,13 +99,12 @@ async fn call_with_all<Db: InboxDatabase>(
         .claimed()
         .map(|member| member.incoming(cx, handler))
         .collect();
-    let span = tracing::info_span!(
-        "inbox.process_batch",
-        "messaging.consumer.group.name" = handler.consumer.as_str(),
-        "messaging.batch.message_count" = batch.len(),
-    );
+    let span = group.batch_span(cx);
     set_causes(cx, handler, session, group.claimed());
-    let called = call(cx, handler, session, &batch).instrument(span).await;
+    let called = call(cx, handler, session, &batch)
+        .instrument(span.clone())
+        .await;
+    record_error(&span, error_type::of_call(&called));
     group.reach(cx, FailPoint::AfterHandler);
     called.map(drop)
 }
@@ -131,7 +131,10 @@ async fn call_with_each<Db: InboxDatabase>(
         };
         span.in_scope(|| set_causes(cx, handler, session, [&*member].into_iter()));
         let message = [member.incoming(cx, handler)];
-        let called = call(cx, handler, session, &message).instrument(span).await;
+        let called = call(cx, handler, session, &message)
+            .instrument(span.clone())
+            .await;
+        record_error(&span, error_type::of_call(&called));
         cx.hook.reach(FailPoint::AfterHandler, member.id.as_str());
         match called {
             // Alone, the statement would have waited and succeeded, so the handler's fallback must not be committed.
@@ -172,7 +175,7 @@ fn set_causes<'m, 'a: 'm, Db: InboxDatabase>(
 ) {
     let is_batch = handler.spec.batch.is_some();
     let causes = members.map(|member| {
-        let envelope = member.message.envelope;
+        let envelope = member.message.content.envelope;
         // The span of a batch belongs to none of its messages' traces.
         let trace = if is_batch {
             Cow::Borrowed(&envelope.headers)

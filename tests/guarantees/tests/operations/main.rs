@@ -17,7 +17,10 @@ mod durability;
 mod kit;
 #[cfg(feature = "servers")]
 mod manifest;
+#[cfg(feature = "servers")]
+mod orm;
 mod retention;
+mod settings;
 #[cfg(feature = "servers")]
 mod startup;
 #[cfg(feature = "servers")]

@@ -1,0 +1,223 @@
+//! Settings from a file or the environment. They only replace the builder's values, and have no defaults or checks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use inbox_core::HandlerSpec;
+use serde::Deserialize;
+use serde::de::{self, Deserializer, Unexpected, Visitor};
+
+use super::values::Config;
+use crate::db::InboxDatabase;
+use crate::settings::Durability;
+
+/// Settings that are loaded with serde, for [`InboxBuilder::settings`](crate::InboxBuilder::settings).
+///
+/// Every field is optional, and is named after the builder method or handler option that it sets. The guide
+/// [lists them all](crate::guide::settings#files-and-environment-variables). A duration is a whole number and one of
+/// the units `ms`, `s`, `m`, `h` and `d`.
+///
+/// Deserializing fails for an unknown field or a malformed value. [`build`](crate::InboxBuilder::build) reports values
+/// that are out of range, and unknown consumers and sources. Do not use `#[serde(flatten)]` on this type, because serde
+/// then ignores unknown fields.
+///
+/// # Examples
+///
+/// ```
+/// let settings: inbox_runtime::InboxSettings = serde_json::from_str(
+///     r#"{ "concurrency": 8, "consumers": { "billing": { "timeout": "5s", "max_attempts": 10 } } }"#,
+/// )?;
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct InboxSettings {
+    concurrency: Option<usize>,
+    messages_per_transaction: Option<usize>,
+    prefetch: Option<usize>,
+    poll_interval: Option<Time>,
+    report_interval: Option<Time>,
+    claim_timeout: Option<Time>,
+    commit_timeout: Option<Time>,
+    shutdown_timeout: Option<Time>,
+    lease: Option<Time>,
+    listen_notify: Option<bool>,
+    behind_transaction_pooler: Option<bool>,
+    dead_letter_collisions: Option<bool>,
+    migrate_on_start: Option<bool>,
+    namespace: Option<String>,
+    durability: Option<DurabilitySettings>,
+    retry: RetrySettings,
+    retention: RetentionSettings,
+    sources: BTreeMap<String, SourceSettings>,
+    consumers: BTreeMap<String, ConsumerSettings>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum DurabilitySettings {
+    Primary,
+    Standbys(usize),
+    NamedStandbys(Vec<String>),
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `first` or `max_delay`")]
+struct RetrySettings {
+    first: Option<Time>,
+    max_delay: Option<Time>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a table with `processed`, `stored` or `sent`"
+)]
+struct RetentionSettings {
+    processed: Option<Time>,
+    stored: Option<Time>,
+    sent: Option<Time>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `redelivery_window`")]
+struct SourceSettings {
+    redelivery_window: Option<Time>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(
+    default,
+    deny_unknown_fields,
+    expecting = "a table with the settings of a consumer"
+)]
+pub(super) struct ConsumerSettings {
+    concurrency: Option<usize>,
+    timeout: Option<Time>,
+    max_attempts: Option<u32>,
+    retry: RetrySettings,
+}
+
+impl InboxSettings {
+    pub(super) fn apply<Db: InboxDatabase>(self, config: &mut Config<Db>) {
+        let settings = &mut config.settings;
+        set(&mut config.concurrency, self.concurrency);
+        set(
+            &mut config.messages_per_transaction,
+            self.messages_per_transaction,
+        );
+        set(&mut config.prefetch, self.prefetch);
+        set_time(&mut settings.poll_interval, self.poll_interval);
+        set_time(&mut settings.report_interval, self.report_interval);
+        set_time(&mut settings.claim_timeout, self.claim_timeout);
+        set_time(&mut settings.commit_timeout, self.commit_timeout);
+        set_time(&mut settings.shutdown_timeout, self.shutdown_timeout);
+        set_time(&mut settings.lease, self.lease);
+        set(&mut settings.listen_notify, self.listen_notify);
+        set(&mut settings.behind_pooler, self.behind_transaction_pooler);
+        set(
+            &mut settings.dead_letter_collisions,
+            self.dead_letter_collisions,
+        );
+        set(&mut config.migrate, self.migrate_on_start);
+        set(&mut config.namespace, self.namespace);
+        let durability = self.durability.map(|durability| match durability {
+            DurabilitySettings::Primary => Durability::primary(),
+            DurabilitySettings::Standbys(count) => Durability::standbys(count),
+            DurabilitySettings::NamedStandbys(names) => Durability::named_standbys(names),
+        });
+        set(&mut config.durability, durability);
+        set_time(&mut settings.retry.first, self.retry.first);
+        set_time(&mut settings.retry.max_delay, self.retry.max_delay);
+        set_time(&mut settings.retention.processed, self.retention.processed);
+        set_time(&mut settings.retention.stored, self.retention.stored);
+        set_time(&mut settings.retention.sent, self.retention.sent);
+        for (name, source) in self.sources {
+            if let Some(Time(window)) = source.redelivery_window {
+                config.redelivery_windows.retain(|(of, _)| *of != name);
+                config.redelivery_windows.push((name, window));
+            }
+        }
+        for (name, consumer) in self.consumers {
+            if let Some(workers) = consumer.concurrency {
+                config.consumer_concurrency.insert(name.clone(), workers);
+            }
+            config.consumer_settings.push((name, consumer));
+        }
+    }
+}
+
+impl ConsumerSettings {
+    fn apply(&self, spec: &mut HandlerSpec) {
+        set_time(&mut spec.timeout, self.timeout);
+        set(&mut spec.max_attempts, self.max_attempts);
+        set_time(&mut spec.retry.first, self.retry.first);
+        set_time(&mut spec.retry.max_delay, self.retry.max_delay);
+    }
+}
+
+impl<Db: InboxDatabase> Config<Db> {
+    /// Overrides the options of the handlers. Call this when all of them are registered.
+    pub(super) fn with_consumer_settings(mut self) -> Self {
+        for (consumer, settings) in &self.consumer_settings {
+            for handler in &mut self.handlers {
+                if handler.spec.consumer == consumer {
+                    settings.apply(&mut handler.spec);
+                }
+            }
+        }
+        self
+    }
+}
+
+fn set<T>(target: &mut T, value: Option<impl Into<T>>) {
+    if let Some(value) = value {
+        *target = value.into();
+    }
+}
+
+fn set_time(target: &mut impl From<Duration>, value: Option<Time>) {
+    set(target, value.map(|time| time.0));
+}
+
+/// A duration in the syntax of the handler attribute, which is extended with days.
+#[derive(Debug, Clone, Copy)]
+struct Time(Duration);
+
+impl<'de> Deserialize<'de> for Time {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_str(TimeVisitor)
+    }
+}
+
+struct TimeVisitor;
+
+impl Visitor<'_> for TimeVisitor {
+    type Value = Time;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(r#"a whole number and a unit, such as "200ms", "30s", "5m", "12h" or "15d""#)
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Time, E> {
+        let units = [
+            ("ms", 1),
+            ("s", 1_000),
+            ("m", 60_000),
+            ("h", 3_600_000),
+            ("d", 86_400_000),
+        ];
+        let parse = |(unit, millis): (&str, u64)| {
+            let count = text.strip_suffix(unit)?.parse().ok()?;
+            Some(Time(Duration::from_millis(millis.checked_mul(count)?)))
+        };
+        units
+            .into_iter()
+            .find_map(parse)
+            .ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
+    }
+}
+
+#[cfg(all(test, feature = "sqlite"))]
+mod tests;

@@ -1,0 +1,90 @@
+#![allow(clippy::unwrap_used)] // Any error should fail the test.
+
+use config::{Environment, File, FileFormat};
+use sqlx::{Sqlite, SqlitePool};
+
+use super::*;
+use crate::{Inbox, InboxBuilder, Retention, RetryPolicy};
+
+fn load(toml: &str, variables: &[(&str, &str)]) -> Result<InboxSettings, config::ConfigError> {
+    let variables = variables
+        .iter()
+        .map(|&(name, value)| (name.into(), value.into()));
+    config::Config::builder()
+        .add_source(File::from_str(toml, FileFormat::Toml))
+        .add_source(
+            Environment::default()
+                .separator("__")
+                .source(Some(variables.collect())),
+        )
+        .build()?
+        .try_deserialize()
+}
+
+fn values(InboxBuilder { config }: InboxBuilder<Sqlite>) -> String {
+    let sizes = (
+        config.concurrency,
+        config.messages_per_transaction,
+        config.prefetch,
+    );
+    let named = (config.consumer_concurrency, config.redelivery_windows);
+    let storage = (config.durability, config.migrate, config.namespace);
+    format!("{:?}", (config.settings, sizes, named, storage))
+}
+
+#[tokio::test]
+async fn each_setting_in_the_guide_acts_like_its_builder_method() {
+    let builder = || Inbox::builder(SqlitePool::connect_lazy("sqlite::memory:").unwrap());
+    let (seconds, day) = (Duration::from_secs, Duration::from_hours(24));
+    let retention = Retention::from(30 * day).stored(3 * day).sent(day / 2);
+    let retry = RetryPolicy::default().first_delay(seconds(2));
+    let expected = || {
+        builder()
+            .concurrency(6)
+            .messages_per_transaction(4)
+            .prefetch(64)
+            .poll_interval(seconds(1) / 2)
+            .report_interval(seconds(15))
+            .claim_timeout(seconds(3))
+            .commit_timeout(seconds(20))
+            .shutdown_timeout(seconds(50))
+            .lease(seconds(60))
+            .listen_notify()
+            .behind_transaction_pooler()
+            .dead_letter_collisions()
+            .migrate_on_start()
+            .namespace("staging")
+            .durability(Durability::standbys(1))
+            .retry(retry.max_delay(seconds(600)))
+            .retention(retention)
+            .redelivery_window("orders", 7 * day)
+            .consumer_concurrency("billing", 3)
+    };
+    let guide = include_str!("../../../docs/guide/settings.md");
+    let toml = guide.split("```").find_map(|it| it.strip_prefix("toml"));
+    let variables = [
+        ("CONCURRENCY", "6"),
+        ("BEHIND_TRANSACTION_POOLER", "true"),
+        ("CONSUMERS__BILLING__CONCURRENCY", "3"),
+    ];
+    let loaded = builder().settings(load(toml.unwrap(), &variables).unwrap());
+    assert_eq!(values(loaded), values(expected()));
+
+    let unchanged = expected().settings(load("", &[]).unwrap());
+    assert_eq!(values(unchanged), values(expected()));
+}
+
+#[test]
+fn unknown_fields_and_malformed_durations_are_refused() {
+    for (toml, says) in [
+        ("concurency = 1", "unknown field `concurency`"),
+        ("consumers.billing.attempts = 1", "unknown field `attempts`"),
+        ("retention = '30d'", "a table with `processed`"),
+        ("lease = 30", "a whole number and a unit"),
+        ("lease = '1.5s'", "1.5s"),
+        ("lease = '9999999999999999d'", "9999999999999999d"),
+    ] {
+        let error = load(toml, &[]).unwrap_err().to_string();
+        assert!(error.contains(says), "{toml}: {error}");
+    }
+}

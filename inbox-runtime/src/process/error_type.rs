@@ -1,0 +1,52 @@
+//! Names failures for the `error.type` attribute of spans. A message that only has to wait has not failed.
+
+use inbox_core::__private::ErrorClass;
+
+use super::call::Unhandled;
+use super::failure::{Failure, FailureKind};
+use super::outcome::{Fault, Finished, Outcome, Retry};
+
+pub(super) const fn of_failure(failure: &Failure) -> Option<&'static str> {
+    Some(match (failure.kind, failure.cause) {
+        (_, Some(ErrorClass::Transient)) => "conflict",
+        (FailureKind::Postponed(_), _) => return None,
+        (FailureKind::Rejected, _) => "rejected",
+        (FailureKind::Undecodable, _) => "undecodable",
+        (FailureKind::Configuration, _) => "configuration",
+        (FailureKind::Infrastructure, _) | (_, Some(_)) => "database",
+        (FailureKind::Handler(_) | FailureKind::Bug, None) => "handler",
+    })
+}
+
+pub(super) const fn of_call<T>(called: &Result<T, Unhandled>) -> Option<&'static str> {
+    match called {
+        Ok(_) => None,
+        Err(Unhandled::Failed(failure)) => of_failure(failure),
+        Err(Unhandled::SomeUndecodable(_)) => Some("undecodable"),
+        Err(Unhandled::TimedOut) => Some("handler"),
+        Err(Unhandled::Aborted) => Some("shutdown"),
+    }
+}
+
+/// For a pass that ended without a [`Failure`], such as one whose claim or commit failed.
+pub(super) const fn of_outcome(outcome: Outcome) -> Option<&'static str> {
+    match outcome {
+        Ok(Finished::DeadLetter(reason)) => Some(reason.as_str()),
+        Ok(_)
+        | Err(Retry::InProgressElsewhere | Retry::Requeue | Retry::Regroup(_))
+        | Err(Retry::Postponed {
+            fault: Fault::NotReady,
+            ..
+        }) => None,
+        Err(Retry::Failed { .. } | Retry::ProbeFailed { .. }) => Some("handler"),
+        Err(Retry::Refused) => Some("rejected"),
+        Err(Retry::Conflict) => Some("conflict"),
+        Err(Retry::Aborted) => Some("shutdown"),
+        Err(
+            Retry::Infrastructure(_)
+            | Retry::LostConnection
+            | Retry::UnknownCommit
+            | Retry::Postponed { .. },
+        ) => Some("database"),
+    }
+}
