@@ -25,6 +25,11 @@ mod fault;
 mod handler;
 mod interop;
 mod message;
+#[cfg(all(
+    feature = "sea-orm",
+    any(feature = "postgres", feature = "sqlite", feature = "mysql")
+))]
+mod orm;
 mod outgoing;
 mod publish;
 mod tables;
@@ -37,21 +42,28 @@ pub use broker::{
 };
 pub use database::Database;
 pub use error::{BoxError, ErrorAction, HandlerError};
+#[cfg(feature = "prost")]
+pub use handler::Protobuf;
 pub use handler::{
     Attempt, Batch, BatchLimits, Batched, CallError, DeadLetterHook, DecodeError, ExtractError,
     FailedMessage, FromBatch, FromDelivery, Handled, Handler, HandlerCall, HandlerFn,
     HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks,
     IdempotencyKey, Incoming, IntoHandlerError, Isolation, Message, Messages, Middleware, Mode,
-    OnDeadLetter, Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State,
-    StateMap, StateRequirement, Steps, StepsTx,
+    OnDeadLetter, RawBytes, Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage,
+    State, StateMap, StateRequirement, Steps, StepsTx,
 };
 pub use interop::SqlxTx;
 pub use message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, CreatedAt, Envelope, Headers, IdFrom,
-    IdProblem, IdSource, InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId,
-    InvalidTime, MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, Response,
+    IdProblem, InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId,
+    InvalidTime, MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, Place, Response,
     UnreadablePayload, broker_side_identifier,
 };
+#[cfg(all(
+    feature = "sea-orm",
+    any(feature = "postgres", feature = "sqlite", feature = "mysql")
+))]
+pub use orm::SeaOrmTx;
 pub use outgoing::{CAUSATION_ID, CREATED_AT};
 pub use publish::{MAX_DESTINATION_BYTES, Publish, Publishing};
 pub use tables::{InvalidTableNames, TableKind, Tables};

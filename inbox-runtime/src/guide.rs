@@ -12,6 +12,7 @@
         feature = "webhooks",
         feature = "kafka",
         feature = "nats",
+        feature = "prost",
         feature = "dashboard",
         feature = "testing"
     )
@@ -36,6 +37,10 @@ pub mod sources {}
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/producers.md")]
 pub mod producers {}
+
+#[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/formats.md")]
+pub mod formats {}
 
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/own-consumer-loop.md")]
@@ -70,12 +75,20 @@ pub mod outbox {}
 pub mod external_calls {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/existing-service.md")]
+pub mod existing_service {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/migrating.md")]
 pub mod migrating {}
 
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/production.md")]
 pub mod production {}
+
+#[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/tls.md")]
+pub mod tls {}
 
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/operating.md")]

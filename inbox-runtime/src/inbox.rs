@@ -17,7 +17,7 @@ use crate::dispatch::{
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
-use crate::process::{Context, Registered};
+use crate::process::Context;
 use crate::stored::{Leaser, Poller, listen, run_store};
 
 /// A service's message processor, which receives messages from sources and runs their handlers.
@@ -221,7 +221,15 @@ impl<Db: InboxDatabase> Inbox<Db> {
         filter: &Filter,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<DryRunReport, AdminError> {
-        dry_run(&self.cx, &self.handlers(), filter, Ended::Done, progress).await
+        dry_run(
+            &self.cx,
+            &self.routes(),
+            &self.any_source,
+            filter,
+            Ended::Done,
+            progress,
+        )
+        .await
     }
 
     /// Does a [`dry_run`](Self::dry_run) on dead-lettered stored messages, to show what replaying them would do.
@@ -238,7 +246,15 @@ impl<Db: InboxDatabase> Inbox<Db> {
         filter: &Filter,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<DryRunReport, AdminError> {
-        dry_run(&self.cx, &self.handlers(), filter, Ended::Dead, progress).await
+        dry_run(
+            &self.cx,
+            &self.routes(),
+            &self.any_source,
+            filter,
+            Ended::Dead,
+            progress,
+        )
+        .await
     }
 
     /// Receives and processes messages until `shutdown` completes, then shuts down gracefully.
@@ -297,8 +313,10 @@ impl<Db: InboxDatabase> Inbox<Db> {
         stopped
     }
 
-    fn handlers(&self) -> Vec<Arc<Registered<Db>>> {
-        self.any_source.handlers().cloned().collect()
+    /// Returns the route of every source that this process knows. A later one replaces an earlier one with its name.
+    fn routes(&self) -> Vec<&Route<Db>> {
+        let receiving = self.receivers.iter().map(|receiver| &receiver.route);
+        self.processor.routes().chain(receiving).collect()
     }
 
     #[inline(never)] // See `precompiled`.
@@ -312,8 +330,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let (mut tasks, mut workers) = (Vec::new(), Vec::new());
         // A relay-only inbox must not lease messages that belong to the handlers of other processes.
         if !self.any_source.subscribers.is_empty() {
-            let routes = self.receivers.iter().map(|receiver| &receiver.route);
-            let routes = [self.processor.direct_route()].into_iter().chain(routes);
+            let routes = self.routes().into_iter();
             tasks.extend([
                 tokio::spawn(Leaser::new(Arc::clone(dispatcher), routes, &self.any_source).run()),
                 tokio::spawn(run_store(Arc::clone(dispatcher), self.arrivals)),

@@ -68,7 +68,7 @@
 //!
 //! To run handlers:
 //!
-//! - [`InboxBuilder`] configures sources, handlers and settings.
+//! - [`InboxBuilder`] configures sources, handlers and settings. [`InboxSettings`] reads settings from a file.
 //! - [`Inbox`] receives messages and runs the handlers. [`Inbox::process`] handles a message that your own code
 //!   received.
 //! - [`brokers`] has the sources and publishers for each broker.
@@ -99,13 +99,13 @@
 //! | `postgres` | PostgreSQL |
 //! | `mysql` | MariaDB and MySQL |
 //! | `sqlite` | SQLite |
+//! | `sea-orm` | [`Tx::sea_orm`]: SeaORM 2 in the handler's transaction |
+//! | `prost` | [`Protobuf`]: Protocol Buffers as a handler's message |
 //! | `kafka` | [`brokers::Kafka`]. Builds librdkafka from source, which needs C and C++ compilers and `make`. |
-//! | `kafka-ssl` | TLS and SASL for Kafka. Needs the OpenSSL headers and `pkg-config`. |
 //! | `rabbitmq` | [`brokers::RabbitMq`] |
-//! | `nats` | [`brokers::Nats`], without TLS |
-//! | `nats-tls` | TLS for NATS, using rustls with the `ring` provider |
-//! | `redis` | [`brokers::Redis`], without TLS |
-//! | `redis-tls` | TLS for Redis, using rustls |
+//! | `nats` | [`brokers::Nats`] |
+//! | `redis` | [`brokers::Redis`] |
+//! | `tls` | [TLS](guide::tls) for these four brokers. With `kafka`, it needs the OpenSSL headers and `pkg-config`. |
 //! | `sqs` | [`brokers::Sqs`]. Your AWS client provides HTTP and TLS. |
 //! | `cron` | [`brokers::Cron`], a source of scheduled messages |
 //! | `webhooks` | [`brokers::webhooks`]: webhooks and idempotent endpoints as axum 0.8 routers |
@@ -142,7 +142,7 @@ mod wording;
 
 #[doc(inline)]
 pub use admin::{Admin, AdminError};
-pub use config::{BuildError, InboxBuilder};
+pub use config::{BuildError, InboxBuilder, InboxSettings};
 #[cfg(feature = "dashboard")]
 pub use console::Dashboard;
 #[cfg(feature = "cli")]
@@ -153,16 +153,21 @@ pub use dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
 pub use inbox::{Inbox, ShutdownReport};
 pub use maintenance::{migrate, migrate_tables, migration_sql};
 pub use observe::{LOG_FILTER, Monitor};
-pub use settings::{CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy};
+pub use settings::{
+    CircuitBreaker, Durability, Format, Partitions, PurgePolicy, Retention, RetryPolicy,
+};
 pub use signal::shutdown_signal;
 
 #[doc(hidden)]
 pub use inbox_core::__private;
+#[cfg(feature = "prost")]
+#[doc(inline)]
+pub use inbox_core::Protobuf;
 #[doc(inline)]
 pub use inbox_core::{
     Attempt, Batch, BoxError, Envelope, ErrorAction, FailedMessage, Handled, HandlerCall,
-    HandlerError, Headers, IdempotencyKey, InvalidTableNames, MessageId, Publish, Response, State,
-    Steps, TableKind, Tables, Tx,
+    HandlerError, Headers, IdempotencyKey, InvalidTableNames, MessageId, Place, Publish, RawBytes,
+    Response, State, Steps, TableKind, Tables, Tx,
 };
 
 /// Traits and types for writing a broker adapter.
@@ -182,6 +187,12 @@ pub mod adapter {
 /// Implement [`handler::Message`] for a custom payload format, [`handler::FromDelivery`] for a custom extractor, or
 /// [`handler::Handler`] to write a handler without the attribute.
 pub mod handler {
+    #[cfg(all(
+        feature = "sea-orm",
+        any(feature = "postgres", feature = "sqlite", feature = "mysql")
+    ))]
+    #[doc(inline)]
+    pub use inbox_core::SeaOrmTx;
     #[doc(inline)]
     pub use inbox_core::{
         BatchLimits, Batched, CallError, ConsumerName, CreatedAt, Database, DeadLetterHook,

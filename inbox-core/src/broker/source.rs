@@ -11,7 +11,7 @@ use super::delivery::Delivery;
 use super::reservation::Reservation;
 use super::settle::Settle;
 use crate::error::BoxError;
-use crate::message::IdSource;
+use crate::message::Place;
 
 /// A source of messages, such as a queue, topic or stream.
 ///
@@ -87,10 +87,18 @@ pub trait Source: Send + Sync + 'static {
     /// Returns the capabilities that are known without contacting the broker.
     fn capabilities(&self) -> Capabilities;
 
-    /// Returns the places to search for a message's id, in order.
-    fn id_sources(&self) -> Vec<IdSource>;
+    /// Returns the places to search for a message's id, in order, unless the source's format names others.
+    fn id_places(&self) -> Vec<Place>;
 
-    /// Names the origin of [`IdSource::Property`] if the source generates that id. Defaults to `None`.
+    /// Returns the reasons why the source's format cannot use these places. Defaults to none.
+    ///
+    /// `id` is empty if the format keeps the [default places](Self::id_places). `others` are those of the type and key.
+    fn place_problems(&self, id: &[Place], others: &[Place]) -> Vec<String> {
+        let _ = (id, others);
+        Vec::new()
+    }
+
+    /// Names the origin of [`Place::IdProperty`] if the source generates that id. Defaults to `None`.
     ///
     /// The name becomes part of each consumer's id rule. Include every setting that affects the id, so that `build()`
     /// notices a change.

@@ -1,5 +1,8 @@
 //! Decodes a payload into a handler's first parameter.
 
+use std::borrow::Cow;
+
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::incoming::Incoming;
@@ -11,7 +14,8 @@ use super::outcome::DecodeError;
 /// [body](Incoming::body) as JSON. A byte order mark is ignored. An empty body is decoded as `null`, so use `Option<T>`
 /// to accept tombstones and events without data.
 ///
-/// For another format, implement this trait on a type that does not implement `Deserialize`.
+/// For another encoding, use [`RawBytes`] or `Protobuf`, or implement this trait on a type that does not implement
+/// `Deserialize`.
 ///
 /// # Examples
 ///
@@ -44,5 +48,68 @@ pub trait Message: Sized {
 impl<T: DeserializeOwned> Message for T {
     fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError> {
         incoming.envelope().decode().map_err(DecodeError::new)
+    }
+}
+
+/// A message whose [body](Incoming::body) is not decoded.
+///
+/// A plain `Vec<u8>` would instead be decoded from a JSON array of numbers.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// #[inbox_handler(consumer = "archive")]
+/// async fn archive(RawBytes(scan): RawBytes, tx: &mut Tx<Postgres>) -> Result<(), sqlx::Error> {
+///     sqlx::query("INSERT INTO scans (image) VALUES ($1)").bind(&scan[..]).execute(&mut *tx).await?;
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RawBytes(pub Bytes);
+
+#[diagnostic::do_not_recommend]
+impl Message for RawBytes {
+    fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError> {
+        Ok(Self(match incoming.body()? {
+            // Only the whole payload is ever borrowed.
+            Cow::Borrowed(_) => incoming.envelope().payload.clone(),
+            Cow::Owned(body) => body.into(),
+        }))
+    }
+}
+
+/// A message whose [body](Incoming::body) is decoded as Protocol Buffers, with prost 0.14.
+///
+/// An empty body decodes as `T::default()`.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::*;
+/// # use sqlx::Postgres;
+/// #[derive(prost::Message)]
+/// struct Order {
+///     #[prost(int64, tag = "1")]
+///     cents: i64,
+/// }
+///
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(Protobuf(order): Protobuf<Order>, tx: &mut Tx<Postgres>) -> Result<(), sqlx::Error> {
+///     sqlx::query("INSERT INTO charges (cents) VALUES ($1)").bind(order.cents).execute(&mut *tx).await?;
+///     Ok(())
+/// }
+/// ```
+#[cfg(feature = "prost")]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Protobuf<T>(pub T);
+
+#[cfg(feature = "prost")]
+#[diagnostic::do_not_recommend]
+impl<T: prost::Message + Default> Message for Protobuf<T> {
+    fn decode(incoming: &Incoming<'_>) -> Result<Self, DecodeError> {
+        let RawBytes(body) = RawBytes::decode(incoming)?;
+        T::decode(body).map(Self).map_err(DecodeError::new)
     }
 }

@@ -16,7 +16,9 @@ mod state;
 mod steps;
 
 pub use batch::{Batch, Batched, FromBatch, Messages, SingleMessage};
-pub use decode::Message;
+#[cfg(feature = "prost")]
+pub use decode::Protobuf;
+pub use decode::{Message, RawBytes};
 pub use extract::{Attempt, FromDelivery, IdempotencyKey, State};
 pub use function::{Handler, HandlerFn, HandlerFuture, HandlerSteps, HandlerTx};
 pub use hooks::{DeadLetterHook, FailedMessage, Hooks};

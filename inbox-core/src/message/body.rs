@@ -2,12 +2,13 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use percent_encoding::percent_decode;
 use serde::de::DeserializeOwned;
 
 use super::cloud_event::{self, Data};
 use super::envelope::{Envelope, UnreadablePayload};
-use super::pointer::{self, Found};
+use super::pointer::{self, Found, Reader};
 use super::{encoding, json};
 
 impl Envelope {
@@ -33,6 +34,42 @@ impl Envelope {
     /// ```
     pub fn body(&self) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
         self.unwrapped(|text| text)
+    }
+
+    /// Replaces the [body](Self::body), and removes the content type and encoding that described the old payload.
+    ///
+    /// A structured CloudEvent keeps its `id`, `source`, `type`, `subject` and `time`, as headers in binary mode.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let event = Envelope::new(r#"{"source":"/shop","id":"1","type":"Placed","data":"sealed"}"#)
+    ///     .content_type("application/cloudevents+json")
+    ///     .with_body("4200");
+    /// assert_eq!(&*event.body()?, b"4200");
+    /// assert_eq!(event.type_name().as_deref(), Some("Placed"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn with_body(mut self, body: impl Into<Bytes>) -> Self {
+        if self.is_structured_cloud_event() {
+            for name in ["id", "source", "type", "subject", "time"] {
+                // Headers had no say in structured mode, and may not be signed.
+                for prefix in cloud_event::HEADER_PREFIXES {
+                    self.headers.remove(&format!("{prefix}{name}"));
+                }
+                if let Ok(Some(value)) = self.attribute(&format!("/{name}")) {
+                    let value = value.into_owned();
+                    self.headers.push(format!("ce_{name}"), value);
+                }
+            }
+        }
+        self.headers.remove("content-type");
+        self.headers.remove(encoding::CONTENT_ENCODING);
+        self.content_type = None;
+        self.payload = body.into();
+        self
     }
 
     /// Returns the payload, decompressed according to its `content-encoding`. An uncompressed payload is borrowed.
@@ -100,13 +137,22 @@ impl Envelope {
 
     /// Returns the value at a JSON pointer into the body. In a structured event, the pointer may start with `/data`.
     pub(super) fn find(&self, pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
+        self.find_with(pointer, Found::of)
+    }
+
+    /// Returns the tag of the externally tagged enum at a JSON pointer into the body.
+    pub(super) fn find_variant(&self, pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
+        self.find_with(pointer, Found::variant_of)
+    }
+
+    fn find_with(&self, pointer: &str, read: Reader) -> Result<Option<Found>, UnreadablePayload> {
         let body = self.body_as_json()?;
         if body.is_empty() {
             return Ok(None);
         }
         match within_data(pointer) {
-            Some(rest) if self.is_structured_cloud_event() => pointer::find(&body, rest),
-            _ => pointer::find(&body, pointer),
+            Some(rest) if self.is_structured_cloud_event() => pointer::find_with(&body, rest, read),
+            _ => pointer::find_with(&body, pointer, read),
         }
     }
 

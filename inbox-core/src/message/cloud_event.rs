@@ -15,6 +15,9 @@ use super::json;
 /// The media type of a CloudEvent in structured JSON mode.
 pub const CLOUD_EVENTS_JSON: &str = "application/cloudevents+json";
 
+/// The prefixes of the headers that hold attributes in binary mode.
+pub(super) const HEADER_PREFIXES: [&str; 4] = ["ce-", "ce_", "cloudEvents:", "cloudEvents_"];
+
 /// Returns `true` for a structured JSON event, or an error for an unsupported or ambiguous event format.
 pub(super) fn is_structured(envelope: &Envelope) -> Result<bool, UnreadablePayload> {
     if let Some(media_type) = &envelope.content_type {
@@ -62,9 +65,7 @@ pub(super) fn attribute<'a>(
         if is_under("ce-") {
             return Some(unescaped(value));
         }
-        let is_it = ["ce_", "cloudEvents:", "cloudEvents_"]
-            .into_iter()
-            .any(is_under);
+        let is_it = HEADER_PREFIXES.into_iter().any(is_under);
         is_it.then_some(Cow::Borrowed(value))
     })
 }

@@ -46,8 +46,12 @@ impl Headers {
         self.0.push((name.into(), None));
     }
 
+    pub(super) fn remove(&mut self, name: &str) {
+        self.0.retain(|(own, _)| !own.eq_ignore_ascii_case(name));
+    }
+
     /// Replaces all values of `name`.
-    pub(crate) fn set(&mut self, name: &str, value: impl Into<Bytes>) {
+    pub fn set(&mut self, name: &str, value: impl Into<Bytes>) {
         self.0
             .retain(|(other, _)| !other.eq_ignore_ascii_case(name));
         self.push(name, value);

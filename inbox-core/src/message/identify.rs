@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 use super::envelope::{Envelope, UnreadablePayload};
 use super::id::{InvalidMessageId, MAX_ID_BYTES, MessageId};
 use super::payload_hash::hex;
-use super::place::{IdFrom, IdSource, OrderBy};
+use super::place::{IdFrom, OrderBy, Place};
 use super::pointer::{self, Found};
 use super::{cloud_event, encoding};
 
@@ -71,27 +71,23 @@ impl Envelope {
     pub fn identify(
         &self,
         from: IdFrom,
-        places: &[IdSource],
+        places: &[Place],
         scope: Option<&str>,
     ) -> Result<MessageId, IdProblem> {
         let (place, found) = match from {
             IdFrom::MessageId => self.look_at(places, scope)?,
-            IdFrom::CloudEvents => self.look_at(&[IdSource::CloudEvents], scope)?,
+            IdFrom::CloudEvents => self.look_at(&[Place::CloudEventId], scope)?,
             IdFrom::Header(name) => {
-                let place = Place::Header(name);
+                let place = Location::Header(name);
                 (
                     place,
                     self.header_text(name)?.ok_or_else(|| place.missing())?,
                 )
             }
-            // Mistaking an entity's id for the event's id would make all events about that entity duplicates.
-            IdFrom::Payload(pointer) if self.has_attribute_at(pointer) => {
-                return Err(Place::Payload(pointer).unreadable(format_args!(
-                    "it could refer to the CloudEvent's attribute or to a member of its data; write `payload:/data{pointer}` \
-                     for the member, or remove the `id` option to use the event's own id"
-                )));
+            IdFrom::Payload(pointer) => {
+                self.check_id_pointer(pointer)?;
+                (Location::Payload(pointer), self.payload_text(pointer)?)
             }
-            IdFrom::Payload(pointer) => (Place::Payload(pointer), self.payload_text(pointer)?),
         };
         match scope {
             None => check(place, &found),
@@ -125,28 +121,85 @@ impl Envelope {
         }
     }
 
+    /// Returns the value in `place`, or `None` if it is missing, ambiguous or not text. See [`Place`] for an example.
+    #[must_use]
+    pub fn text_in(&self, place: &Place) -> Option<Cow<'_, str>> {
+        self.read(place).ok().flatten()
+    }
+
+    fn read(&self, place: &Place) -> Result<Option<Cow<'_, str>>, IdProblem> {
+        Ok(match place {
+            Place::IdProperty => self.id.as_deref().map(Cow::Borrowed),
+            Place::TypeProperty => self.type_name(),
+            Place::KeyProperty => self.key.as_deref().map(Cow::Borrowed),
+            Place::CorrelationIdProperty => self.correlation_id.as_deref().map(Cow::Borrowed),
+            Place::CloudEventId => self.event_id()?.map(Cow::Owned),
+            Place::Header(name) => self.header_text(name)?,
+            Place::Payload(pointer) => Location::of(place).json_text(self.find(pointer))?,
+            Place::Variant(pointer) => Location::of(place).json_text(self.find_variant(pointer))?,
+            Place::Parts(parts) => self.joined(parts)?.map(Cow::Owned),
+            Place::PayloadHash => Some(Cow::Owned(hashed(&self.payload))),
+        })
+    }
+
+    /// Claims store the result, so its format must not change.
+    fn joined(&self, parts: &[Place]) -> Result<Option<String>, IdProblem> {
+        let mut values = Vec::new();
+        for part in parts {
+            let Some(value) = self.read(part)? else {
+                return Ok(None);
+            };
+            if value.trim().is_empty() {
+                return Err(Location::of(part).unreadable("it is empty or blank"));
+            }
+            values.push(value.replace('\\', r"\\").replace('|', r"\|"));
+        }
+        Ok(Some(values.join("|")))
+    }
+
+    /// Mistaking an entity's id for the event's id would make all events about that entity duplicates.
+    fn check_id_pointer(&self, pointer: &str) -> Result<(), IdProblem> {
+        if !self.has_attribute_at(pointer) {
+            return Ok(());
+        }
+        Err(Location::Payload(pointer).unreadable(format_args!(
+            "it could refer to the CloudEvent's attribute or to a member of its data; write `payload:/data{pointer}` \
+             for the member, or remove the `id` option to use the event's own id"
+        )))
+    }
+
+    fn check_id_place(&self, place: &Place) -> Result<(), IdProblem> {
+        match place {
+            Place::Payload(pointer) => self.check_id_pointer(pointer),
+            Place::Parts(parts) => parts.iter().try_for_each(|part| self.check_id_place(part)),
+            _ => Ok(()),
+        }
+    }
+
     fn look_at<'a>(
         &'a self,
-        places: &'a [IdSource],
+        places: &'a [Place],
         scope: Option<&str>,
-    ) -> Result<(Place<'a>, Cow<'a, str>), IdProblem> {
-        for source in places {
-            let found = match source {
-                IdSource::Property => self.id.as_deref().map(Cow::Borrowed),
-                IdSource::CloudEvents => self.event_id(scope)?.map(Cow::Owned),
-                IdSource::Header(name) => self.header_text(name)?,
-                IdSource::PayloadHash => Some(Cow::Owned(hashed(&self.payload))),
-            };
-            if let Some(found) = found {
-                return Ok((Place::of(source), found));
+    ) -> Result<(Location<'a>, Cow<'a, str>), IdProblem> {
+        for place in places {
+            self.check_id_place(place)?;
+            if let Some(mut found) = self.read(place)? {
+                // No producer controls the length of a joined id.
+                if matches!(place, Place::CloudEventId | Place::Parts(_))
+                    && scope.map_or(0, |scope| scope.len() + 1) + found.len() > MAX_ID_BYTES
+                {
+                    found = Cow::Owned(hashed(found.as_bytes()));
+                }
+                return Ok((Location::of(place), found));
             }
         }
-        if places.contains(&IdSource::CloudEvents) {
-            cloud_event::is_structured(self).map_err(|why| Place::CloudEvents.unreadable(why))?;
+        if places.contains(&Place::CloudEventId) {
+            cloud_event::is_structured(self)
+                .map_err(|why| Location::CloudEvents.unreadable(why))?;
         }
         let searched: Vec<_> = places
             .iter()
-            .map(|source| Place::of(source).to_string())
+            .map(|place| Location::of(place).to_string())
             .collect();
         Err(IdProblem::Missing {
             searched: searched.join(", "),
@@ -154,18 +207,18 @@ impl Envelope {
     }
 
     fn header_text(&self, name: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
-        Place::Header(name).only_text(self.headers.get_all(name).map(Cow::Borrowed))
+        Location::Header(name).only_text(self.headers.get_all(name).map(Cow::Borrowed))
     }
 
     fn payload_text(&self, pointer: &str) -> Result<Cow<'_, str>, IdProblem> {
-        let place = Place::Payload(pointer);
+        let place = Location::Payload(pointer);
         place
             .json_text(self.find(pointer))?
             .ok_or_else(|| place.missing())
     }
 
-    /// Joins `source` and `id` into an id that fits after the scope. Claims store it, so its format must not change.
-    fn event_id(&self, scope: Option<&str>) -> Result<Option<String>, IdProblem> {
+    /// Joins `source` and `id`. Claims store the result, so its format must not change.
+    fn event_id(&self) -> Result<Option<String>, IdProblem> {
         let Some(id) = self.attribute("/id")? else {
             return Ok(None);
         };
@@ -174,22 +227,17 @@ impl Envelope {
         };
         for (name, part) in [("id", &id), ("source", &source)] {
             if part.trim().is_empty() {
-                return Err(Place::Attribute(name).unreadable("it is empty or blank"));
+                return Err(Location::Attribute(name).unreadable("it is empty or blank"));
             }
         }
         // The length prefix distinguishes (`a:b`, `c`) from (`a`, `b:c`).
-        let mut joined = format!("{}:{source}:{id}", source.len());
-        // The standard sets no limit, and the sources of cloud services are long.
-        if scope.map_or(0, |scope| scope.len() + 1) + joined.len() > MAX_ID_BYTES {
-            joined = hashed(joined.as_bytes());
-        }
-        Ok(Some(joined))
+        Ok(Some(format!("{}:{source}:{id}", source.len())))
     }
 
     /// Returns a CloudEvents attribute. The content type alone selects structured or binary mode.
     pub(super) fn attribute(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, IdProblem> {
         let name = pointer.strip_prefix('/').unwrap_or(pointer);
-        let place = Place::Attribute(name);
+        let place = Location::Attribute(name);
         if self.is_structured_cloud_event() {
             place.json_text(encoding::plain(self).and_then(|event| pointer::find(&event, pointer)))
         } else {
@@ -200,8 +248,9 @@ impl Envelope {
 
 /// The location of an id, for error messages. It is formatted only when there is an error.
 #[derive(Debug, Clone, Copy)]
-enum Place<'a> {
-    Property,
+enum Location<'a> {
+    Property(&'static str),
+    Parts(&'a [Place]),
     CloudEvents,
     Attribute(&'a str),
     Header(&'a str),
@@ -209,13 +258,18 @@ enum Place<'a> {
     PayloadHash,
 }
 
-impl<'a> Place<'a> {
-    fn of(source: &'a IdSource) -> Self {
-        match source {
-            IdSource::Property => Self::Property,
-            IdSource::CloudEvents => Self::CloudEvents,
-            IdSource::Header(name) => Self::Header(name),
-            IdSource::PayloadHash => Self::PayloadHash,
+impl<'a> Location<'a> {
+    fn of(place: &'a Place) -> Self {
+        match place {
+            Place::IdProperty => Self::Property("message id"),
+            Place::TypeProperty => Self::Property("message type"),
+            Place::KeyProperty => Self::Property("key"),
+            Place::CorrelationIdProperty => Self::Property("correlation id"),
+            Place::Payload(pointer) | Place::Variant(pointer) => Self::Payload(pointer),
+            Place::Parts(parts) => Self::Parts(parts),
+            Place::CloudEventId => Self::CloudEvents,
+            Place::Header(name) => Self::Header(name),
+            Place::PayloadHash => Self::PayloadHash,
         }
     }
 
@@ -276,10 +330,14 @@ impl<'a> Place<'a> {
     }
 }
 
-impl fmt::Display for Place<'_> {
+impl fmt::Display for Location<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Property => f.write_str("the message id property"),
+            Self::Property(name) => write!(f, "the {name} property"),
+            Self::Parts(parts) => {
+                let parts = parts.iter().map(|part| Location::of(part).to_string());
+                write!(f, "{} together", Vec::from_iter(parts).join(" and "))
+            }
             Self::CloudEvents => {
                 f.write_str("the CloudEvents attributes `source` and `id` together")
             }
@@ -296,7 +354,7 @@ fn hashed(bytes: &[u8]) -> String {
     format!("sha256:{}", hex(&Sha256::digest(bytes)))
 }
 
-fn check(place: Place<'_>, text: &str) -> Result<MessageId, IdProblem> {
+fn check(place: Location<'_>, text: &str) -> Result<MessageId, IdProblem> {
     MessageId::new(text).map_err(|problem| IdProblem::Invalid {
         place: place.to_string(),
         problem,

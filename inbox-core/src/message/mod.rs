@@ -34,6 +34,6 @@ pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;
 pub(crate) use payload_hash::hex;
 pub use place::{
-    CreatedAt, IdFrom, IdSource, NotBefore, OrderBy, broker_side_identifier, broker_side_time,
+    CreatedAt, IdFrom, NotBefore, OrderBy, Place, broker_side_identifier, broker_side_time,
 };
 pub use response::Response;

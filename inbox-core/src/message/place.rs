@@ -1,4 +1,4 @@
-//! The places in a message that can hold its id, its creation time, its ordering key or its due time.
+//! The places in a message that can hold its id, its type, its creation time, its ordering key or its due time.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::no_identity;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum IdFrom {
-    /// The id that the source finds in its default places, such as the broker's message id property.
+    /// The id in the places of the source or its format, such as the broker's message id property.
     #[default]
     MessageId,
     /// The value of a header.
@@ -19,7 +19,7 @@ pub enum IdFrom {
     /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
     Payload(&'static str),
     /// The `source` and `id` attributes of a CloudEvent, which are unique in combination (CloudEvents 1.0.2, section
-    /// `id`). There is no fallback for other messages. See [`IdSource::CloudEvents`].
+    /// `id`). There is no fallback for other messages. See [`Place::CloudEventId`].
     CloudEvents,
 }
 
@@ -130,27 +130,47 @@ impl fmt::Display for NotBefore {
     }
 }
 
-/// A place in which a source searches for a message's id.
+/// A place in a message that holds its id, its type or its key.
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::IdSource;
-/// // Pass these to a source's `id_from` method.
-/// let places = [IdSource::Property, IdSource::Header("x-event-id".into())];
+/// # use inbox_core::{Envelope, Place};
+/// let envelope = Envelope::new(r#"{"order":17}"#).header("x-event", "placed");
+/// let place = Place::parts([Place::payload("/order"), Place::header("x-event")]);
+/// assert_eq!(envelope.text_in(&place).as_deref(), Some("17|placed"));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum IdSource {
+pub enum Place {
     /// The broker's message id property, which the producer sets, such as AMQP's `message-id`.
-    Property,
+    IdProperty,
+    /// The broker's message type property, or else the `type` attribute of a CloudEvent.
+    TypeProperty,
+    /// The broker's [key](crate::Envelope::key), such as a routing key, partition key or message group.
+    KeyProperty,
+    /// The broker's correlation id property.
+    CorrelationIdProperty,
     /// The CloudEvents attributes `source` and `id`, in binary or structured mode. Both must be present.
     ///
     /// They are joined as `8:/shop-eu:1`, where 8 is the length of `source` in bytes. If the result is too long for a
     /// [`MessageId`](crate::MessageId), the id is `sha256:` followed by its hash in hexadecimal.
-    CloudEvents,
+    CloudEventId,
     /// A header set by the producer.
     Header(String),
+    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
+    ///
+    /// This also reads the tag of an enum with `#[serde(tag = "..")]`.
+    Payload(String),
+    /// The tag of an externally tagged enum at a JSON pointer, such as `Placed` in `{"Placed":{"id":17}}`.
+    ///
+    /// This is serde's default representation of an enum. The empty pointer refers to the whole body.
+    Variant(String),
+    /// Several places together, all of which must be present and not blank.
+    ///
+    /// Their values are joined with `|`. A `|` or `\` within a value is escaped with `\`. An id that is too long is
+    /// hashed like a [`CloudEventId`](Self::CloudEventId).
+    Parts(Vec<Self>),
     /// The SHA-256 hash of the payload, as `sha256:` followed by the hash in hexadecimal.
     ///
     /// This is for webhooks whose signature covers only the body, and whose body has no id. **Two different messages
@@ -158,13 +178,59 @@ pub enum IdSource {
     PayloadHash,
 }
 
+impl Place {
+    /// Creates a [`Place::Header`].
+    #[must_use]
+    pub fn header(name: impl Into<String>) -> Self {
+        Self::Header(name.into())
+    }
+
+    /// Creates a [`Place::Payload`].
+    #[must_use]
+    pub fn payload(pointer: impl Into<String>) -> Self {
+        Self::Payload(pointer.into())
+    }
+
+    /// Creates a [`Place::Variant`].
+    #[must_use]
+    pub fn variant(pointer: impl Into<String>) -> Self {
+        Self::Variant(pointer.into())
+    }
+
+    /// Creates a [`Place::Parts`].
+    #[must_use]
+    pub fn parts(parts: impl IntoIterator<Item = Self>) -> Self {
+        Self::Parts(parts.into_iter().collect())
+    }
+
+    /// Returns this place followed by all of its parts, at any depth.
+    #[must_use]
+    pub fn flatten(&self) -> Vec<&Self> {
+        let mut all = vec![self];
+        if let Self::Parts(parts) = self {
+            all.extend(parts.iter().flat_map(Self::flatten));
+        }
+        all
+    }
+}
+
 /// Formats the place as the manifest shows it: `header:message-id`.
-impl fmt::Display for IdSource {
+impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Property => f.write_str("property"),
-            Self::CloudEvents => f.write_str("cloudevents"),
+            Self::IdProperty => f.write_str("property"),
+            Self::TypeProperty => f.write_str("type"),
+            Self::KeyProperty => f.write_str("key"),
+            Self::CorrelationIdProperty => f.write_str("correlation_id"),
+            Self::CloudEventId => f.write_str("cloudevents"),
             Self::Header(name) => write!(f, "header:{name}"),
+            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
+            Self::Variant(pointer) => write!(f, "variant:{pointer}"),
+            Self::Parts(parts) => write!(
+                f,
+                "({})",
+                Vec::from_iter(parts.iter().map(Self::to_string)).join("|")
+            ),
             Self::PayloadHash => f.write_str("payload_hash"),
         }
     }

@@ -1,5 +1,6 @@
 //! Reads one value from a JSON document without building the whole document in memory.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::de::{
@@ -27,7 +28,7 @@ pub(crate) enum Found {
 
 impl Found {
     /// Uses the raw text, so that an integer of any length keeps its digits.
-    fn of(value: &RawValue) -> Result<Self, serde_json::Error> {
+    pub(super) fn of(value: &RawValue) -> Result<Self, serde_json::Error> {
         let text = value.get();
         Ok(match text.as_bytes() {
             [b'"', ..] => Self::Text(serde_json::from_str(text)?),
@@ -39,31 +40,54 @@ impl Found {
             _ => Self::Text(text.to_owned()),
         })
     }
+
+    /// Reads an object with a single member as the name of that member.
+    pub(super) fn variant_of(value: &RawValue) -> Result<Self, serde_json::Error> {
+        if value.get().starts_with('{') {
+            let members: BTreeMap<String, IgnoredAny> = serde_json::from_str(value.get())?;
+            let mut names = members.into_keys();
+            if let (Some(name), None) = (names.next(), names.next()) {
+                return Ok(Self::Text(name));
+            }
+        }
+        Self::of(value)
+    }
 }
+
+/// Interprets the value that a pointer selects.
+pub(super) type Reader = fn(&RawValue) -> Result<Found, serde_json::Error>;
 
 /// Returns the value at a JSON pointer (RFC 6901), or `None` if there is none.
 pub(crate) fn find(document: &[u8], pointer: &str) -> Result<Option<Found>, UnreadablePayload> {
+    find_with(document, pointer, Found::of)
+}
+
+pub(super) fn find_with(
+    document: &[u8],
+    pointer: &str,
+    read: Reader,
+) -> Result<Option<Found>, UnreadablePayload> {
     if !pointer.is_empty() && !pointer.starts_with('/') {
         return Ok(None);
     }
-    json::read_with(document, At(pointer.strip_prefix('/')))
+    json::read_with(document, At(pointer.strip_prefix('/'), read))
 }
 
 /// The rest of a pointer without its leading `/`, relative to the next value to be read.
 #[derive(Clone, Copy)]
-struct At<'p>(Option<&'p str>);
+struct At<'p>(Option<&'p str>, Reader);
 
 impl<'de> DeserializeSeed<'de> for At<'_> {
     type Value = Option<Found>;
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<Self::Value, D::Error> {
         let Some(pointer) = self.0 else {
-            let found = Found::of(<&RawValue>::deserialize(value)?);
+            let found = self.1(<&RawValue>::deserialize(value)?);
             return found.map(Some).map_err(D::Error::custom);
         };
         value.deserialize_any(match pointer.split_once('/') {
-            Some((token, rest)) => Within(token, At(Some(rest))),
-            None => Within(pointer, At(None)),
+            Some((token, rest)) => Within(token, At(Some(rest), self.1)),
+            None => Within(pointer, At(None, self.1)),
         })
     }
 }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::envelope::Envelope;
-use super::place::{IdFrom, IdSource, OrderBy};
+use super::place::{IdFrom, OrderBy, Place};
 
 const BODY: &str = r#"{"id":7}"#;
 
@@ -46,9 +46,9 @@ fn encoded(encoding: &'static str, payload: impl Into<Vec<u8>>) -> Envelope {
 
 fn id(envelope: &Envelope, from: IdFrom, scope: Option<&str>) -> Result<String, String> {
     let places = [
-        IdSource::CloudEvents,
-        IdSource::Property,
-        IdSource::Header("x-id".to_owned()),
+        Place::CloudEventId,
+        Place::IdProperty,
+        Place::Header("x-id".to_owned()),
     ];
     match envelope.identify(from, &places, scope) {
         Ok(id) => Ok(id.to_string()),
@@ -73,7 +73,7 @@ fn only_a_form_with_the_single_field_payload_is_unwrapped() {
 
 #[test]
 fn the_id_from_a_payload_hash_has_a_fixed_form() {
-    let id = Envelope::new("abc").identify(IdFrom::MessageId, &[IdSource::PayloadHash], Some("eu"));
+    let id = Envelope::new("abc").identify(IdFrom::MessageId, &[Place::PayloadHash], Some("eu"));
     assert_eq!(
         id.unwrap().as_str(),
         "eu/sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
@@ -371,4 +371,17 @@ fn a_decoding_error_says_what_was_expected_and_not_what_was_found() {
     }
     let stored = Envelope::from_document(r#"{"headers":"4111"}"#, "");
     assert!(!format!("{stored:?}").contains("4111"), "{stored:?}");
+}
+
+#[test]
+fn parts_are_joined_unambiguously_and_none_may_be_missing() {
+    let places = [Place::parts(["a", "b"].map(Place::header))];
+    let id = |headers| with(headers).identify(IdFrom::MessageId, &places, None);
+    assert_eq!(id(&[("a", "x|y"), ("b", "z")]).unwrap().as_str(), r"x\|y|z");
+    assert_eq!(
+        id(&[("a", r"x\"), ("b", "y|z")]).unwrap().as_str(),
+        r"x\\|y\|z"
+    );
+    assert!(id(&[("a", "x")]).is_err());
+    assert!(id(&[("a", "x"), ("b", " ")]).is_err());
 }

@@ -1,14 +1,14 @@
 //! Runs handlers on stored messages without committing, and reports which messages would fail.
 
 use std::fmt::{self, Write as _};
-use std::sync::Arc;
 
 use super::messages::STORED;
 use super::validate::check_filter;
 use super::{Admin, AdminError, Filter, Progress};
 use crate::db::{Ended, FailureText, InboxDatabase, RowKey, Scan};
+use crate::dispatch::Route;
 use crate::process;
-use crate::process::{Connection, Context, Registered};
+use crate::process::{Connection, Context};
 
 /// The number of messages held in memory at a time.
 const BATCH_SIZE: usize = 32;
@@ -73,7 +73,8 @@ pub struct DryRunFailure {
 
 pub(crate) async fn dry_run<Db: InboxDatabase>(
     cx: &Context<Db>,
-    handlers: &[Arc<Registered<Db>>],
+    routes: &[&Route<Db>],
+    any_source: &Route<Db>,
     filter: &Filter,
     ended: Ended,
     mut progress: impl FnMut(Progress) + Send,
@@ -83,6 +84,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     let total = admin
         .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
         .await?;
+    let handlers = Vec::from_iter(any_source.handlers().cloned());
     let mut report = DryRunReport::default();
     loop {
         let batch = admin
@@ -95,7 +97,19 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
         let reading = admin.read_messages(|rows, _| Box::pin(rows.contents(&batch)));
         let mut conn = Connection::new(cx);
         for (row, content) in reading.await? {
-            let result = process::dry_run(&mut conn, handlers, &row, &content).await?;
+            let source = &content.source;
+            let route = routes.iter().rfind(|route| route.source == *source);
+            let format = &route.unwrap_or(&any_source).format;
+            let result = match content.received {
+                Ok(mut received) => match format.apply(cx, &mut received).await {
+                    Ok(()) => {
+                        process::dry_run(&mut conn, &handlers, &row, source, received.content())
+                            .await?
+                    }
+                    Err(error) => Err(FailureText::new(error.text())),
+                },
+                Err(error) => Err(FailureText::new(error)),
+            };
             report.add(row, result);
             let done = report.tried;
             progress(Progress { done, total });

@@ -44,44 +44,6 @@ pub(super) fn sole_reader(broker: impl Hash, of: &str) -> Reservation {
     Reservation::new(broker, description)
 }
 
-/// Defines `id_from` and `id_header` for a source that has an `id_sources` field.
-macro_rules! id_options {
-    ($default:literal) => {
-        /// Sets where to look for the message id. The places are tried in order.
-        ///
-        /// Use only places that the producer sets once per message and keeps the same on every retry.
-        ///
-        #[doc = concat!("The default order is: ", $default)]
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # use inbox_runtime::brokers::{IdSource, MemoryBroker};
-        /// # let source = MemoryBroker::new().queue("orders");
-        /// let source = source.id_from([IdSource::CloudEvents, IdSource::Header("x-event-id".into())]);
-        /// ```
-        #[must_use]
-        pub fn id_from(mut self, places: impl IntoIterator<Item = IdSource>) -> Self {
-            self.id_sources = places.into_iter().collect();
-            self
-        }
-
-        /// Reads the message id only from the header `name`.
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # let source = inbox_runtime::brokers::MemoryBroker::new().queue("orders");
-        /// let source = source.id_header("x-event-id");
-        /// ```
-        #[must_use]
-        pub fn id_header(self, name: impl Into<String>) -> Self {
-            self.id_from([IdSource::Header(name.into())])
-        }
-    };
-}
-pub(super) use id_options;
-
 /// A [`PublishError`] without its destination, so that `?` can convert any error into it.
 pub(super) enum Unpublished {
     Unroutable,

@@ -39,6 +39,13 @@ mod rabbitmq;
 mod redis;
 #[cfg(feature = "sqs")]
 mod sqs;
+#[cfg(any(
+    feature = "kafka",
+    feature = "nats",
+    feature = "rabbitmq",
+    feature = "redis"
+))]
+mod tls;
 #[cfg(feature = "webhooks")]
 #[cfg_attr(docsrs, doc(cfg(feature = "webhooks")))]
 pub mod webhooks;
@@ -46,15 +53,8 @@ pub mod webhooks;
 #[cfg(feature = "cron")]
 #[cfg_attr(docsrs, doc(cfg(feature = "cron")))]
 pub use cron::{Cron, Tick};
-#[cfg(any(
-    feature = "kafka",
-    feature = "nats",
-    feature = "rabbitmq",
-    feature = "redis"
-))]
-pub use endpoint::Endpoint;
 #[doc(inline)]
-pub use inbox_core::{IdSource, PublishError, Publisher};
+pub use inbox_core::{PublishError, Publisher};
 #[cfg(feature = "kafka")]
 #[cfg_attr(docsrs, doc(cfg(feature = "kafka")))]
 pub use kafka::{Kafka, KafkaPublisher, KafkaSource};
@@ -73,3 +73,10 @@ pub use redis::{Redis, RedisPublisher, RedisSource};
 #[cfg(feature = "sqs")]
 #[cfg_attr(docsrs, doc(cfg(feature = "sqs")))]
 pub use sqs::{Sqs, SqsPublisher, SqsSource};
+#[cfg(any(
+    feature = "kafka",
+    feature = "nats",
+    feature = "rabbitmq",
+    feature = "redis"
+))]
+pub use {endpoint::Endpoint, tls::Tls};

@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use inbox_core::{BrokerInfo, Capabilities, ConsumerName, IdSource, Isolation, Peer};
+use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation, Peer, Place, Source};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +25,7 @@ use crate::outbox::Relay;
 use crate::process::{
     Attempts, Context, Exclusive, Registered, Sharing, SharingLimits, listens_to,
 };
-use crate::settings::SubscriptionCounter;
+use crate::settings::{Format, SubscriptionCounter};
 use crate::stored::Poller;
 
 /// How long after a handler's timeout the server ends an idle transaction.
@@ -67,7 +67,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         source: String::new(),
         system: "inbox",
         capabilities: Capabilities::new(),
-        id_sources: Vec::new(),
+        format: Format::new(),
+        id_places: Vec::new(),
         id_scope: None,
         subscribers: handlers.collect::<Option<_>>()?,
         owners: Owners::default(),
@@ -75,32 +76,39 @@ pub(super) fn assemble<Db: InboxDatabase>(
         breaker: Arc::new(Breaker::new(None, &unrouted)),
         unrouted,
     };
-    let mut receivers = Vec::new();
-    for ((name, source), (info, checks)) in std::mem::take(&mut config.sources)
-        .into_iter()
-        .zip(inspected)
-    {
-        let unrouted = Arc::new(Counters::new(""));
+    let route_of = |(name, source): (&str, Option<&dyn Source>)| {
+        let (unrouted, format) = (Arc::new(Counters::new("")), config.format_of(name));
         let mut route = Route {
-            system: source.system(),
-            id_sources: source.id_sources(),
-            id_scope: config.scope_of(&name, &*source),
-            owners: owners_of(&name),
-            source: name,
-            breaker: Arc::new(Breaker::new(config.settings.breaker, &unrouted)),
-            unrouted,
-            ..any_source.with(info.capabilities)
+            source: name.to_owned(),
+            id_places: format.id_places(source),
+            format,
+            id_scope: config.scope_of(name, source),
+            owners: owners_of(name),
+            ..any_source.clone()
         };
+        if let Some(source) = source {
+            route.system = source.system();
+            route.breaker = Arc::new(Breaker::new(config.settings.breaker, &unrouted));
+            route.unrouted = unrouted;
+        }
         route
             .subscribers
-            .retain(|it| listens_to(&it.handler.spec, &route.source));
+            .retain(|it| listens_to(&it.handler.spec, name));
+        route
+    };
+    // The routes that have a receiver come first.
+    let mut routes = Vec::from_iter(config.all_sources().map(route_of));
+    let mut receivers = Vec::new();
+    let sources = std::mem::take(&mut config.sources).into_iter();
+    for (((_, source), (info, checks)), route) in sources.zip(inspected).zip(&mut routes) {
+        route.capabilities = info.capabilities;
         receivers.push(BrokerReceiver {
             tracker: Arc::new(SourceTracker {
                 health: ConditionTracker::default(),
                 meters: SourceMeters::new(&route.source, route.system),
             }),
             source,
-            route,
+            route: route.clone(),
             checks,
         });
     }
@@ -108,7 +116,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let relay = config
         .publishers
         .pop()
-        .map(|publisher| Relay::new(publisher, &config.tables));
+        .map(|publisher| Relay::new(publisher, &config.tables, config.traces.clone()));
     let relay_tracker = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
     let (session_config, abort) = (Arc::new(session_config), CancellationToken::new());
     let monitor = monitor(&any_source, &receivers, relay_tracker, stop.clone());
@@ -168,7 +176,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     ));
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&dispatcher))),
-        processor: processor(&cx, &any_source, &receivers, owners_of(DIRECT)),
+        processor: processor(&cx, &any_source, &routes, owners_of(DIRECT)),
         dispatcher,
         cx,
         receivers,
@@ -184,21 +192,22 @@ pub(super) fn assemble<Db: InboxDatabase>(
 fn processor<Db: InboxDatabase>(
     cx: &Arc<Context<Db>>,
     any_source: &Route<Db>,
-    receivers: &[BrokerReceiver<Db>],
+    routes: &[Route<Db>],
     owners: Owners,
 ) -> Processor<Db> {
-    let sources = receivers.iter().map(|receiver| &receiver.route);
-    let sources = sources.filter(|route| route.capabilities.peer != Peer::Client);
+    let sources = routes
+        .iter()
+        .filter(|route| route.capabilities.peer != Peer::Client);
     let mut direct = any_source.clone();
     direct.source = DIRECT.to_owned();
     direct.owners = owners;
     // A copy from a source must get the same id. By default, every broker source prefers the id of a CloudEvent.
     // If the sources differ, `process` requires the request to name one.
-    direct.id_sources = match sources.clone().next() {
-        Some(route) => route.id_sources.clone(),
-        None => vec![IdSource::CloudEvents],
+    direct.id_places = match sources.clone().next() {
+        Some(route) => route.id_places.clone(),
+        None => vec![Place::CloudEventId],
     };
-    direct.id_sources.push(IdSource::Property);
+    direct.id_places.push(Place::IdProperty);
     direct
         .subscribers
         .retain(|it| it.handler.spec.from.is_empty());
@@ -210,11 +219,16 @@ fn owners<Db: InboxDatabase>(config: &Config<Db>) -> BTreeMap<String, Owners> {
     let table = config.routing_table();
     // Without an id rule, this process cannot identify a message for the consumer.
     let identified = table.iter().filter(|entry| entry.id_rule.is_some());
-    let consumers = identified.map(|entry| entry.subscription.consumer.as_str());
+    let consumers = identified
+        .clone()
+        .map(|entry| entry.subscription.consumer.as_str());
     let mut all = BTreeMap::from([(DIRECT.to_owned(), Owners::of(consumers, DIRECT))]);
     for name in config.source_names() {
-        let listeners = config.specs().filter(|spec| listens_to(spec, name));
-        let owners = Owners::of(listeners.map(|spec| spec.consumer), name);
+        let listeners = identified
+            .clone()
+            .map(|entry| &entry.subscription)
+            .filter(|it| it.source.as_deref() == Some(name));
+        let owners = Owners::of(listeners.map(|it| it.consumer.as_str()), name);
         all.insert(name.to_owned(), owners);
     }
     all

@@ -11,11 +11,12 @@ use inbox_core::{
 use sqlx::Pool;
 
 use super::build::{BuildError, build};
+use super::loaded::InboxSettings;
 use super::values::{Candidate, Config};
 use crate::db::InboxDatabase;
 use crate::inbox::Inbox;
 use crate::observe::{Propagator, Traces};
-use crate::settings::{CircuitBreaker, Durability, RelayPolicy, Retention, RetryPolicy};
+use crate::settings::{CircuitBreaker, Durability, Format, RelayPolicy, Retention, RetryPolicy};
 
 impl<Db: InboxDatabase> Inbox<Db> {
     /// Returns a builder for an inbox that uses the database of `pool`.
@@ -93,6 +94,24 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ```
     pub fn source(mut self, name: impl Into<String>, source: impl Source) -> Self {
         self.config.sources.push((name.into(), Box::new(source)));
+        self
+    }
+
+    /// Sets how to read the id, type, key and body of a source's messages.
+    ///
+    /// Every process that handles these messages needs the format, even if it does not have the source. That includes a
+    /// worker for stored messages, and a caller of [`process`](crate::Inbox::process).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{Format, Place};
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.format("orders", Format::new().id([Place::header("x-event-id")]));
+    /// # }
+    /// ```
+    pub fn format(mut self, source: impl Into<String>, format: Format) -> Self {
+        self.config.formats.push((source.into(), format));
         self
     }
 
@@ -331,6 +350,24 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self.config
             .ignored
             .extend(types.into_iter().map(Into::into));
+        self
+    }
+
+    /// Applies [settings from a file or the environment](crate::guide::settings#files-and-environment-variables).
+    ///
+    /// Each value that is present replaces the builder's, so call this after the methods that set your defaults. The
+    /// settings of a consumer override the options of all its handlers, including those that are registered later.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::BoxError> {
+    /// let settings = serde_json::from_slice(&std::fs::read("inbox.json")?)?;
+    /// let builder = inbox_runtime::Inbox::builder(pool).concurrency(8).settings(settings);
+    /// # Ok(()) }
+    /// ```
+    pub fn settings(mut self, settings: InboxSettings) -> Self {
+        settings.apply(&mut self.config);
         self
     }
 
@@ -769,6 +806,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Connects each message's span to the [distributed trace](crate::guide::monitoring#traces) in its `traceparent`
     /// header.
     ///
+    /// This also gives spans OpenTelemetry's names and kinds, and adds a span for each message that the relay sends.
     /// Without a propagator, the inbox only copies that header to the messages that the handler publishes.
     ///
     /// # Examples
@@ -899,7 +937,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     #[inline(never)] // See `precompiled`.
     pub(crate) fn build_boxed(self) -> BoxFuture<'static, Result<Inbox<Db>, BuildError>> {
-        Box::pin(build(self.config))
+        Box::pin(build(self.config.with_consumer_settings()))
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::__private::StatementFault;
-use inbox_core::{Capabilities, IdSource, Peer, Tables};
+use inbox_core::{Capabilities, Peer, Place, Tables};
 
 use super::builder::InboxBuilder;
 use super::values::Config;
@@ -28,6 +28,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
             replace_sources(config, broker);
         }
         config.tables = config.tables.clone().prefix(prefix);
+        for (_, format) in &mut config.formats {
+            format.max_hold = None;
+        }
         config.migrate = true;
         config.broker_name = None;
         config.durability = Durability::primary();
@@ -47,10 +50,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     }
 }
 
-/// Adds a source for each name in a handler's `from`.
+/// Adds a source for each name in a handler's `from`, and for each format.
 fn invent_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
     let named = config.specs().flat_map(|spec| spec.from);
     let mut names = BTreeSet::from_iter(named.map(|name| (*name).to_owned()));
+    names.extend(config.source_names().map(str::to_owned));
     if names.is_empty() {
         names.insert("test".to_owned());
     }
@@ -68,15 +72,22 @@ fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBr
     for (name, mut source) in std::mem::take(&mut config.sources) {
         let real = source.capabilities();
         if real.peer != Peer::Client {
-            let scope = config.scope_of(&name, &*source);
+            let scope = config.scope_of(&name, Some(&*source));
             config
                 .id_scopes
                 .extend(scope.map(|scope| (name.clone(), scope)));
             // A publisher would have put `Envelope::id` into one of those places.
-            let places = source.id_sources().into_iter().chain([IdSource::Property]);
-            source = Box::new(queue(broker, &name, &real).id_from(places));
+            let places = source.id_places().into_iter().chain([Place::IdProperty]);
+            source = Box::new(queue(broker, &name, &real).with_id_places(places.collect()));
         }
         config.sources.push((name, source));
+    }
+    let only_formats = config.all_sources().filter(|(name, source)| {
+        source.is_none() && config.specs().any(|spec| spec.from.contains(name))
+    });
+    for name in Vec::from_iter(only_formats.map(|(name, _)| name.to_owned())) {
+        let source = queue(broker, &name, &Capabilities::new());
+        config.sources.push((name, Box::new(source)));
     }
 }
 

@@ -19,15 +19,16 @@ impl<Db: InboxDatabase> Config<Db> {
     /// Returns one entry for each combination of a source and a type that a handler takes.
     pub(super) fn routing_entries(&self, spec: &HandlerSpec) -> Vec<RoutingEntry> {
         let mut sources = Vec::new();
-        for (name, source) in &self.sources {
-            if listens_to(spec, name) {
-                let scope = self.scope_of(name, &**source);
-                let rule = IdRule::new(spec, Some(&**source), scope);
-                sources.push((Some(name.clone()), Some(rule)));
+        for (name, source) in self.all_sources() {
+            // `process` cannot feed a stored handler.
+            if listens_to(spec, name) && (source.is_some() || !spec.is_stored()) {
+                let scope = self.scope_of(name, source);
+                let rule = IdRule::of_source(spec, source, &self.format_of(name), scope);
+                sources.push((Some(name.to_owned()), Some(rule)));
             }
         }
         if sources.is_empty() {
-            let rule = (!spec.is_stored()).then(|| IdRule::new(spec, None, None));
+            let rule = (!spec.is_stored()).then(|| IdRule::new(spec));
             sources.extend(names_or_any(spec.from).map(|name| (name, rule.clone())));
         }
         let mut entries = Vec::new();

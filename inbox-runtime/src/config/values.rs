@@ -11,10 +11,11 @@ use inbox_core::{
 };
 use sqlx::Pool;
 
+use super::loaded::ConsumerSettings;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
 use crate::process::{Classifiers, SharingLimits};
-use crate::settings::{Durability, Settings};
+use crate::settings::{Durability, Format, Settings};
 
 const DEFAULT_MESSAGES_PER_TRANSACTION: usize = 16;
 
@@ -25,6 +26,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) durability: Durability,
     pub(super) pool: Pool<Db>,
     pub(super) sources: Vec<(String, Box<dyn Source>)>,
+    pub(super) formats: Vec<(String, Format)>,
     pub(super) id_scopes: Vec<(String, String)>,
     pub(super) shared_id_spaces: Vec<BTreeSet<String>>,
     pub(super) handlers: Vec<Candidate<Db>>,
@@ -44,6 +46,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) namespace: Option<String>,
     pub(super) concurrency: Option<usize>,
     pub(super) consumer_concurrency: BTreeMap<String, usize>,
+    pub(super) consumer_settings: Vec<(String, ConsumerSettings)>,
     pub(super) prefetch: Option<usize>,
     pub(super) messages_per_transaction: Option<usize>,
     pub(super) skip_slow_start: bool,
@@ -68,6 +71,7 @@ impl<Db: InboxDatabase> Config<Db> {
             durability: Durability::primary(),
             pool,
             sources: Vec::new(),
+            formats: Vec::new(),
             id_scopes: Vec::new(),
             shared_id_spaces: Vec::new(),
             handlers: Vec::new(),
@@ -84,6 +88,7 @@ impl<Db: InboxDatabase> Config<Db> {
             namespace: None,
             concurrency: None,
             consumer_concurrency: BTreeMap::new(),
+            consumer_settings: Vec::new(),
             prefetch: None,
             messages_per_transaction: None,
             skip_slow_start: false,
@@ -98,8 +103,26 @@ impl<Db: InboxDatabase> Config<Db> {
         self.handlers.iter().map(|candidate| candidate.spec)
     }
 
+    /// Returns every source. One that has only a format gets its messages from `process` or the database.
+    pub(super) fn all_sources(&self) -> impl Iterator<Item = (&str, Option<&dyn Source>)> {
+        let formatted = BTreeSet::from_iter(self.formats.iter().map(|(name, _)| name.as_str()));
+        let others = formatted
+            .into_iter()
+            .filter(|name| self.sources.iter().all(|(own, _)| own != name));
+        let own = self
+            .sources
+            .iter()
+            .map(|(name, source)| (name.as_str(), Some(&**source)));
+        own.chain(others.map(|name| (name, None)))
+    }
+
+    pub(super) fn format_of(&self, name: &str) -> Format {
+        let found = self.formats.iter().find(|(of, _)| of == name);
+        found.map(|(_, format)| format.clone()).unwrap_or_default()
+    }
+
     pub(super) fn source_names(&self) -> impl Iterator<Item = &str> {
-        self.sources.iter().map(|(name, _)| name.as_str())
+        self.all_sources().map(|(name, _)| name)
     }
 
     pub(super) fn has_source(&self, name: &str) -> bool {
@@ -166,7 +189,7 @@ impl<Db: InboxDatabase> Config<Db> {
     }
 
     /// An HTTP endpoint is scoped by default, because a sender uses the same event id for all of its endpoints.
-    pub(super) fn scope_of(&self, name: &str, source: &dyn Source) -> Option<String> {
+    pub(super) fn scope_of(&self, name: &str, source: Option<&dyn Source>) -> Option<String> {
         if let Some((_, scope)) = self.id_scopes.iter().find(|(of, _)| of == name) {
             return Some(scope.clone());
         }
@@ -174,6 +197,6 @@ impl<Db: InboxDatabase> Config<Db> {
             .shared_id_spaces
             .iter()
             .any(|names| names.contains(name));
-        (source.capabilities().peer != Peer::Broker && !is_shared).then(|| name.to_owned())
+        (source?.capabilities().peer != Peer::Broker && !is_shared).then(|| name.to_owned())
     }
 }

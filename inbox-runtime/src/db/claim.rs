@@ -4,8 +4,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{Envelope, MessageId, PayloadHash};
+use inbox_core::{MessageId, PayloadHash};
 
+use super::content::Content;
 use super::dialect::{Dialect, time_literal};
 use super::driver::{Driver, Query, Row};
 use super::session::Sessions;
@@ -264,15 +265,17 @@ impl ClaimMark {
 impl<'a> Claim<'a> {
     /// Creates a consumer's claim on a message.
     #[must_use]
-    pub fn new(key: ClaimKey<'a>, envelope: &'a Envelope) -> Self {
+    pub fn new(key: ClaimKey<'a>, content: impl Into<Content<'a>>) -> Self {
+        let content = content.into();
         Self {
             key,
-            message_type: envelope.type_name().map(storable),
-            correlation_id: envelope
+            message_type: content.message_type(),
+            correlation_id: content
+                .original
                 .correlation_id
                 .as_deref()
                 .map(|id| storable(Cow::Borrowed(id))),
-            payload_hash: PayloadHash::of(&envelope.payload),
+            payload_hash: PayloadHash::of(&content.original.payload),
             lookup: HistoryLookup::All,
         }
     }

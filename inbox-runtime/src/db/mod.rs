@@ -39,6 +39,7 @@ mod audit;
 mod claim;
 mod commit;
 mod consumers;
+mod content;
 mod database;
 mod dead_letter;
 mod dead_letters;
@@ -81,6 +82,8 @@ pub(crate) use claim::{AttemptCounts, ExistingClaim, FoundClaim, StoredAs};
 pub use claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup};
 pub use commit::{CommitOutcome, CommitRequest};
 pub(crate) use consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
+pub use content::Content;
+pub(crate) use content::Received;
 pub use database::InboxDatabase;
 pub use dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, FailureText, StoredDeadLetter,
@@ -110,8 +113,7 @@ pub(crate) use steps::{StepLease, StepRows, StepState};
 pub use stored::{BlockedKey, ReplayRecord, ReplayRequest};
 pub(crate) use stored::{
     Ended, FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
-    Owners, RowKey, Scan, StoreOutcome, StoredContent, StoredCopy, StoredKey, StoredRows,
-    WaitingMessage,
+    Owners, RowKey, Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, WaitingMessage,
 };
 pub use stored::{StoredEntry, WaitingEntry};
 pub(crate) use testing::TestRows;

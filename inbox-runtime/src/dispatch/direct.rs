@@ -19,7 +19,7 @@ use super::job::Unrouted;
 use super::route::{Route, Subscriber};
 use super::routing::without_handler;
 use crate::backoff;
-use crate::db::InboxDatabase;
+use crate::db::{Content, InboxDatabase, Received};
 use crate::process::{
     self, Connection, Context, Finished, Group, History, Invalid, NoLookahead, Registered, Retry,
     dead_letter_invalid,
@@ -121,6 +121,9 @@ impl ProcessRequest {
     /// it, or from a CloudEvent if the inbox has no source. If that finds no id, [`Envelope::id`] is used. You must
     /// name the source if one has a scope, or if they look for ids in different places.
     ///
+    /// The name can also be that of a [format](crate::InboxBuilder::format). A source whose format sets a type, a key
+    /// or a transform is the default if it is the only one, and must be named otherwise.
+    ///
     /// # Examples
     ///
     /// ```
@@ -207,8 +210,8 @@ pub enum ProcessError {
     },
     /// The request names no source, but its handler also listens to a source with an id rule of its own.
     ///
-    /// That source has a scope, or looks for ids in other places than the first source. A copy from it could have a
-    /// different id, and would then be processed a second time.
+    /// That source has a scope or a format, or looks for ids in other places than the first source. A copy from it
+    /// could have a different id, and would then be processed a second time.
     #[error(
         "the handler `{handler}` listens to the source `{name}`, which has an id rule of its own; name the message's \
          source with `ProcessRequest::new(envelope).source(..)`"
@@ -257,7 +260,7 @@ impl<Db: InboxDatabase> Processor<Db> {
         request: ProcessRequest,
     ) -> BoxFuture<'static, Result<Outcome, ProcessError>> {
         let shared = Arc::clone(&self.0);
-        let call = async move { shared.process(&request).await };
+        let call = async move { shared.process(request).await };
         // Spawned, so that dropping the caller's future cannot interrupt BEGIN or COMMIT.
         let task = self
             .0
@@ -269,9 +272,9 @@ impl<Db: InboxDatabase> Processor<Db> {
         })
     }
 
-    /// Returns the route for messages without a source.
-    pub(crate) fn direct_route(&self) -> &Route<Db> {
-        &self.0.direct
+    /// Returns the route for messages without a source, and those that a request can name.
+    pub(crate) fn routes(&self) -> impl Iterator<Item = &Route<Db>> {
+        once(&self.0.direct).chain(&self.0.sources)
     }
 
     /// Waits until no call is running.
@@ -282,8 +285,22 @@ impl<Db: InboxDatabase> Processor<Db> {
 }
 
 impl<Db: InboxDatabase> Shared<Db> {
-    async fn process(&self, request: &ProcessRequest) -> Result<Outcome, ProcessError> {
-        let (route, subscribers) = self.route(request)?;
+    async fn process(&self, request: ProcessRequest) -> Result<Outcome, ProcessError> {
+        let route = self.route(request.source.as_deref())?;
+        let mut received = Received::new(request.envelope);
+        let (subscribers, unrouted) = match route.format.apply(&self.cx, &mut received).await {
+            Ok(()) => {
+                let subscribers = self.subscribers(route, received.envelope())?;
+                let unrouted = subscribers
+                    .is_empty()
+                    .then(|| without_handler(route, received.envelope(), None));
+                (subscribers, unrouted)
+            }
+            Err(error) => match error.postpone(&self.cx, &route.source, None) {
+                Some(delay) => return Ok(Outcome::Retry(delay)),
+                None => (Vec::new(), Some(Unrouted::Untransformed(Box::new(error)))),
+            },
+        };
         let _turn = match Db::MAX_CONCURRENCY {
             Some(1) => Some(self.single_writer.lock().await),
             _ => None,
@@ -291,13 +308,12 @@ impl<Db: InboxDatabase> Shared<Db> {
         let mut call = Call {
             conn: Connection::new(&self.cx).without_waiting(),
             route,
-            request,
+            content: received.content(),
+            is_redelivered: request.is_redelivered,
         };
         let mut outcome = Outcome::Ignored;
-        if subscribers.is_empty()
-            && let Unrouted::NoHandler(why) = without_handler(route, &request.envelope, None)
-        {
-            let target = Err((None, Invalid::NoHandler(why)));
+        if let Some(why) = unrouted.filter(|why| !matches!(why, Unrouted::Ignored)) {
+            let target = Err((None, why.into()));
             outcome = call.run(target, &mut History::default()).await;
         }
         for subscriber in subscribers {
@@ -313,7 +329,7 @@ impl<Db: InboxDatabase> Shared<Db> {
 
     async fn run_handler(&self, call: &mut Call<'_, Db>, subscriber: &Subscriber<Db>) -> Outcome {
         let handler = &*subscriber.handler;
-        let (id, created_at) = match call.route.identify(&call.request.envelope, &handler.spec) {
+        let (id, created_at) = match call.route.identify(call.content, &handler.spec) {
             Ok(identified) => identified,
             Err(problem) => {
                 let target = Err((Some(handler), problem));
@@ -345,22 +361,36 @@ impl<Db: InboxDatabase> Shared<Db> {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the route of a request, and the handlers that take its message.
-    fn route(
+    fn route(&self, source: Option<&str>) -> Result<&Route<Db>, ProcessError> {
+        if let Some(name) = source {
+            let found = self.sources.iter().find(|route| route.source == name);
+            return found.ok_or_else(|| ProcessError::UnknownSource {
+                name: name.to_owned(),
+                known: list(self.sources.iter().map(|route| route.source.as_str())),
+            });
+        }
+        // Without the format, not even the type is known.
+        let formatted = self
+            .sources
+            .iter()
+            .find(|route| route.format.changes_envelopes());
+        match (formatted, self.direct.handlers().next()) {
+            (Some(only), _) if self.sources.len() == 1 => Ok(only),
+            (Some(route), Some(handler)) => Err(ProcessError::SourceRequired {
+                handler: handler.spec.name,
+                name: route.source.clone(),
+            }),
+            _ => Ok(&self.direct),
+        }
+    }
+
+    /// Returns the handlers that take a message.
+    fn subscribers<'r>(
         &self,
-        request: &ProcessRequest,
-    ) -> Result<(&Route<Db>, Vec<&Subscriber<Db>>), ProcessError> {
-        let route = match &request.source {
-            None => &self.direct,
-            Some(name) => {
-                let found = self.sources.iter().find(|route| route.source == *name);
-                found.ok_or_else(|| ProcessError::UnknownSource {
-                    name: name.clone(),
-                    known: list(self.sources.iter().map(|route| route.source.as_str())),
-                })?
-            }
-        };
-        let type_name = request.envelope.type_name();
+        route: &'r Route<Db>,
+        envelope: &Envelope,
+    ) -> Result<Vec<&'r Subscriber<Db>>, ProcessError> {
+        let type_name = envelope.type_name();
         let mut subscribers = Vec::new();
         for subscriber in route.subscribers_of(type_name.as_deref()) {
             let spec = &subscriber.handler.spec;
@@ -368,11 +398,11 @@ impl<Db: InboxDatabase> Shared<Db> {
                 return Err(ProcessError::StoredHandler { handler: spec.name });
             }
             let has_own_rule = |source: &&Route<Db>| {
-                let differs = |first: &Route<Db>| first.id_sources != source.id_sources;
+                let differs = |first: &Route<Db>| first.id_places != source.id_places;
                 source.id_scope.is_some()
                     || (spec.id == IdFrom::MessageId && self.sources.first().is_some_and(differs))
             };
-            if request.source.is_none()
+            if std::ptr::eq(route, &self.direct)
                 && let Some(source) = self.sources.iter().find(has_own_rule)
             {
                 return Err(ProcessError::SourceRequired {
@@ -387,7 +417,7 @@ impl<Db: InboxDatabase> Shared<Db> {
                 .handler
                 .count_delivery(&route.source, type_name.as_deref());
         }
-        Ok((route, subscribers))
+        Ok(subscribers)
     }
 }
 
@@ -439,7 +469,8 @@ type Target<'h, Db> = Result<
 struct Call<'a, Db: InboxDatabase> {
     conn: Connection<'a, Db>,
     route: &'a Route<Db>,
-    request: &'a ProcessRequest,
+    content: Content<'a>,
+    is_redelivered: bool,
 }
 
 impl<Db: InboxDatabase> Call<'_, Db> {
@@ -469,13 +500,13 @@ impl<Db: InboxDatabase> Call<'_, Db> {
     }
 
     async fn pass(&mut self, target: &Target<'_, Db>, history: &mut History) -> process::Outcome {
-        let (route, envelope, conn) = (self.route, &self.request.envelope, &mut self.conn);
+        let (route, content, conn) = (self.route, self.content, &mut self.conn);
         let (handler, id) = match target {
             Ok((handler, id, _)) => (Some(*handler), Some(id)),
             Err((handler, _)) => (*handler, None),
         };
-        let mut message = route.message(envelope, handler, history);
-        message.is_redelivered = self.request.is_redelivered;
+        let mut message = route.message(content, handler, history);
+        message.is_redelivered = self.is_redelivered;
         let permit = conn.cx.write_permit().await;
         let outcome = match target {
             Ok((handler, id, created_at)) => {
@@ -485,14 +516,12 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             }
             Err((_, invalid)) => {
                 let from = handler.map_or(IdFrom::MessageId, |handler| handler.spec.id);
-                let id = route.id_of(envelope, from).ok();
+                let id = route.id_of(content, from).ok();
                 let id = id.as_ref().map(MessageId::as_str);
                 dead_letter_invalid(conn, &message, id, invalid, &route.owners).await
             }
         };
-        route
-            .message(envelope, handler, history)
-            .report(id, outcome);
+        route.message(content, handler, history).report(id, outcome);
         outcome
     }
 }

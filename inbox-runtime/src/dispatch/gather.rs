@@ -64,8 +64,8 @@ pub(super) fn gather<Db: InboxDatabase>(
     }
     let subscriber = match job.subscriber.clone() {
         Ok(subscriber) => subscriber,
-        Err(Unrouted::NoHandler(why)) => return Some(Work::Invalid(job, Invalid::NoHandler(why))),
         Err(Unrouted::Ignored) => return Some(Work::Settle(job)),
+        Err(why) => return Some(Work::Invalid(job, why.into())),
     };
     let id = match job.id() {
         Ok(id) => id,

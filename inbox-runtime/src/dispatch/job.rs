@@ -4,24 +4,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{Envelope, IdFrom, MessageId, OnDeadLetter, Peer, Reply};
+use inbox_core::{IdFrom, MessageId, OnDeadLetter, Peer, Reply};
 
 use super::breaker::{Admission, Breaker, Probe};
 use super::queue::{Ordered, OrderingKey};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
 use crate::backoff::LASTING_TRIES;
-use crate::db::{DeadLetterReason, InboxDatabase};
+use crate::db::{DeadLetterReason, InboxDatabase, Received};
 use crate::process::{
     FEW_ATTEMPTS, Fault, Finished, History, Invalid, LeasedRow, Message, Outcome, Registered,
-    Retry, Revocable as _,
+    Retry, Revocable as _, TransformError,
 };
 
 /// The lane of the jobs that have no handler. The lanes of the consumers follow it.
 pub(crate) const UNROUTED_LANE: usize = 0;
 
 pub(crate) struct Job<Db: InboxDatabase> {
-    pub(crate) envelope: Envelope,
+    pub(crate) received: Received,
     pub(crate) route: Arc<Route<Db>>,
     pub(super) receipt: Arc<Receipt>,
     pub(crate) subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
@@ -46,14 +46,17 @@ pub(crate) enum Unrouted {
     Ignored,
     /// Dead-letter it with this explanation.
     NoHandler(String),
+    /// Dead-letter it or make it wait, because its transform failed.
+    Untransformed(Box<TransformError>),
 }
 
 impl From<Unrouted> for Invalid {
     fn from(why: Unrouted) -> Self {
-        Self::NoHandler(match why {
-            Unrouted::NoHandler(why) => why,
-            Unrouted::Ignored => "messages of its type are ignored".to_owned(),
-        })
+        match why {
+            Unrouted::NoHandler(why) => Self::NoHandler(why),
+            Unrouted::Ignored => Self::NoHandler("messages of its type are ignored".to_owned()),
+            Unrouted::Untransformed(error) => Self::Untransformed(*error),
+        }
     }
 }
 
@@ -73,7 +76,7 @@ pub(crate) enum Status {
 
 impl<Db: InboxDatabase> Job<Db> {
     pub(super) fn new(
-        envelope: Envelope,
+        received: Received,
         route: Arc<Route<Db>>,
         receipt: Arc<Receipt>,
         subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
@@ -87,7 +90,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let stored_time = row.and_then(|row| row.created_at);
         let identified = match (&subscriber, row.and_then(|row| row.id.clone())) {
             (Ok(_), Some(id)) => Ok((id, stored_time)),
-            (Ok(subscriber), None) => route.identify(&envelope, &subscriber.handler.spec),
+            (Ok(subscriber), None) => route.identify(received.content(), &subscriber.handler.spec),
             (Err(why), _) => Err(why.clone().into()),
         };
         let (id, created_at) = match identified {
@@ -102,11 +105,11 @@ impl<Db: InboxDatabase> Job<Db> {
             id,
             created_at,
             ordering_key: subscriber.as_ref().ok().and_then(|subscriber| {
-                let key = route.ordering_key(&envelope, subscriber)?;
+                let key = route.ordering_key(received.envelope(), subscriber)?;
                 Some(OrderingKey::of(&key))
             }),
             group_limit: runs_alone.then_some(1),
-            envelope,
+            received,
             route,
             receipt,
             subscriber,
@@ -137,7 +140,7 @@ impl<Db: InboxDatabase> Job<Db> {
             revocation: Some(&*self.receipt),
             ..self
                 .route
-                .message(&self.envelope, handler, &mut self.history)
+                .message(self.received.content(), handler, &mut self.history)
         }
     }
 
@@ -171,7 +174,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let subscriber = self.subscriber.as_ref();
         let from = subscriber.map_or(IdFrom::MessageId, |it| it.handler.spec.id);
         let of_row = self.row().and_then(|row| row.id.clone());
-        of_row.or_else(|| self.route.id_of(&self.envelope, from).ok())
+        of_row.or_else(|| self.route.id_of(self.received.content(), from).ok())
     }
 
     /// Returns `true` if the job's source waits for a write that needs no handler: storing or dead-lettering it.
@@ -305,7 +308,18 @@ impl<Db: InboxDatabase> Job<Db> {
     /// to fail, the cause is the message and not the deploy.
     fn is_guarded(&self) -> bool {
         let is_among_good = |since| self.breaker().has_succeeded_since(since);
-        self.receipt.peer == Peer::Broker && !self.history.failing_since.is_some_and(is_among_good)
+        // A row is transformed again only after it was released.
+        let must_be_released = self.awaits_transform() && self.row().is_some();
+        self.receipt.peer == Peer::Broker
+            && !must_be_released
+            && !self.history.failing_since.is_some_and(is_among_good)
+    }
+
+    fn awaits_transform(&self) -> bool {
+        match &self.subscriber {
+            Err(Unrouted::Untransformed(error)) => matches!(**error, TransformError::NotNow { .. }),
+            _ => false,
+        }
     }
 
     fn probe(&self) -> Probe {
@@ -365,6 +379,8 @@ impl<Db: InboxDatabase> Job<Db> {
             Ok(Finished::DeadLetter(reason)) => {
                 !matches!(reason, Rejected | Collision | Blocked | Late)
             }
+            // Otherwise an outage would move the whole source into the database.
+            Err(Retry::Postponed { .. }) if self.awaits_transform() => true,
             // A message counts once, however often it comes back.
             Err(Retry::Postponed { fault, .. }) => {
                 let earlier_tries = self

@@ -2,9 +2,9 @@
 //! `worker.rs`.
 //!
 //! ```text
-//! receiver ─► routing ─► queue ─► gather ─► process ─► settle ─► ack or nack
-//!                          ▲      (breaker)               │
-//!                          └──── immediately, or delayed ─┘
+//! receiver ─► intake ─► routing ─► queue ─► gather ─► process ─► settle ─► ack or nack
+//!                                    ▲      (breaker)               │
+//!                                    └──── immediately, or delayed ─┘
 //! ```
 //!
 //! A delivery that runs no handler skips the queue. Routing acks it if its type is ignored, and otherwise sends it to
@@ -17,6 +17,7 @@ mod breaker;
 mod direct;
 mod dispatcher;
 mod gather;
+mod intake;
 mod job;
 mod prefetch;
 mod queue;
@@ -33,12 +34,13 @@ pub(crate) use breaker::Breaker;
 pub(crate) use direct::DIRECT;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub(crate) use dispatcher::Dispatcher;
+pub(crate) use intake::Intake;
 pub(crate) use job::{Job, Status, UNROUTED_LANE};
 pub(crate) use prefetch::Prefetch;
 pub(crate) use queue::{Queue, Taken};
+pub(crate) use receipt::Receipt;
 pub(crate) use receiver::BrokerReceiver;
 pub(crate) use route::{Route, Subscriber};
-pub(crate) use routing::enqueue;
 pub(crate) use settle::{Settler, nack};
 pub(crate) use source_checks::{PayloadLimit, SourceChecks};
 pub(crate) use worker::run_worker;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use inbox_core::{Disposition, Peer, Settle, SettleToken};
+use inbox_core::{Delivery, Disposition, Envelope, Peer, Settle, SettleToken};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::process::{LeasedRow, Revocable};
 
-pub(super) struct Receipt {
+pub(crate) struct Receipt {
     pub(super) at: Instant,
     pub(super) peer: Peer,
     pub(super) settle: Arc<dyn Settle>,
@@ -26,6 +26,30 @@ pub(super) struct Receipt {
 }
 
 impl Receipt {
+    /// Separates a delivery's message from the means to settle it.
+    pub(crate) fn split(
+        delivery: Delivery,
+        peer: Peer,
+        settle: Arc<dyn Settle>,
+        slot: OwnedSemaphorePermit,
+        row: Option<Arc<LeasedRow>>,
+    ) -> (Envelope, Self) {
+        let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
+        let receipt = Self {
+            at: Instant::now(),
+            peer,
+            settle,
+            token: delivery.token,
+            slot,
+            row,
+            is_redelivered: delivery.redelivered || earlier_deliveries > 0,
+            earlier_deliveries,
+            jobs: 1,
+            acked_jobs: 0.into(),
+        };
+        (delivery.envelope, receipt)
+    }
+
     /// Returns how long the message waited in the database after its last try.
     pub(super) fn waited(&self) -> Option<Duration> {
         self.row.as_ref()?.waited

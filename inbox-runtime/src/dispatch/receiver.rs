@@ -8,12 +8,14 @@ use futures_util::FutureExt as _;
 use inbox_core::{Assignment, Disposition, Peer, Reply, Source, SourceError};
 
 use super::dispatcher::Dispatcher;
+use super::intake::Intake;
 use super::prefetch::Prefetch;
+use super::receipt::Receipt;
 use super::route::Route;
 use super::routing;
 use super::source_checks::SourceChecks;
 use crate::backoff;
-use crate::db::InboxDatabase;
+use crate::db::{InboxDatabase, Received};
 use crate::observe::SourceTracker;
 
 /// How long a source may take to open, and to stop delivering.
@@ -90,7 +92,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
     /// Queues the assignment's deliveries until it is lost, paused or shut down.
     async fn receive(
         &self,
-        dispatcher: &Dispatcher<Db>,
+        dispatcher: &Arc<Dispatcher<Db>>,
         mut assignment: Assignment,
         route: Arc<Route<Db>>,
         tries: &mut u32,
@@ -98,6 +100,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         // Each assignment has its own prefetch, because revoked deliveries of an earlier one may linger.
         let prefetch = Prefetch::new(dispatcher.prefetch);
         self.tracker.meters.follow(&prefetch.slots);
+        let intake = Intake::new(dispatcher, Arc::clone(&route));
         let mut paused = pin!(dispatcher.wait_for_pause_state(&route, true));
         loop {
             // Poll the source even while every slot is taken, to notice a lost connection.
@@ -126,12 +129,15 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 break;
             };
             let settle = Arc::clone(&assignment.settle);
-            routing::enqueue(dispatcher, &route, delivery, settle, slot, None);
+            let (envelope, receipt) =
+                Receipt::split(delivery, route.capabilities.peer, settle, slot, None);
+            intake.accept(Received::new(envelope), receipt);
         }
         let stopped = tokio::time::timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
         if stopped.is_err() {
             tracing::warn!(source = %route.source, limit = ?STOP_LIMIT, "the source did not stop in time");
         }
+        drop(intake);
         // Dropping the assignment closes its channel, so wait for its deliveries unless the source is resumed.
         let resumed = dispatcher.wait_for_pause_state(&route, false);
         tokio::select! {

@@ -6,13 +6,14 @@ use std::sync::{Arc, Once};
 use std::time::SystemTime;
 
 use inbox_core::{
-    Capabilities, Envelope, HandlerSpec, IdFrom, IdProblem, IdSource, MessageId, OrderBy,
+    Capabilities, Envelope, HandlerSpec, IdFrom, IdProblem, MessageId, OrderBy, Place,
 };
 
 use super::breaker::Breaker;
-use crate::db::{InboxDatabase, Owners};
+use crate::db::{Content, InboxDatabase, Owners};
 use crate::observe::Counters;
 use crate::process::{History, Invalid, Message, Registered, listens_to, takes_type};
+use crate::settings::Format;
 use crate::wording::place;
 
 /// A handler, with the state that dispatching keeps for it.
@@ -32,7 +33,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) source: String,
     pub(crate) system: &'static str,
     pub(crate) capabilities: Capabilities,
-    pub(crate) id_sources: Vec<IdSource>,
+    pub(crate) format: Format,
+    pub(crate) id_places: Vec<Place>,
     pub(crate) id_scope: Option<String>,
     pub(crate) subscribers: Vec<Arc<Subscriber<Db>>>,
     /// The owners of the messages that no handler takes.
@@ -57,7 +59,8 @@ impl<Db: InboxDatabase> Route<Db> {
             source: self.source.clone(),
             system: self.system,
             capabilities,
-            id_sources: self.id_sources.clone(),
+            format: self.format.clone(),
+            id_places: self.id_places.clone(),
             id_scope: self.id_scope.clone(),
             subscribers: self.subscribers.clone(),
             owners: self.owners.clone(),
@@ -105,7 +108,7 @@ impl<Db: InboxDatabase> Route<Db> {
     /// Describes a first delivery from this source.
     pub(super) fn message<'a>(
         &'a self,
-        envelope: &'a Envelope,
+        content: Content<'a>,
         handler: Option<&'a Registered<Db>>,
         history: &'a mut History,
     ) -> Message<'a> {
@@ -113,22 +116,36 @@ impl<Db: InboxDatabase> Route<Db> {
         Message {
             system: self.system,
             spec: handler.map(|handler| &handler.spec),
-            ..Message::new(envelope, &self.source, counters, history)
+            ..Message::new(content, &self.source, counters, history)
         }
     }
 
     /// Returns the id and the creation time under which a handler claims a message.
     pub(crate) fn identify(
         &self,
-        envelope: &Envelope,
+        content: Content<'_>,
         spec: &HandlerSpec,
     ) -> Result<(MessageId, Option<SystemTime>), Invalid> {
-        let id = self.id_of(envelope, spec.id).map_err(Invalid::NoId)?;
-        let created_at = spec.created_at.map(|from| envelope.created_at(from, &id));
+        let id = self.id_of(content, spec.id).map_err(Invalid::NoId)?;
+        let created_at = spec
+            .created_at
+            .map(|from| content.envelope.created_at(from, &id));
         Ok((id, created_at.transpose().map_err(Invalid::NoCreatedAt)?))
     }
 
-    pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {
-        envelope.identify(from, &self.id_sources, self.id_scope.as_deref())
+    pub(crate) fn id_of(&self, content: Content<'_>, from: IdFrom) -> Result<MessageId, IdProblem> {
+        let Content {
+            original, envelope, ..
+        } = content;
+        let is_from_transform = self.format.has_transform()
+            && self.format.id.is_none()
+            && envelope.id.is_some()
+            && envelope.id != original.id;
+        let places: &[Place] = if is_from_transform {
+            &[Place::IdProperty]
+        } else {
+            &self.id_places
+        };
+        envelope.identify(from, places, self.id_scope.as_deref())
     }
 }

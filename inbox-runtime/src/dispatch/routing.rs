@@ -3,50 +3,39 @@
 use std::collections::BTreeSet;
 use std::iter::repeat_n;
 use std::sync::Arc;
-use std::time::Instant;
 
-use inbox_core::{Delivery, Envelope, Settle};
+use inbox_core::Envelope;
 use smallvec::{SmallVec, smallvec};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::dispatcher::Dispatcher;
 use super::job::{Job, Status, Unrouted};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
 use super::settle::ack_ignored;
-use crate::db::InboxDatabase;
-use crate::process::{LeasedRow, handler_of_row};
+use crate::db::{InboxDatabase, Received};
+use crate::process::{LeasedRow, TransformError, handler_of_row};
 use crate::wording::list;
 
 /// The subscriber of each of a delivery's jobs. There is at least one.
 type Parts<Db> = SmallVec<[Result<Arc<Subscriber<Db>>, Unrouted>; 2]>;
 
-pub(crate) fn enqueue<Db: InboxDatabase>(
+pub(super) fn enqueue<Db: InboxDatabase>(
     dispatcher: &Dispatcher<Db>,
     route: &Arc<Route<Db>>,
-    delivery: Delivery,
-    settle: Arc<dyn Settle>,
-    slot: OwnedSemaphorePermit,
-    row: Option<Arc<LeasedRow>>,
+    received: Received,
+    mut receipt: Receipt,
+    formatted: Result<(), TransformError>,
 ) {
-    let parts = parts(route, &delivery.envelope, row.as_deref());
-    let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);
-    let receipt = Arc::new(Receipt {
-        at: Instant::now(),
-        peer: route.capabilities.peer,
-        settle,
-        token: delivery.token,
-        slot,
-        row,
-        is_redelivered: delivery.redelivered || earlier_deliveries > 0,
-        earlier_deliveries,
-        jobs: parts.len(),
-        acked_jobs: 0.into(),
-    });
+    let parts = parts(
+        route,
+        formatted.map(|()| received.envelope()),
+        receipt.row.as_deref(),
+    );
+    receipt.jobs = parts.len();
     // The last job gets the original. Only jobs may hold the receipt, because its last holder settles it.
-    let copies = repeat_n((delivery.envelope, receipt), parts.len());
-    for ((envelope, receipt), subscriber) in copies.zip(parts) {
-        let job = Job::new(envelope, Arc::clone(route), receipt, subscriber);
+    let copies = repeat_n((received, Arc::new(receipt)), parts.len());
+    for ((received, receipt), subscriber) in copies.zip(parts) {
+        let job = Job::new(received, Arc::clone(route), receipt, subscriber);
         if job.status == Status::Finished {
             // The prefetch bounds these tasks, and the shutdown waits for their slots.
             tokio::spawn(ack_ignored(Arc::clone(&dispatcher.cx), job));
@@ -63,7 +52,7 @@ pub(super) fn is_in_flight<Db: InboxDatabase>(
     envelope: &Envelope,
 ) -> bool {
     route.handlers().any(|handler| {
-        let id = route.id_of(envelope, handler.spec.id);
+        let id = route.id_of(envelope.into(), handler.spec.id);
         id.is_ok_and(|id| {
             dispatcher
                 .in_flight
@@ -74,12 +63,16 @@ pub(super) fn is_in_flight<Db: InboxDatabase>(
 
 fn parts<Db: InboxDatabase>(
     route: &Route<Db>,
-    envelope: &Envelope,
+    envelope: Result<&Envelope, TransformError>,
     row: Option<&LeasedRow>,
 ) -> Parts<Db> {
     if let Some(why) = row.and_then(|row| row.unreadable.clone()) {
         return smallvec![Err(Unrouted::NoHandler(why))];
     }
+    let envelope = match envelope {
+        Ok(envelope) => envelope,
+        Err(error) => return smallvec![Err(Unrouted::Untransformed(Box::new(error)))],
+    };
     let type_name = envelope.type_name();
     let type_name = type_name.as_deref();
     let consumer = row.and_then(LeasedRow::addressee);
@@ -118,7 +111,7 @@ pub(super) fn without_handler<Db: InboxDatabase>(
         None => match envelope.body() {
             Ok(_) => format!(
                 "the message has no type, and the handlers of its source take only {}; set the type in the producer \
-                 (see the guide's chapter on producers), or remove `on` from a handler",
+                 (see the guide's chapter on producers), locate it with a `Format`, or remove `on` from a handler",
                 types_taken(route, consumer)
             ),
             Err(why) => format!("the message has no type that can be read: {why}"),

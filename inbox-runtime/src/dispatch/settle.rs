@@ -19,8 +19,8 @@ use crate::backoff::LASTING_TRIES;
 use crate::db::{InboxDatabase, Server};
 use crate::observe::FailPoint;
 use crate::process::{
-    Connection, Context, FEW_ATTEMPTS, Fault, Invalid, Outcome, Retry, dead_letter_invalid, park,
-    park_unidentified,
+    Connection, Context, FEW_ATTEMPTS, Fault, Invalid, Outcome, Retry, Revocable as _,
+    dead_letter_invalid, park, park_unidentified,
 };
 use crate::settings::RetryPolicy;
 
@@ -201,6 +201,16 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 return Err(job.message().refuse(Reply::Invalid(text.clone())));
             }
             Invalid::NoHandler(text) => self.leave_for_another_version(job, text)?,
+            Invalid::Untransformed(error) => {
+                let delay =
+                    error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
+                if let Some(delay) = delay.filter(|_| !job.is_probe) {
+                    return Err(Retry::Postponed {
+                        delay,
+                        fault: Fault::NotReady,
+                    });
+                }
+            }
             _ => {}
         }
         if job.is_probe {
@@ -275,7 +285,7 @@ async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
         send_reply(&mut job);
         let (receipt, disposition) = job.receipt.close(Disposition::Ack)?;
         if disposition == Disposition::Ack {
-            let id = job.envelope.id.as_deref().unwrap_or_default();
+            let id = job.received.envelope().id.as_deref().unwrap_or_default();
             cx.hook.reach(FailPoint::BeforeAck, id);
         }
         Some((job.route, receipt, disposition))
@@ -297,10 +307,28 @@ pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Du
     count
 }
 
+/// Nacks deliveries that have no jobs yet.
+pub(super) async fn nack_unrouted<Db: InboxDatabase>(
+    route: &Arc<Route<Db>>,
+    receipts: Vec<Receipt>,
+) {
+    let live = receipts.into_iter().filter(|receipt| !receipt.is_revoked());
+    let closed = live
+        .map(|receipt| {
+            (
+                Arc::clone(route),
+                receipt,
+                Disposition::Nack { delay: None },
+            )
+        })
+        .collect();
+    send_all(closed).await;
+}
+
 /// Acks a message of an ignored type. That needs neither a worker nor the database.
 pub(super) async fn ack_ignored<Db: InboxDatabase>(cx: Arc<Context<Db>>, job: Job<Db>) {
     if let Some((receipt, disposition)) = job.receipt.close(Disposition::Ack) {
-        let id = job.envelope.id.as_deref().unwrap_or_default();
+        let id = job.received.envelope().id.as_deref().unwrap_or_default();
         cx.hook.reach(FailPoint::BeforeAck, id);
         send_all(SmallVec::from_buf([(job.route, receipt, disposition)])).await;
     }

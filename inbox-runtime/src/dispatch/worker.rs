@@ -146,7 +146,7 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
         let (handler, entries) = (&next.subscriber.handler, next.entries.iter());
         let messages = entries.map(|entry| {
             let key = handler.key(&entry.id, entry.job.created_at);
-            (key, &entry.job.envelope, entry.job.row())
+            (key, entry.job.received.content(), entry.job.row())
         });
         let is_from_broker = next
             .entries

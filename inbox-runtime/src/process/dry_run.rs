@@ -15,18 +15,17 @@ use super::message::{History, Message};
 use super::stages::{Fence, handle};
 use super::suspended::{Request, Suspended};
 use crate::connection::{STATEMENT_LIMIT, limited};
-use crate::db::{
-    Claim, ClaimKey, Claims, FailureText, InboxDatabase, RowKey, Session, StoredContent,
-};
+use crate::db::{Claim, ClaimKey, Claims, Content, FailureText, InboxDatabase, RowKey, Session};
 
 /// Runs the handler of one stored message and rolls back. The inner error says why the message would fail.
 pub(crate) async fn dry_run<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handlers: &[Arc<Registered<Db>>],
     row: &RowKey,
-    content: &StoredContent,
+    source: &str,
+    content: Content<'_>,
 ) -> sqlx::Result<Result<(), FailureText>> {
-    let (handler, id, envelope) = match identify(handlers, row, content) {
+    let (handler, id) = match identify(handlers, row, source, content.envelope) {
         Ok(identified) => identified,
         Err(text) => return Ok(Err(text)),
     };
@@ -35,7 +34,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     let key = ClaimKey::new(handler.consumer.as_str(), &random);
     let claims = Claims {
         begin: &handler.begin,
-        claims: &[Claim::new(key, envelope)],
+        claims: &[Claim::new(key, content)],
         gives_way: false,
     };
     let (cx, mut session) = (conn.cx, conn.take_or_open().await?);
@@ -46,7 +45,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     let message = Message {
         // Like a replay, it must not repeat outgoing ids that the handler may have saved in a unique column.
         rerun: "dry-run",
-        ..Message::new(envelope, &content.source, &handler.counters, history)
+        ..Message::new(content, source, &handler.counters, history)
     };
     let mut group = Group::new(handler, once((message, &id)), false, None);
     group.note_claims(claimed);
@@ -65,20 +64,20 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
 fn identify<'a, Db: InboxDatabase>(
     handlers: &'a [Arc<Registered<Db>>],
     row: &RowKey,
-    content: &'a StoredContent,
-) -> Result<(&'a Registered<Db>, MessageId, &'a Envelope), FailureText> {
-    let envelope = content.envelope.as_ref().map_err(FailureText::new)?;
+    source: &str,
+    envelope: &Envelope,
+) -> Result<(&'a Registered<Db>, MessageId), FailureText> {
     let id = MessageId::new(&row.message_id).map_err(FailureText::new)?;
     let type_name = envelope.type_name();
     let handler = handler_of_row(
         handlers,
         |handler| &handler.spec,
         &row.consumer,
-        &content.source,
+        source,
         type_name.as_deref(),
     )
     .ok_or_else(|| FailureText::new("this inbox has no handler for its consumer and type"))?;
-    Ok((handler, id, envelope))
+    Ok((handler, id))
 }
 
 /// Runs a handler up to its transaction, using the stored results of its steps. Makes no external call.

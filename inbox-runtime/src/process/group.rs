@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use inbox_core::__private::Cause;
-use inbox_core::{Envelope, Headers, Incoming, MessageId};
+use inbox_core::{Headers, Incoming, MessageId};
 use smallvec::SmallVec;
 
 use super::connection::Connection;
@@ -18,8 +18,8 @@ use super::handler::Registered;
 use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
 use crate::db::{
-    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup, InboxDatabase,
-    StoredAs,
+    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, Content, HistoryLookup,
+    InboxDatabase, StoredAs,
 };
 use crate::observe::FailPoint;
 
@@ -99,21 +99,21 @@ impl Lookahead for NoLookahead {
     fn cancel(&mut self) {}
 }
 
-/// Builds the claims of a group from each message's key, envelope and leased row.
+/// Builds the claims of a group from each message's key, content and leased row.
 ///
 /// They are sorted by id, so that two transactions never deadlock on their claims. `is_first_delivery` says that a
 /// broker sent all of the messages for the first time, and that none has been tried.
 pub(crate) fn claims<'a, Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &'a Registered<Db>,
-    messages: impl Iterator<Item = (ClaimKey<'a>, &'a Envelope, Option<&'a LeasedRow>)>,
+    messages: impl Iterator<Item = (ClaimKey<'a>, Content<'a>, Option<&'a LeasedRow>)>,
     is_first_delivery: bool,
 ) -> GroupClaims<'a> {
     let mut messages: SmallVec<[_; 4]> = messages.collect();
     messages.sort_unstable_by_key(|(key, ..)| key.message_id);
-    let claim = |(key, envelope, row): (ClaimKey<'a>, &'a Envelope, Option<&LeasedRow>)| {
+    let claim = |(key, content, row): (ClaimKey<'a>, Content<'a>, Option<&LeasedRow>)| {
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id);
-        Claim::new(key, envelope).looking_up(match row {
+        Claim::new(key, content).looking_up(match row {
             None if is_first_delivery && !handler.always_reads_history => HistoryLookup::None,
             Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
             _ => HistoryLookup::All,
@@ -221,7 +221,7 @@ impl<'a> Member<'a> {
         // An expired lease costs no attempt, but the handler may have run under it.
         let lost_leases = self.message.stored_row().map_or(0, |row| row.lost_leases);
         Incoming::new(
-            self.message.envelope,
+            self.message.content.envelope,
             self.id,
             &handler.consumer,
             self.message.source,
@@ -238,7 +238,7 @@ impl<'a> Member<'a> {
         rerun: &str,
         trace: &Headers,
     ) -> Cause {
-        let envelope = self.message.envelope;
+        let envelope = self.message.content.envelope;
         Cause::new(self.id, self.message.created_at, rerun, envelope, trace)
             .propagating(&cx.propagated_headers, &envelope.headers)
     }
@@ -258,14 +258,14 @@ impl<'a> Member<'a> {
         cx: &Context<Db>,
         handler: &Registered<Db>,
     ) -> tracing::Span {
-        let span = tracing::info_span!(
-            "inbox.process",
-            "messaging.system" = self.message.system,
-            "messaging.message.id" = self.id.as_str(),
-            "messaging.consumer.group.name" = handler.consumer.as_str(),
-            source = self.message.source,
-        );
-        cx.traces.continued(&self.message.envelope.headers, span)
+        let message = &self.message;
+        cx.traces.process(
+            message.system,
+            message.source,
+            handler.consumer.as_str(),
+            self.id.as_str(),
+            &message.content.envelope.headers,
+        )
     }
 }
 
@@ -298,7 +298,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     }
 
     /// Returns the members whose claims are in the transaction.
-    pub(super) fn claimed(&self) -> impl Iterator<Item = &Member<'a>> {
+    pub(super) fn claimed(&self) -> impl Iterator<Item = &Member<'a>> + Clone {
         self.members.iter().filter(|member| member.won().is_some())
     }
 
@@ -314,8 +314,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
 
     pub(super) fn claims(&self, cx: &Context<Db>) -> GroupClaims<'a> {
         let members = self.members.iter();
-        let messages =
-            members.map(|it| (it.key(self.handler), it.message.envelope, it.message.row));
+        let messages = members.map(|it| (it.key(self.handler), it.message.content, it.message.row));
         let is_from_broker = self.members.iter().all(|it| it.message.is_from_broker);
         let mut all = claims(cx, self.handler, messages, self.is_fresh && is_from_broker);
         // A request runs alone and is never claimed ahead, so its claim is always built here.
@@ -350,6 +349,21 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         }
     }
 
+    /// Returns the span of a batch handler's call.
+    pub(super) fn batch_span(&self, cx: &Context<Db>) -> tracing::Span {
+        let Message { system, source, .. } = self.members[0].message;
+        let has_one_source = self.claimed().all(|it| it.message.source == source);
+        let headers = self
+            .claimed()
+            .map(|it| &it.message.content.envelope.headers);
+        cx.traces.process_batch(
+            system,
+            has_one_source.then_some(source),
+            self.handler.consumer.as_str(),
+            headers,
+        )
+    }
+
     /// Reserves the next group, unless this one still needs the session or has members that must not be overtaken.
     pub(super) fn reserve_next<'l>(
         &self,
@@ -375,7 +389,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
             let outcome = member.outcome(outcome);
             match outcome {
                 Ok(Finished::Processed) => {
-                    let published_at = member.message.envelope.published_at;
+                    let published_at = member.message.content.envelope.published_at;
                     let meters = &handler.counters.meters;
                     meters.note_processed(started_at, published_at);
                 }

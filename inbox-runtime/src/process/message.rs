@@ -3,15 +3,15 @@
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{Envelope, HandlerSpec, MessageId, PayloadHash, Reply};
+use inbox_core::{HandlerSpec, MessageId, PayloadHash, Reply};
 
 use super::outcome::{Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, LASTING_TRIES};
-use crate::db::{ClaimMark, Lease, StoredKey};
+use crate::db::{ClaimMark, Content, Lease, StoredKey};
 use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
-    pub(crate) envelope: &'a Envelope,
+    pub(crate) content: Content<'a>,
     /// The creation time under which the message is claimed.
     pub(crate) created_at: Option<SystemTime>,
     pub(crate) source: &'a str,
@@ -47,13 +47,13 @@ pub(crate) trait Revocable: Sync {
 impl<'a> Message<'a> {
     /// Describes a first delivery that has no handler and cannot be revoked.
     pub(crate) const fn new(
-        envelope: &'a Envelope,
+        content: Content<'a>,
         source: &'a str,
         counters: &'a Counters,
         history: &'a mut History,
     ) -> Self {
         Self {
-            envelope,
+            content,
             source,
             created_at: None,
             system: "inbox",
@@ -78,8 +78,8 @@ impl<'a> Message<'a> {
 
     /// Returns the hash that tells a copy from another message with the same id. For a request, it includes the target.
     pub(super) fn payload_hash(&self) -> PayloadHash {
-        let of_payload = PayloadHash::of(&self.envelope.payload);
-        match &self.envelope.key {
+        let of_payload = PayloadHash::of(&self.content.original.payload);
+        match &self.content.original.key {
             Some(target) if self.is_request => {
                 PayloadHash::of(&[of_payload.as_bytes(), target.as_bytes()].concat())
             }

@@ -9,6 +9,7 @@ mod classifiers;
 mod connection;
 mod context;
 mod dry_run;
+mod error_type;
 mod exclusive;
 mod failure;
 mod group;
@@ -22,6 +23,7 @@ mod sharing;
 mod stages;
 mod steps;
 mod suspended;
+mod transform;
 
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS};
 pub(crate) use classifiers::Classifiers;
@@ -40,3 +42,6 @@ pub(crate) use recover::{
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::{Sharing, SharingLimits};
+#[cfg(feature = "testing")]
+pub(crate) use transform::TRANSFORM_ALERT;
+pub(crate) use transform::TransformError;

@@ -35,7 +35,7 @@ pub(crate) fn not_stored<Db: InboxDatabase>(
     error: &sqlx::Error,
 ) -> Retry {
     message.counters.count(Event::NotStored);
-    let (error, envelope) = (FailureText::of_error(error), message.envelope);
+    let (error, envelope) = (FailureText::of_error(error), message.content.original);
     let (message_id, bytes) = (envelope.id.as_deref(), envelope.payload.len());
     tracing::error_span!("inbox.store", source = message.source, message_id, bytes).in_scope(
         || {

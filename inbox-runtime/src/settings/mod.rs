@@ -2,6 +2,7 @@
 
 mod breaker;
 mod durability;
+mod format;
 mod relay;
 mod retention;
 mod retry;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 pub use self::breaker::CircuitBreaker;
 pub use self::durability::Durability;
+pub use self::format::Format;
 pub use self::relay::RelayPolicy;
 pub(crate) use self::retention::{MAX_RETENTION, MIN_RETENTION};
 pub use self::retention::{Partitions, PurgePolicy, Retention};

@@ -3,8 +3,10 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
-use inbox_core::{HandlerSpec, IdFrom, IdSource, Source};
+use inbox_core::{HandlerSpec, IdFrom, Place, Source};
 use serde::{Deserialize, Serialize};
+
+use super::format::Format;
 
 /// A consumer, a source, and a message type that the consumer receives from that source.
 ///
@@ -53,35 +55,55 @@ pub(crate) struct IdRule {
     /// The handler's `created_at` option.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     created_at: Option<String>,
+    /// Whether the id is read from the result of a transform.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    transform: bool,
 }
 
 impl IdRule {
-    /// Combines a handler's options with its source's places and scope. The format of the text must not change.
-    pub(crate) fn new(
-        spec: &HandlerSpec,
-        source: Option<&dyn Source>,
-        scope: Option<String>,
-    ) -> Self {
-        let from = spec.id;
-        let id = match (from, source) {
-            (IdFrom::MessageId, Some(source)) => {
-                let name = |place: IdSource| match source.id_origin() {
-                    Some(origin) if place == IdSource::Property => origin,
-                    _ => place.to_string(),
-                };
-                Vec::from_iter(source.id_sources().into_iter().map(name)).join(",")
-            }
-            _ => from.to_string(),
-        };
-        let option = from.to_string();
-        let created_at = spec.created_at.map(|from| from.to_string());
+    /// Returns the rule for messages that have no source. The format of the text must not change.
+    pub(crate) fn new(spec: &HandlerSpec) -> Self {
         Self {
-            id,
-            scope,
-            option,
-            created_at,
+            id: spec.id.to_string(),
+            scope: None,
+            option: spec.id.to_string(),
+            created_at: spec.created_at.map(|from| from.to_string()),
+            transform: false,
         }
     }
+
+    /// Combines a handler's options with its source's format and scope. `source` is `None` if only `process` feeds it.
+    pub(crate) fn of_source(
+        spec: &HandlerSpec,
+        source: Option<&dyn Source>,
+        format: &Format,
+        scope: Option<String>,
+    ) -> Self {
+        let mut rule = Self {
+            scope,
+            transform: format.has_transform(),
+            ..Self::new(spec)
+        };
+        if spec.id == IdFrom::MessageId {
+            let origin = source.and_then(Source::id_origin);
+            rule.id = names(&format.id_places(source), origin.as_deref()).join(",");
+            // The same calls of `process` found other ids before they had this format.
+            if source.is_none() && format.id.is_some() {
+                rule.option.clone_from(&rule.id);
+            }
+        }
+        rule
+    }
+}
+
+/// Names each place. `origin` replaces the name of the id property.
+fn names(places: &[Place], origin: Option<&str>) -> Vec<String> {
+    let name = |place: &Place| match (place, origin) {
+        (Place::IdProperty, Some(origin)) => origin.to_owned(),
+        (Place::Parts(parts), _) => format!("({})", names(parts, origin).join("|")),
+        _ => place.to_string(),
+    };
+    places.iter().map(name).collect()
 }
 
 /// One line of the manifest.
@@ -144,10 +166,14 @@ impl fmt::Display for RoutingEntry {
             id,
             scope,
             created_at,
+            transform,
             ..
         }) = &self.id_rule
         {
             write!(f, " id={}", Value(id))?;
+            if *transform {
+                f.write_str(" transform=true")?;
+            }
             if let Some(scope) = scope {
                 write!(f, " scope={}", Value(scope))?;
             }

@@ -35,7 +35,7 @@ impl<Db: InboxDatabase> Placement<Db> {
         let subscriber = job.subscriber.clone()?;
         let handler = &subscriber.handler;
         let id = job.id()?;
-        let key = job.route.ordering_key(&job.envelope, &subscriber);
+        let key = job.route.ordering_key(job.received.envelope(), &subscriber);
         if let (Some(by), None) = (handler.spec.order_by, &key) {
             let text = format!(
                 "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
@@ -43,10 +43,9 @@ impl<Db: InboxDatabase> Placement<Db> {
             );
             return Err(Invalid::Incomplete(DeadLetterReason::NoOrderingKey, text));
         }
-        let not_before = handler
-            .spec
-            .not_before
-            .map_or(Ok(None), |placement| job.envelope.not_before(placement));
+        let not_before = handler.spec.not_before.map_or(Ok(None), |placement| {
+            job.received.envelope().not_before(placement)
+        });
         Ok(Self {
             not_before: not_before.map_err(|why| {
                 Invalid::Incomplete(DeadLetterReason::InvalidTime, why.to_string())
@@ -70,7 +69,7 @@ impl<Db: InboxDatabase> Arrival<Db> {
             message: WaitingMessage {
                 key: self.placement.key(),
                 source: &self.job.route.source,
-                envelope: &self.job.envelope,
+                content: self.job.received.content(),
             },
             ordering_key: self.placement.ordering_key.as_ref(),
             not_before: self.placement.not_before,
@@ -110,9 +109,10 @@ impl<Db: InboxDatabase> Arrivals<Db> {
                 job.check_due() && job.ordering_key.is_none_or(|key| !held_up.contains(&key));
             let fits = may_go
                 && ids.len() < *limit.get_or_insert(job.group_limit.unwrap_or(MAX_INSERT_ROWS))
-                && (ids.is_empty() || bytes + job.envelope.payload.len() <= MAX_INSERT_BYTES);
+                && (ids.is_empty()
+                    || bytes + job.received.original.payload.len() <= MAX_INSERT_BYTES);
             if fits {
-                bytes += job.envelope.payload.len();
+                bytes += job.received.original.payload.len();
             } else {
                 held_up.extend(job.ordering_key);
             }

@@ -5,17 +5,17 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Capabilities, Delivery, Envelope, MessageId};
+use inbox_core::{Capabilities, Delivery, Envelope, MessageId, Peer};
 
 use super::leases::Leases;
-use crate::db::{InboxDatabase, LeasedMessage};
-use crate::dispatch::{Dispatcher, Prefetch, Route, enqueue};
+use crate::db::{InboxDatabase, LeasedMessage, Received};
+use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt, Route};
 use crate::observe::FailPoint;
 use crate::process::LeasedRow;
 
 pub(super) struct Deliverer<Db: InboxDatabase> {
     /// Keyed by the message's original source.
-    routes: HashMap<String, Arc<Route<Db>>>,
+    intakes: HashMap<String, Intake<Db>>,
     /// For sources that this process does not have.
     any_source: Route<Db>,
     /// Only used for counting. The lease windows set the limit.
@@ -24,6 +24,7 @@ pub(super) struct Deliverer<Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> Deliverer<Db> {
     pub(super) fn new<'r>(
+        dispatcher: &Arc<Dispatcher<Db>>,
         routes: impl Iterator<Item = &'r Route<Db>>,
         any_source: &Route<Db>,
     ) -> Self {
@@ -33,7 +34,9 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             .counts_nacks(false);
         let routes = routes.map(|route| Arc::new(route.with(capabilities.clone())));
         Self {
-            routes: routes.map(|route| (route.source.clone(), route)).collect(),
+            intakes: routes
+                .map(|route| (route.source.clone(), Intake::new(dispatcher, route)))
+                .collect(),
             any_source: any_source.with(capabilities),
             unsettled: Prefetch::new(NonZeroUsize::MAX),
         }
@@ -41,7 +44,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
 
     pub(super) async fn deliver(
         &mut self,
-        dispatcher: &Dispatcher<Db>,
+        dispatcher: &Arc<Dispatcher<Db>>,
         leases: &Arc<Leases<Db>>,
         lane: usize,
         message: LeasedMessage,
@@ -55,10 +58,10 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             .reach(FailPoint::AfterLease, &message.message_id);
         let only_for = message.only_for().map(str::to_owned);
         let is_unidentified = message.is_unidentified();
-        let (envelope, unreadable) = match message.envelope {
-            Ok(envelope) => (envelope, None),
+        let (received, unreadable) = match message.received {
+            Ok(received) => (received, None),
             Err(error) => (
-                Envelope::new(message.payload).id(&message.message_id),
+                Received::new(Envelope::new(message.payload).id(&message.message_id)),
                 Some(format!("{error}; row {}", message.lease.row)),
             ),
         };
@@ -81,24 +84,28 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             waited: message.waited,
             unreadable,
         });
-        let route = self
-            .routes
+        let intake = self
+            .intakes
             .entry(message.source)
             .or_insert_with_key(|source| {
-                Arc::new(Route {
-                    source: source.clone(),
-                    ..self.any_source.clone()
-                })
+                Intake::new(
+                    dispatcher,
+                    Arc::new(Route {
+                        source: source.clone(),
+                        ..self.any_source.clone()
+                    }),
+                )
             });
         let token = leases.add(lane, Arc::clone(&row));
-        let delivery = Delivery::new(envelope, token).redelivered(row.lost_leases > 0);
-        enqueue(
-            dispatcher,
-            route,
-            delivery,
-            Arc::<Leases<Db>>::clone(leases),
-            slot,
-            Some(row),
+        let delivery = Delivery::new(received.original, token).redelivered(row.lost_leases > 0);
+        let settle = Arc::<Leases<Db>>::clone(leases);
+        let (original, receipt) = Receipt::split(delivery, Peer::Broker, settle, slot, Some(row));
+        intake.accept(
+            Received {
+                original,
+                ..received
+            },
+            receipt,
         );
     }
 

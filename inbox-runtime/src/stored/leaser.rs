@@ -56,7 +56,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     ) -> Self {
         Self {
             leases: Arc::new(Leases::new(Arc::clone(&dispatcher))),
-            deliverer: Deliverer::new(routes, any_source),
+            deliverer: Deliverer::new(&dispatcher, routes, any_source),
             name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
             begin: dispatcher
                 .cx

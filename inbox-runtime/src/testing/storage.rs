@@ -6,8 +6,9 @@ use inbox_core::Tables;
 use sqlx::Pool;
 
 pub use crate::db::{
-    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter,
-    ExistingEntry, FailureText, HistoryLookup, Session, SessionConfig, TransactionOptions,
+    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest, Content,
+    DeadLetter, ExistingEntry, FailureText, HistoryLookup, Session, SessionConfig,
+    TransactionOptions,
 };
 use crate::db::{DeadLetterRows, InboxDatabase, InspectOptions};
 

@@ -14,11 +14,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use inbox_runtime::Envelope;
+use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Disposition, Reply, Settle, SettleError,
     SettleToken, Source, SourceError,
 };
-use inbox_runtime::brokers::{IdSource, Publisher};
+use inbox_runtime::brokers::Publisher;
 use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -231,8 +232,8 @@ impl<S: Source> Source for Counted<S> {
         self.source.capabilities()
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.source.id_sources()
+    fn id_places(&self) -> Vec<Place> {
+        self.source.id_places()
     }
 
     fn problems(&self) -> Vec<String> {

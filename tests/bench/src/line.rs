@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use inbox_runtime::Envelope;
+use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
     Source, SourceError,
 };
-use inbox_runtime::brokers::IdSource;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::Result;
@@ -77,8 +77,8 @@ impl Source for OneByOne {
         Capabilities::new()
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Property]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::IdProperty]
     }
 
     async fn open(&self, _prefetch: NonZeroUsize) -> std::result::Result<Assignment, SourceError> {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
+use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
     Source, SourceError,
 };
-use inbox_runtime::brokers::IdSource;
 use tokio::sync::Notify;
 
 use crate::workload::Work;
@@ -82,8 +82,8 @@ impl Source for Preloaded {
         Capabilities::new()
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Property]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::IdProperty]
     }
 
     async fn open(&self, _prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

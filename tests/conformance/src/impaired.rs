@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
+use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
     Settle, SettleError, SettleToken, Source, SourceError,
 };
-use inbox_runtime::brokers::IdSource;
 use inbox_runtime::handler::IdFrom;
 use tokio::sync::Notify;
 
@@ -36,8 +36,8 @@ impl<S: Source> Source for LosesAck<S> {
         self.source.capabilities()
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.source.id_sources()
+    fn id_places(&self) -> Vec<Place> {
+        self.source.id_places()
     }
 
     fn problems(&self) -> Vec<String> {
@@ -54,7 +54,7 @@ impl<S: Source> Source for LosesAck<S> {
         Ok(Assignment {
             deliveries: Box::new(LosesAckDeliveries {
                 deliveries: assignment.deliveries,
-                id_sources: self.source.id_sources(),
+                id_places: self.source.id_places(),
                 message: self.message,
                 token: Arc::clone(&token),
                 lost: Arc::clone(&self.lost),
@@ -71,7 +71,7 @@ impl<S: Source> Source for LosesAck<S> {
 
 struct LosesAckDeliveries {
     deliveries: Box<dyn Deliveries>,
-    id_sources: Vec<IdSource>,
+    id_places: Vec<Place>,
     message: &'static str,
     token: Arc<OnceLock<u64>>,
     lost: Arc<Lost>,
@@ -91,7 +91,7 @@ impl Deliveries for LosesAckDeliveries {
             && !self.lost.happened.load(Ordering::SeqCst)
             && delivery
                 .envelope
-                .identify(IdFrom::MessageId, &self.id_sources, None)
+                .identify(IdFrom::MessageId, &self.id_places, None)
                 .is_ok_and(|id| id.as_str() == self.message)
         {
             let _ = self.token.set(delivery.token.number());
@@ -162,8 +162,8 @@ impl<S: Source> Source for HidesWindow<S> {
         capabilities
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.0.id_sources()
+    fn id_places(&self) -> Vec<Place> {
+        self.0.id_places()
     }
 
     fn problems(&self) -> Vec<String> {

@@ -27,7 +27,7 @@
 //!     Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, Source,
 //!     SourceError,
 //! };
-//! use inbox_runtime::brokers::IdSource;
+//! use inbox_runtime::Place;
 //! use inbox_runtime::{BoxError, Envelope};
 //! use tokio::sync::watch;
 //!
@@ -49,8 +49,8 @@
 //!         Capabilities::new().counts_nacks(false)
 //!     }
 //!
-//!     fn id_sources(&self) -> Vec<IdSource> {
-//!         vec![IdSource::Property]
+//!     fn id_places(&self) -> Vec<Place> {
+//!         vec![Place::IdProperty]
 //!     }
 //!
 //!     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

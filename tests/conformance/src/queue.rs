@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_runtime::BoxError;
+use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
     Source,
 };
-use inbox_runtime::brokers::IdSource;
 use inbox_runtime::handler::IdFrom;
 use inbox_runtime::testing::TimeLimit;
 
@@ -64,7 +64,7 @@ impl<R: Rig> Queue<R> {
         Ok(Opened {
             deliveries,
             settle,
-            id_sources: source.id_sources(),
+            id_places: source.id_places(),
             timeout: self.timeout(),
         })
     }
@@ -113,7 +113,7 @@ impl<R: Rig> Queue<R> {
 pub(crate) struct Opened {
     deliveries: Box<dyn Deliveries>,
     settle: Arc<dyn Settle>,
-    id_sources: Vec<IdSource>,
+    id_places: Vec<Place>,
     timeout: Duration,
 }
 
@@ -176,7 +176,7 @@ impl Opened {
     fn named(&self, delivery: Delivery) -> Taken {
         let id = delivery
             .envelope
-            .identify(IdFrom::MessageId, &self.id_sources, None);
+            .identify(IdFrom::MessageId, &self.id_places, None);
         Taken {
             id: id.map(|id| id.to_string()).unwrap_or_default(),
             delivery,

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use async_trait::async_trait;
+use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
     Reservation, Settle, SettleError, SettleToken, Source, SourceError,
 };
-use inbox_runtime::brokers::IdSource;
 use inbox_runtime::handler::IdFrom;
 use inbox_runtime::testing::FailPoint;
 
@@ -202,8 +202,8 @@ impl<S: Source> Source for Recorded<S> {
         self.source.capabilities()
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.source.id_sources()
+    fn id_places(&self) -> Vec<Place> {
+        self.source.id_places()
     }
 
     fn reservations(&self) -> Vec<Reservation> {
@@ -227,7 +227,7 @@ impl<S: Source> Source for Recorded<S> {
         Ok(Assignment {
             deliveries: Box::new(RecordedDeliveries {
                 deliveries: assignment.deliveries,
-                id_sources: self.source.id_sources(),
+                id_places: self.source.id_places(),
                 names: Arc::clone(&names),
                 record: self.record.clone(),
             }),
@@ -245,7 +245,7 @@ type Names = Arc<Mutex<HashMap<u64, String>>>;
 
 struct RecordedDeliveries {
     deliveries: Box<dyn Deliveries>,
-    id_sources: Vec<IdSource>,
+    id_places: Vec<Place>,
     names: Names,
     record: Record,
 }
@@ -257,7 +257,7 @@ impl Deliveries for RecordedDeliveries {
         if let Some(delivery) = &next {
             let id = delivery
                 .envelope
-                .identify(IdFrom::MessageId, &self.id_sources, None);
+                .identify(IdFrom::MessageId, &self.id_places, None);
             let id = id.map(|id| id.to_string()).unwrap_or_default();
             self.names
                 .lock()

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, Disposition, IdSource, Isolation, Settle,
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, Isolation, Place, Settle,
     SettleError, SettleToken, Source, SourceError,
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
@@ -91,8 +91,8 @@ impl Source for Prepared {
         Capabilities::new()
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Property]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::IdProperty]
     }
 
     async fn open(&self, _prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

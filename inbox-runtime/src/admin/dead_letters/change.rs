@@ -266,9 +266,14 @@ async fn risk_of_repeating<Db: InboxDatabase>(
         Some(consumer) => row.name == *consumer,
         None => {
             let mut entries = row.routing_entries().into_iter().flatten();
+            // A format may find a type where there was none, or where the transform failed.
+            let known_type = entry
+                .message_type
+                .as_deref()
+                .filter(|_| entry.reason != DeadLetterReason::Rejected.as_str());
             entries.any(|it| {
-                it.subscription
-                    .matches(&entry.source, entry.message_type.as_deref())
+                let message_type = known_type.or(it.subscription.message_type.as_deref());
+                it.subscription.matches(&entry.source, message_type)
             })
         }
     };

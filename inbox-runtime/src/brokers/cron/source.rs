@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, IdSource, Source, SourceError};
+use inbox_core::{Assignment, Capabilities, Place, Source, SourceError};
 use jiff::Timestamp;
 
 use super::assignment;
@@ -132,8 +132,8 @@ impl Source for Cron {
             .redelivery_setting("catch_up")
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Property]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::IdProperty]
     }
 
     fn id_origin(&self) -> Option<String> {

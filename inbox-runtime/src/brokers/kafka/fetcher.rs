@@ -200,8 +200,7 @@ impl Record {
         let is_skipped = options.skips_null_bodies && record.payload().is_none();
         Self {
             offset: record.offset(),
-            envelope: (!is_skipped)
-                .then(|| message::envelope(record, options.ordered_by, &options.type_header)),
+            envelope: (!is_skipped).then(|| message::envelope(record, options.ordered_by)),
         }
     }
 }

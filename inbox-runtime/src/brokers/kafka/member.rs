@@ -24,7 +24,6 @@ pub(super) struct Options {
     pub(super) topics: Vec<String>,
     pub(super) prefetch: NonZeroUsize,
     pub(super) ordered_by: OrderedBy,
-    pub(super) type_header: String,
     pub(super) skips_null_bodies: bool,
     pub(super) revoke_timeout: Duration,
     pub(super) session_timeout: Duration,

@@ -11,7 +11,7 @@ use crate::brokers::common::property;
 
 /// Kafka has no message properties, so they travel in headers.
 pub(super) const ID: &str = "message-id";
-pub(super) const TYPE: &str = "message-type";
+const TYPE: &str = "message-type";
 const CORRELATION_ID: &str = "correlation-id";
 const CONTENT_TYPE: &str = "content-type";
 
@@ -25,11 +25,7 @@ pub(super) enum OrderedBy {
     Partition,
 }
 
-pub(super) fn envelope(
-    record: &impl Message,
-    ordered_by: OrderedBy,
-    type_header: &str,
-) -> Envelope {
+pub(super) fn envelope(record: &impl Message, ordered_by: OrderedBy) -> Envelope {
     let payload = record.payload().unwrap_or_default();
     let mut envelope = Envelope::new(Bytes::copy_from_slice(payload));
     if record.payload().is_none() {
@@ -45,7 +41,7 @@ pub(super) fn envelope(
         }
     }
     envelope.id = property(&envelope.headers, ID);
-    envelope.message_type = property(&envelope.headers, type_header);
+    envelope.message_type = property(&envelope.headers, TYPE);
     envelope.content_type = property(&envelope.headers, CONTENT_TYPE);
     envelope.correlation_id = property(&envelope.headers, CORRELATION_ID);
     envelope.key = match ordered_by {
@@ -147,7 +143,7 @@ mod tests {
     }
 
     fn read(record: &OwnedMessage) -> Envelope {
-        envelope(record, OrderedBy::Key, TYPE)
+        envelope(record, OrderedBy::Key)
     }
 
     #[test]
@@ -224,7 +220,7 @@ mod tests {
     #[test]
     fn a_partition_orders_its_records() {
         let record = record(Some(b""), Some(b"acc-1"), OwnedHeaders::new());
-        let read = envelope(&record, OrderedBy::Partition, TYPE);
+        let read = envelope(&record, OrderedBy::Partition);
         assert_eq!(read.key.as_deref(), Some("orders/3"));
         assert_eq!(read.headers.get_str(KEY), Some("acc-1"));
     }

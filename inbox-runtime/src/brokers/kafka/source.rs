@@ -6,20 +6,22 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
 };
 use rdkafka::config::ClientConfig;
 
 use super::broker::{Kafka, Settings, config_error, is_on};
 use super::member::{Fencing, Options};
-use super::message::{ID, OrderedBy, TYPE};
+use super::message::{ID, OrderedBy};
 use super::{assignment, topic};
-use crate::brokers::common::{id_options, sole_reader};
+use crate::brokers::common::sole_reader;
 
 const MAX_TOPIC_BYTES: usize = 249;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REDELIVERY_REMEDY: &str = "limit the topic's retention, or call `KafkaSource::redelivery_window` with the age of \
+    the oldest record that you would ever replay";
 
 /// The smallest `max.poll.interval.ms`. The client is polled at least four times a second, and a revoked partition gets
 /// half of the interval to finish its records in flight.
@@ -116,8 +118,6 @@ pub struct KafkaSource {
     cluster: Kafka,
     topics: BTreeSet<String>,
     settings: Settings,
-    id_sources: Vec<IdSource>,
-    type_header: String,
     ordered_by: OrderedBy,
     skips_null_bodies: bool,
     revoke_timeout: Duration,
@@ -152,12 +152,6 @@ impl Kafka {
             cluster: self.clone(),
             topics: names.into_iter().map(Into::into).collect(),
             settings: Settings::default(),
-            id_sources: vec![
-                IdSource::CloudEvents,
-                IdSource::Header(ID.to_owned()),
-                IdSource::Header("id".to_owned()),
-            ],
-            type_header: TYPE.to_owned(),
             ordered_by: OrderedBy::Key,
             skips_null_bodies: false,
             revoke_timeout: REVOKE_TIMEOUT,
@@ -200,26 +194,6 @@ impl KafkaSource {
         self.settings.set(name, value);
         // This is now a different member than the source it was cloned from.
         self.fencing = Fencing::default();
-        self
-    }
-
-    id_options!(
-        "a CloudEvent's `source` and `id`, the headers `message-id` (also [`IdSource::Property`]) and `id`."
-    );
-
-    /// Sets the header that holds the message type. Defaults to `message-type`.
-    ///
-    /// For a CloudEvent, the event's own type is used instead.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
-    /// let source = cluster.topic("orders").group("billing").type_header("eventType");
-    /// ```
-    #[must_use]
-    pub fn type_header(mut self, name: impl Into<String>) -> Self {
-        self.type_header = name.into();
         self
     }
 
@@ -400,8 +374,20 @@ impl Source for KafkaSource {
         capabilities
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.id_sources.clone()
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::CloudEventId, Place::header(ID), Place::header("id")]
+    }
+
+    fn place_problems(&self, id: &[Place], _: &[Place]) -> Vec<String> {
+        let has_key = id
+            .iter()
+            .flat_map(Place::flatten)
+            .any(|place| *place == Place::KeyProperty);
+        let problem = "with `ordered_by_partition`, the key is the partition, which cannot identify a message; use \
+                       the header `kafka-key`";
+        Vec::from_iter(
+            (has_key && self.ordered_by == OrderedBy::Partition).then(|| problem.to_owned()),
+        )
     }
 
     fn reservations(&self) -> Vec<Reservation> {
@@ -467,6 +453,7 @@ impl Source for KafkaSource {
         if self.redelivery_window.is_none() {
             capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
+            capabilities.redelivery_remedy = Some(REDELIVERY_REMEDY);
         }
         if self.max_payload.is_none() {
             capabilities.max_payload = topics.max_payload;
@@ -482,7 +469,6 @@ impl Source for KafkaSource {
             topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,
-            type_header: self.type_header.clone(),
             skips_null_bodies: self.skips_null_bodies,
             revoke_timeout: self.revoke_timeout.min(self.poll_interval() / 2),
             session_timeout: self.milliseconds("session.timeout.ms", 45_000),

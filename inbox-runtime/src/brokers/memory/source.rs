@@ -4,11 +4,10 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, IdSource, Source, SourceError};
+use inbox_core::{Assignment, Capabilities, Place, Source, SourceError};
 
 use super::assignment;
 use super::broker::MemoryBroker;
-use crate::brokers::common::id_options;
 
 /// The default, as in SQS.
 const MAX_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
@@ -30,7 +29,7 @@ pub struct MemorySource {
     queue: String,
     capabilities: Capabilities,
     counts_deliveries: bool,
-    id_sources: Vec<IdSource>,
+    id_places: Vec<Place>,
 }
 
 impl MemoryBroker {
@@ -55,7 +54,7 @@ impl MemoryBroker {
                 .orders_by_key(true)
                 .redelivers_in_order(true),
             counts_deliveries: true,
-            id_sources: vec![IdSource::CloudEvents, IdSource::Property],
+            id_places: vec![Place::CloudEventId, Place::IdProperty],
         }
     }
 }
@@ -103,9 +102,12 @@ impl MemorySource {
         self
     }
 
-    id_options!(
-        "a CloudEvent's `source` and `id`, then [`Envelope::id`](inbox_core::Envelope::id)."
-    );
+    /// Looks for ids where the source that this one replaces does.
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_id_places(mut self, places: Vec<Place>) -> Self {
+        self.id_places = places;
+        self
+    }
 }
 
 #[async_trait]
@@ -120,8 +122,8 @@ impl Source for MemorySource {
             .counts_deliveries(self.counts_deliveries)
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.id_sources.clone()
+    fn id_places(&self) -> Vec<Place> {
+        self.id_places.clone()
     }
 
     fn problems(&self) -> Vec<String> {

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
 };
 use serde_json::json;
 
@@ -17,7 +16,7 @@ use super::connection::{ApiError, Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
 use super::declaration::ConsumerDeclaration;
 use super::{assignment, message};
-use crate::brokers::common::{id_options, sole_reader};
+use crate::brokers::common::sole_reader;
 
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
@@ -96,7 +95,6 @@ pub struct JetStreamSource {
     broker: Nats,
     consumer: ConsumerId,
     declaration: Option<ConsumerDeclaration>,
-    id_sources: Vec<IdSource>,
     is_extended: bool,
     max_delay: Duration,
     redelivery_window: Option<Duration>,
@@ -124,10 +122,6 @@ impl Nats {
                 name: name.into(),
             },
             declaration: None,
-            id_sources: vec![
-                IdSource::CloudEvents,
-                IdSource::Header(message::MESSAGE_ID.to_owned()),
-            ],
             is_extended: true,
             max_delay: MAX_DELAY,
             redelivery_window: None,
@@ -154,8 +148,6 @@ impl JetStreamSource {
         self.declaration = Some(consumer);
         self
     }
-
-    id_options!("a CloudEvent's `source` and `id`, then the header `Nats-Msg-Id`.");
 
     /// Disables the automatic extension of `ack_wait` for messages in flight.
     ///
@@ -300,6 +292,9 @@ impl JetStreamSource {
 const ORDER_REMEDY: &str =
     "set the JetStream consumer's `max_ack_pending` to 1, and `.prefetch(1)` in the builder";
 
+const REDELIVERY_REMEDY: &str = "set `max_age` on the stream, or call `JetStreamSource::redelivery_window` with the \
+    age of the oldest message that you would ever replay";
+
 /// The action to take if a declared consumer does not exist yet.
 enum IfMissing {
     /// Checking the configuration must not change the server.
@@ -321,6 +316,7 @@ impl Source for JetStreamSource {
             .counts_deliveries(true)
             .settle_setting("ack_wait")
             .redelivery_setting("max_age")
+            .redelivery_remedy(REDELIVERY_REMEDY)
             .order_remedy(ORDER_REMEDY)
             .orders_by_key(self.orders_by_subject);
         let ack_wait = self
@@ -335,8 +331,8 @@ impl Source for JetStreamSource {
         capabilities
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.id_sources.clone()
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::CloudEventId, Place::header(message::MESSAGE_ID)]
     }
 
     fn reservations(&self) -> Vec<Reservation> {

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
 };
 use lapin::options::{BasicConsumeOptions, BasicQosOptions};
 use lapin::types::FieldTable;
@@ -17,7 +16,7 @@ use super::broker::RabbitMq;
 use super::declaration::{Declaration, QueueKind, UNLIMITED};
 use super::queue::Queue;
 use super::renewal::Renewal;
-use crate::brokers::common::{id_options, sole_reader};
+use crate::brokers::common::sole_reader;
 
 /// RabbitMQ's default `consumer_timeout`.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -99,7 +98,6 @@ pub struct RabbitMqSource {
     queue: String,
     declaration: Option<Declaration>,
     consumer_tag: String,
-    id_sources: Vec<IdSource>,
     settle_window: Option<Duration>,
     delivery_limit: Option<u32>,
     max_payload: Option<u64>,
@@ -121,12 +119,6 @@ impl RabbitMq {
             queue: name.into(),
             declaration: None,
             consumer_tag: String::new(),
-            id_sources: vec![
-                IdSource::CloudEvents,
-                IdSource::Property,
-                IdSource::Header("message-id".to_owned()),
-                IdSource::Header("x-message-id".to_owned()),
-            ],
             settle_window: Some(CONSUMER_TIMEOUT),
             delivery_limit: None,
             max_payload: None,
@@ -167,10 +159,6 @@ impl RabbitMqSource {
         self.consumer_tag = tag.into();
         self
     }
-
-    id_options!(
-        "a CloudEvent's `source` and `id`, the property `message-id`, the headers `message-id` and `x-message-id`."
-    );
 
     /// Tells the source the server's `consumer_timeout`, after which RabbitMQ requeues unacknowledged deliveries.
     ///
@@ -390,8 +378,23 @@ impl Source for RabbitMqSource {
         capabilities
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.id_sources.clone()
+    fn id_places(&self) -> Vec<Place> {
+        vec![
+            Place::CloudEventId,
+            Place::IdProperty,
+            Place::header("message-id"),
+            Place::header("x-message-id"),
+        ]
+    }
+
+    fn place_problems(&self, id: &[Place], _: &[Place]) -> Vec<String> {
+        let has_key = id
+            .iter()
+            .flat_map(Place::flatten)
+            .any(|place| *place == Place::KeyProperty);
+        let problem = "the routing key cannot identify a message, because it changes when the message is republished; \
+                       use a header or a field of the payload";
+        Vec::from_iter(has_key.then(|| problem.to_owned()))
     }
 
     fn reservations(&self) -> Vec<Reservation> {
@@ -534,7 +537,8 @@ mod tests {
         let right = quorum().delivery_limit(3).dead_letter_exchange("dead");
         assert!(source().declare(right).problems().is_empty());
         assert!(source().declare(QueueKind::Classic).problems().is_empty());
-        assert!(source().id_header("x-event-id").problems().is_empty());
+        assert!(source().problems().is_empty());
+        assert_eq!(source().place_problems(&[Place::KeyProperty], &[]).len(), 1);
     }
 
     #[test]

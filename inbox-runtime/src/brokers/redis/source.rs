@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
 };
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
@@ -16,7 +15,7 @@ use super::broker::Redis;
 use super::group::Group;
 use super::server::ServerInfo;
 use super::{assignment, message};
-use crate::brokers::common::{id_options, sole_reader};
+use crate::brokers::common::sole_reader;
 
 const LEASE: Duration = Duration::from_secs(30);
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60 * 60);
@@ -80,7 +79,6 @@ pub struct RedisSource {
     /// Whether the user has named the consumer. A host name may change with each restart.
     is_named: bool,
     payload_field: String,
-    id_sources: Vec<IdSource>,
 }
 
 impl Redis {
@@ -105,10 +103,6 @@ impl Redis {
             },
             is_named: false,
             payload_field: message::PAYLOAD.to_owned(),
-            id_sources: vec![
-                IdSource::CloudEvents,
-                IdSource::Header(message::MESSAGE_ID.to_owned()),
-            ],
         }
     }
 }
@@ -176,8 +170,6 @@ impl RedisSource {
         self
     }
 
-    id_options!("a CloudEvent's `source` and `id`, then the field `message-id`.");
-
     async fn read_settings(&self, conn: &mut MultiplexedConnection) -> RedisResult<BrokerInfo> {
         // `INFO` may be forbidden. If the connection was lost, the next command reports it.
         let info = redis::cmd("INFO").query_async(conn).await;
@@ -223,8 +215,8 @@ impl Source for RedisSource {
             .order_remedy(ORDER_REMEDY)
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.id_sources.clone()
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::CloudEventId, Place::header(message::MESSAGE_ID)]
     }
 
     fn reservations(&self) -> Vec<Reservation> {

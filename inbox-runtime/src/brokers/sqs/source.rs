@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, IdSource, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
 };
 
 use super::assignment;
 use super::broker::{Sqs, is_fifo};
 use super::message::{MESSAGE_ID, ReadOptions};
 use super::queue::{MAX_RETENTION, MAX_VISIBILITY, Queue};
-use crate::brokers::common::{id_options, sole_reader};
+use crate::brokers::common::sole_reader;
 
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
@@ -72,7 +71,7 @@ const MAX_RECEIVES: u32 = 5;
 /// Unwrapping adds the headers `sns-message-id`, `sns-topic-arn` and `sns-subject`. The notification's signature is not
 /// verified, so restrict senders with the queue's access policy.
 ///
-/// If the producer sends no id, leave raw message delivery off and use `.id_header("sns-message-id")`. This detects
+/// If the producer sends no id, leave raw message delivery off and use the header `sns-message-id`. This detects
 /// duplicates from SNS, but not a producer's retries.
 ///
 /// # FIFO queues
@@ -94,7 +93,6 @@ const MAX_RECEIVES: u32 = 5;
 #[derive(Debug, Clone)]
 pub struct SqsSource {
     queue: Queue,
-    id_sources: Vec<IdSource>,
     read_options: ReadOptions,
     wait: Duration,
     visibility: Option<Duration>,
@@ -118,10 +116,6 @@ impl Sqs {
                 sqs: self.clone(),
                 url: url.into(),
             },
-            id_sources: vec![
-                IdSource::CloudEvents,
-                IdSource::Header(MESSAGE_ID.to_owned()),
-            ],
             read_options: ReadOptions::default(),
             wait: MAX_WAIT,
             visibility: None,
@@ -131,8 +125,6 @@ impl Sqs {
 }
 
 impl SqsSource {
-    id_options!("a CloudEvent's `source` and `id`, then the attribute `message-id`.");
-
     /// Uses the `MessageId` that SQS assigns as the message id, for producers that send no id.
     ///
     /// This only detects redeliveries. A producer's retry, a duplicate from SNS and a message moved back from the
@@ -147,9 +139,9 @@ impl SqsSource {
     /// # }
     /// ```
     #[must_use]
-    pub fn id_from_sqs(mut self) -> Self {
+    pub const fn id_from_sqs(mut self) -> Self {
         self.read_options.takes_id_of_sqs = true;
-        self.id_from([IdSource::Property])
+        self
     }
 
     /// Passes SNS notifications to handlers with their JSON wrapper. By default, the source unwraps them.
@@ -272,8 +264,11 @@ impl Source for SqsSource {
         self.capabilities_with(self.visibility)
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.id_sources.clone()
+    fn id_places(&self) -> Vec<Place> {
+        if self.read_options.takes_id_of_sqs {
+            return vec![Place::IdProperty];
+        }
+        vec![Place::CloudEventId, Place::header(MESSAGE_ID)]
     }
 
     fn id_origin(&self) -> Option<String> {

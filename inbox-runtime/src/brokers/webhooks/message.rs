@@ -4,12 +4,12 @@ use std::borrow::Cow;
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use inbox_core::{CLOUD_EVENTS_JSON, CONTENT_ENCODING, Envelope, IdSource};
+use inbox_core::{CLOUD_EVENTS_JSON, CONTENT_ENCODING, Envelope, Place};
 
 use super::client;
 use super::response::Rejection;
 use super::scheme::{Scheme, copy_headers, header};
-use super::settings::{Access, Settings, TypeFrom};
+use super::settings::{Access, Settings};
 use crate::brokers::common::property;
 
 pub(super) fn envelope(
@@ -43,11 +43,6 @@ pub(super) fn envelope(
             .id_headers()
             .find_map(|name| property(&envelope.headers, name));
         scheme.describe(request, &mut envelope);
-    }
-    match &settings.type_from {
-        Some(TypeFrom::Header(name)) => envelope.message_type = property(&envelope.headers, name),
-        Some(TypeFrom::Pointer(pointer)) => envelope.message_type = envelope.text_at(pointer),
-        None => {}
     }
     Ok(envelope)
 }
@@ -99,7 +94,7 @@ fn is_rival_id(settings: &Settings, is_event: bool, name: &str) -> bool {
         return settings.has_signed_id();
     }
     is_event
-        && settings.id_sources.contains(&IdSource::CloudEvents)
+        && settings.id_places.contains(&Place::CloudEventId)
         && settings
             .id_headers()
             .any(|header| header.eq_ignore_ascii_case(name))
@@ -113,7 +108,7 @@ fn inflated(sent: &Envelope, limit: usize) -> Result<Bytes, Rejection> {
 }
 
 /// Keeps only known or requested headers, because envelopes are stored and any header could hold a credential.
-fn is_kept(settings: &Settings, name: &str) -> bool {
+pub(super) fn is_kept(settings: &Settings, name: &str) -> bool {
     match name {
         CONTENT_ENCODING | client::CALLER | client::PATH => false,
         "traceparent" | "tracestate" | "idempotency-key" => true,

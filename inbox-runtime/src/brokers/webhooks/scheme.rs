@@ -3,7 +3,7 @@
 use axum::http::request::Parts;
 use axum::response::Response;
 use axum::routing::MethodFilter;
-use inbox_core::{Envelope, IdSource};
+use inbox_core::{Envelope, Place};
 
 /// A sender's way of signing webhooks and of transmitting their id and type.
 ///
@@ -47,12 +47,9 @@ pub trait Scheme: Send + Sync + 'static {
     /// Returns the places to look for the message id, in order.
     ///
     /// Defaults to the `webhook-id` header, then the CloudEvents attributes. The id of a structured CloudEvent takes
-    /// precedence over headers. [`IdSource::Property`] refers to the id that [`describe`](Self::describe) sets.
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![
-            IdSource::Header("webhook-id".to_owned()),
-            IdSource::CloudEvents,
-        ]
+    /// precedence over headers. [`Place::IdProperty`] refers to the id that [`describe`](Self::describe) sets.
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::Header("webhook-id".to_owned()), Place::CloudEventId]
     }
 
     /// Names the place from which [`describe`](Self::describe) reads the id, such as `payload:/id`. Defaults to `None`.
@@ -62,9 +59,9 @@ pub trait Scheme: Send + Sync + 'static {
         None
     }
 
-    /// Returns `true` if the signature covers the id in every one of the [`id_sources`](Self::id_sources).
+    /// Returns `true` if the signature covers the id in every one of the [`id_places`](Self::id_places).
     ///
-    /// In that case, the endpoint drops the `ce-id` header, and `build()` fails if the endpoint is set to read the id
+    /// In that case, the endpoint drops the `ce-id` header, and `build()` fails if the source's format reads the id
     /// from other headers. Defaults to `false`.
     fn signs_id(&self) -> bool {
         false

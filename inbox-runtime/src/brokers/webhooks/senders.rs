@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use inbox_core::{Envelope, IdSource};
+use inbox_core::{Envelope, Place};
 use sha2::Sha256;
 
 use super::scheme::{Scheme, SignatureError, copy_headers, header};
@@ -100,7 +100,7 @@ impl StandardWebhooks {
 
 impl Scheme for StandardWebhooks {
     fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
-        // Use the order of `id_sources`, so that the claimed id is the signed one.
+        // Use the order of `id_places`, so that the claimed id is the signed one.
         let names = Self::HEADERS
             .iter()
             .find(|[id, ..]| request.headers.contains_key(*id));
@@ -116,9 +116,9 @@ impl Scheme for StandardWebhooks {
         self.tolerance.check(time)
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
+    fn id_places(&self) -> Vec<Place> {
         Self::HEADERS
-            .map(|[id, ..]| IdSource::Header(id.to_owned()))
+            .map(|[id, ..]| Place::Header(id.to_owned()))
             .into()
     }
 
@@ -187,8 +187,8 @@ impl Scheme for Stripe {
         self.tolerance.check(time)
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Property]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::IdProperty]
     }
 
     fn id_origin(&self) -> Option<String> {
@@ -223,7 +223,7 @@ impl Scheme for Stripe {
 /// The signature covers the timestamp and the body. The endpoint responds to the `url_verification` handshake.
 ///
 /// For an event, the message id is its `event_id`, and the message type is the inner event's, such as `app_mention`.
-/// Other requests have no id, so they are identified by the [hash of their body](IdSource::PayloadHash). Their message
+/// Other requests have no id, so they are identified by the [hash of their body](Place::PayloadHash). Their message
 /// type is the `type` field, such as `block_actions`.
 ///
 /// # Examples
@@ -263,8 +263,8 @@ impl Scheme for Slack {
         self.tolerance.check(time)
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Property, IdSource::PayloadHash]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::IdProperty, Place::PayloadHash]
     }
 
     fn id_origin(&self) -> Option<String> {
@@ -343,8 +343,8 @@ impl Scheme for GitHub {
             .verify(&[body], signature_in(request, "x-hub-signature-256"))
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Header("x-github-delivery".to_owned())]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::Header("x-github-delivery".to_owned())]
     }
 
     fn describe(&self, request: &Parts, envelope: &mut Envelope) {
@@ -399,8 +399,8 @@ impl Scheme for Shopify {
             .verify(&[body], signature_in(request, "x-shopify-hmac-sha256"))
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        vec![IdSource::Header("x-shopify-webhook-id".to_owned())]
+    fn id_places(&self) -> Vec<Place> {
+        vec![Place::Header("x-shopify-webhook-id".to_owned())]
     }
 
     fn describe(&self, request: &Parts, envelope: &mut Envelope) {
@@ -421,16 +421,16 @@ impl Scheme for Shopify {
 /// A scheme for senders that put an HMAC-SHA256 of the body in a header.
 ///
 /// The signature may be hexadecimal or Base64, with or without a `sha256=` prefix. It [covers only the
-/// body](crate::guide::webhooks#senders). Configure where to find the message id and type on the endpoint.
+/// body](crate::guide::webhooks#senders). A [`Format`](crate::Format) says where to find the message id and type.
 ///
 /// # Examples
 ///
 /// ```
 /// # use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook};
 /// # let secret = "secret";
-/// let bank = Webhook::new("/bank", HmacHeader::new("x-signature", secret))
-///     .id_header("x-event-id")
-///     .type_pointer("/event");
+/// let bank = Webhook::new("/bank", HmacHeader::new("x-signature", secret)).keep_header("x-event-id");
+/// # use inbox_runtime::{Format, Place};
+/// let format = Format::new().id([Place::header("x-event-id")]).message_type([Place::payload("/event")]);
 /// ```
 #[derive(Debug, Clone)]
 pub struct HmacHeader {

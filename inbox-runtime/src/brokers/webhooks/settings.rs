@@ -6,8 +6,10 @@ use std::time::Duration;
 use axum::http::HeaderName;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::{IdSource, Peer};
+use inbox_core::{Peer, Place};
 
+use super::client::{CALLER, PATH};
+use super::message::is_kept;
 use super::scheme::Scheme;
 
 /// axum's router panics if a path has more captures.
@@ -23,12 +25,6 @@ pub(super) enum Access {
 }
 
 #[derive(Clone)]
-pub(super) enum TypeFrom {
-    Header(String),
-    Pointer(String),
-}
-
-#[derive(Clone)]
 pub(super) struct Settings {
     pub(super) path: String,
     pub(super) access: Access,
@@ -36,8 +32,7 @@ pub(super) struct Settings {
     pub(super) is_signed: bool,
     pub(super) retries_vary: bool,
     pub(super) methods: MethodFilter,
-    pub(super) id_sources: Vec<IdSource>,
-    pub(super) type_from: Option<TypeFrom>,
+    pub(super) id_places: Vec<Place>,
     pub(super) kept_headers: Vec<String>,
     pub(super) max_body: usize,
     pub(super) max_buffered: usize,
@@ -48,9 +43,9 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn new(path: String, access: Access) -> Self {
-        let (id_sources, methods, days) = match &access {
-            Access::Sender(scheme) => (scheme.id_sources(), scheme.methods(), 30),
-            Access::Client(_) => (vec![IdSource::Property], MethodFilter::POST, 1),
+        let (id_places, methods, days) = match &access {
+            Access::Sender(scheme) => (scheme.id_places(), scheme.methods(), 30),
+            Access::Client(_) => (vec![Place::IdProperty], MethodFilter::POST, 1),
         };
         Self {
             path,
@@ -58,8 +53,7 @@ impl Settings {
             retries_vary: matches!(&access, Access::Sender(scheme) if scheme.retries_vary()),
             access,
             methods,
-            id_sources,
-            type_from: None,
+            id_places,
             kept_headers: Vec::new(),
             max_body: 1 << 20,
             max_buffered: 64 << 20,
@@ -77,8 +71,8 @@ impl Settings {
     }
 
     pub(super) fn id_headers(&self) -> impl Iterator<Item = &String> {
-        self.id_sources.iter().filter_map(|place| match place {
-            IdSource::Header(name) => Some(name),
+        self.id_places.iter().filter_map(|place| match place {
+            Place::Header(name) => Some(name),
             _ => None,
         })
     }
@@ -89,11 +83,7 @@ impl Settings {
 
     /// Returns the headers that the settings refer to.
     pub(super) fn named_headers(&self) -> impl Iterator<Item = &String> {
-        let of_type = match &self.type_from {
-            Some(TypeFrom::Header(name)) => Some(name),
-            _ => None,
-        };
-        self.id_headers().chain(of_type).chain(&self.kept_headers)
+        self.id_headers().chain(&self.kept_headers)
     }
 
     /// Checks the path with stricter rules than axum's, because axum panics on an invalid path.
@@ -115,32 +105,65 @@ impl Settings {
             && path.matches('{').count() <= MAX_CAPTURES
     }
 
-    pub(super) fn problems(&self) -> Vec<String> {
-        let mut problems = match &self.access {
-            Access::Sender(scheme) => scheme.problems(),
-            Access::Client(_) if self.id_sources == [IdSource::Property] => Vec::new(),
-            Access::Client(_) => vec![
-                "`id_from` or `id_header` could give one caller another caller's response; remove it"
-                    .to_owned(),
-            ],
-        };
-        if let Access::Sender(scheme) = &self.access
-            && scheme.signs_id()
-            && self.id_sources != scheme.id_sources()
-            && let Some(name) = self.id_headers().next()
+    /// Checks the places of a format. No unsigned input may override a signed id.
+    pub(super) fn place_problems(&self, id: &[Place], others: &[Place]) -> Vec<String> {
+        let mut problems = Vec::new();
+        for place in id.iter().chain(others).flat_map(Place::flatten) {
+            if let Place::Header(name) = place
+                && !self.has_header(&name.to_ascii_lowercase())
+            {
+                problems.push(format!(
+                    "the endpoint may drop the header {name:?} that its format reads; add `.keep_header({name:?})`"
+                ));
+            }
+        }
+        let id = if id.is_empty() { &self.id_places } else { id };
+        if id != self.id_places
+            && let Some(place) = self.unsigned_rival(id)
         {
             problems.push(format!(
-                "the sender signs its ids, but with the id in the header {name:?}, a captured request could be resent \
-                 as a new message; remove `id_from` or `id_header`"
+                "the sender signs its ids, but with the id in `{place}`, a captured request could be resent as a new \
+                 message; remove that place from the format's `id`"
             ));
         }
-        if self.retries_vary && self.id_sources.contains(&IdSource::PayloadHash) {
+        let mut parts = id.iter().flat_map(Place::flatten);
+        if self.retries_vary && parts.any(|place| *place == Place::PayloadHash) {
             problems.push(
-                "the sender's retries vary, so `IdSource::PayloadHash` would make each of them a new message; use the \
+                "the sender's retries vary, so `Place::PayloadHash` would make each of them a new message; use the \
                  sender's id instead"
                     .to_owned(),
             );
         }
+        problems
+    }
+
+    fn has_header(&self, name: &str) -> bool {
+        is_kept(self, name) || (self.peer() == Peer::Client && [CALLER, PATH].contains(&name))
+    }
+
+    /// Returns an unsigned place that would take precedence over a signed id.
+    fn unsigned_rival<'p>(&self, id: &'p [Place]) -> Option<&'p Place> {
+        let is_signed = |place: &Place| {
+            place.flatten().into_iter().all(|part| match part {
+                Place::Payload(_)
+                | Place::Variant(_)
+                | Place::PayloadHash
+                | Place::CloudEventId
+                | Place::Parts(_) => self.is_signed,
+                Place::IdProperty => self.has_signed_id(),
+                _ => false,
+            })
+        };
+        let mut rest = id.iter().skip_while(|place| is_signed(place));
+        let unsigned = rest.next()?;
+        (self.has_signed_id() || rest.any(is_signed)).then_some(unsigned)
+    }
+
+    pub(super) fn problems(&self) -> Vec<String> {
+        let mut problems = match &self.access {
+            Access::Sender(scheme) => scheme.problems(),
+            Access::Client(_) => Vec::new(),
+        };
         if !self.has_valid_path() {
             problems.push(format!(
                 "the path {:?} is not a valid route; use a path like \"/hooks/stripe\" or \
@@ -160,13 +183,6 @@ impl Settings {
                     "{name:?} is not a header name; use one such as \"x-event-id\""
                 ));
             }
-        }
-        if let Some(TypeFrom::Pointer(pointer)) = &self.type_from
-            && !pointer.starts_with('/')
-        {
-            problems.push(format!(
-                "type_pointer({pointer:?}) is not a JSON pointer; start it with `/`"
-            ));
         }
         if self.max_buffered < self.max_body {
             problems.push(format!(

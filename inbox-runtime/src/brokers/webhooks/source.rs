@@ -9,12 +9,12 @@ use async_trait::async_trait;
 use axum::Router;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::{Assignment, Capabilities, IdSource, Reservation, Source, SourceError};
+use inbox_core::{Assignment, Capabilities, Place, Reservation, Source, SourceError};
 
 use super::assignment::Requests;
 use super::route;
 use super::scheme::{Scheme, Unverified};
-use super::settings::{Access, Settings, TypeFrom};
+use super::settings::{Access, Settings};
 use crate::brokers::common::sole_reader;
 
 /// An HTTP endpoint that delivers its requests to an inbox.
@@ -137,46 +137,6 @@ impl Webhook {
         self
     }
 
-    /// Sets the places to look for the message id, in order. Defaults to [those of the scheme](Scheme::id_sources).
-    ///
-    /// The sender must use the same id on every retry. For an id in the body, set `id = "payload:/id"` on the handler
-    /// instead. Idempotent endpoints do not allow this option.
-    ///
-    /// If the places include [`IdSource::CloudEvents`], the id of a structured event takes precedence over headers. If
-    /// the scheme [signs its ids](Scheme::signs_id), the places cannot include a header.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use inbox_runtime::brokers::{IdSource, webhooks::Webhook};
-    /// # fn example(webhook: Webhook, github: Webhook) {
-    /// let webhook = webhook.id_from([IdSource::CloudEvents, IdSource::Header("x-event-id".into())]);
-    ///
-    /// // A captured request is a duplicate even if its unsigned id header is changed.
-    /// let github = github.id_from([IdSource::PayloadHash]);
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn id_from(mut self, places: impl IntoIterator<Item = IdSource>) -> Self {
-        self.settings.id_sources = places.into_iter().collect();
-        self
-    }
-
-    /// Reads the message id from this header only. This is a shorthand for [`id_from`](Self::id_from).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
-    /// let webhook = webhook.id_header("x-event-id");
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn id_header(self, name: impl Into<String>) -> Self {
-        self.id_from([IdSource::Header(name.into())])
-    }
-
     /// Declares whether the sender may change the body when it retries, for example to update a counter.
     ///
     /// Such a retry is always a duplicate. By default, it is also logged as an error, because it could be another
@@ -198,46 +158,11 @@ impl Webhook {
         self
     }
 
-    /// Reads the message type from this header. Handlers select a type with `on`.
-    ///
-    /// By default, the scheme determines the type.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
-    /// let webhook = webhook.type_header("x-event-type");
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn type_header(mut self, name: impl Into<String>) -> Self {
-        self.settings.type_from = Some(TypeFrom::Header(name.into()));
-        self
-    }
-
-    /// Reads the message type from the body, at this JSON pointer.
-    ///
-    /// By default, the scheme determines the type.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
-    /// let webhook = webhook.type_pointer("/event");
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn type_pointer(mut self, pointer: impl Into<String>) -> Self {
-        self.settings.type_from = Some(TypeFrom::Pointer(pointer.into()));
-        self
-    }
-
-    /// Makes a header available to handlers, and to options such as `order_by = "header:.."`.
+    /// Makes a header available to handlers, to a [`Format`](crate::Format), and to options such as
+    /// `order_by = "header:.."`.
     ///
     /// Headers are stored with their message and may contain credentials, so most are dropped by default. The endpoint
-    /// keeps only the id and type headers, the headers that the signature scheme adds, `ce-*`, `traceparent`,
+    /// keeps only the headers that the signature scheme adds or reads the id from, `ce-*`, `traceparent`,
     /// `tracestate` and `idempotency-key`.
     ///
     /// # Examples
@@ -394,8 +319,12 @@ impl Source for Webhook {
             .max_payload(self.settings.max_body as u64)
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.settings.id_sources.clone()
+    fn id_places(&self) -> Vec<Place> {
+        self.settings.id_places.clone()
+    }
+
+    fn place_problems(&self, id: &[Place], others: &[Place]) -> Vec<String> {
+        self.settings.place_problems(id, others)
     }
 
     fn id_origin(&self) -> Option<String> {

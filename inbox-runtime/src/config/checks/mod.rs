@@ -1,5 +1,6 @@
 //! Validates a configuration without contacting a server. Each problem is one sentence that includes the remedy.
 
+mod formats;
 mod handlers;
 mod limits;
 mod sources;

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use inbox_core::{IdFrom, IdSource, Peer, Source, broker_side_identifier};
+use inbox_core::{IdFrom, Peer};
 
+use super::formats;
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
 use crate::process::listens_to;
@@ -16,7 +17,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                 "the source name {name:?} is blank or has a control character; choose another name"
             ));
         }
-        for problem in source_problems(config, name, &**source) {
+        for problem in source.problems() {
             problems.push(format!("source `{name}`: {problem}"));
         }
         check_listeners(config, name, source.capabilities().peer, problems);
@@ -35,6 +36,12 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
             }
         }
     }
+    for (name, source) in config.all_sources() {
+        let found = formats::problems(config, name, source).into_iter();
+        for problem in found.chain(scope_problem(config.scope_of(name, source).as_deref())) {
+            problems.push(format!("source `{name}`: {problem}"));
+        }
+    }
     let scoped = config.id_scopes.iter().map(|(name, _)| ("id_scope", name));
     let shared = config.shared_id_spaces.iter().flatten();
     let shared = shared.map(|name| ("shared_id_space", name));
@@ -50,36 +57,11 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
     check_id_spaces(config, problems);
 }
 
-fn source_problems<Db: InboxDatabase>(
-    config: &Config<Db>,
-    name: &str,
-    source: &dyn Source,
-) -> Vec<String> {
-    let (mut problems, id_sources) = (source.problems(), source.id_sources());
-    if id_sources.is_empty() {
-        problems.push("`id_from` needs at least one place to look for the message id".to_owned());
-    }
-    for id_source in id_sources {
-        let IdSource::Header(header) = id_source else {
-            continue;
-        };
-        if header.is_empty() {
-            problems.push("`id_header` needs the name of a header".to_owned());
-        } else if let Some(reason) = broker_side_identifier(&header) {
-            problems.push(format!(
-                "the header `{header}` cannot identify a message: {reason}; use a header that the producer sets once \
-                 per message and repeats on every retry"
-            ));
-        }
-    }
-    if let Some(scope) = config.scope_of(name, source)
-        && (scope.is_empty() || scope.contains(['/', '\0']) || scope.len() > 64)
-    {
-        problems.push(format!(
-            "the id scope {scope:?} must be 1 to 64 bytes long and cannot contain `/`, because it prefixes every id"
-        ));
-    }
-    problems
+fn scope_problem(scope: Option<&str>) -> Option<String> {
+    let scope = scope.filter(|it| it.is_empty() || it.contains(['/', '\0']) || it.len() > 64)?;
+    Some(format!(
+        "the id scope {scope:?} must be 1 to 64 bytes long and cannot contain `/`, because it prefixes every id"
+    ))
 }
 
 /// Every source needs a handler. A client needs exactly one response, and a response needs a client.
@@ -136,11 +118,13 @@ fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<St
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for consumer in config.consumers() {
         let mut scopes = BTreeMap::new();
-        for (name, source) in &config.sources {
+        for (name, source) in config.all_sources() {
             // The id of a CloudEvent includes its producer.
-            let mut specs = config.specs().filter(|spec| spec.id != IdFrom::CloudEvents);
+            let mut specs = config.specs().filter(|spec| {
+                spec.id != IdFrom::CloudEvents && (source.is_some() || !spec.is_stored())
+            });
             if specs.any(|spec| spec.consumer == consumer && listens_to(&spec, name)) {
-                scopes.insert(name.as_str(), config.scope_of(name, &**source));
+                scopes.insert(name, config.scope_of(name, source));
             }
         }
         groups.entry(scopes).or_default().push(consumer);

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Handler, HandlerFuture, HandlerSpec, Hooks, IdFrom, IdSource, Incoming, Isolation, Mode,
-    NotBefore, Requirements, RetryDelays, Tx,
+    Handler, HandlerFuture, HandlerSpec, Hooks, IdFrom, Incoming, Isolation, Mode, NotBefore,
+    Place, Requirements, RetryDelays, Tx,
 };
 use sqlx::Sqlite;
 use sqlx::pool::PoolOptions;
@@ -14,6 +14,7 @@ use sqlx::pool::PoolOptions;
 use crate::brokers::MemoryBroker;
 use crate::config::InboxBuilder;
 use crate::inbox::Inbox;
+use crate::settings::Format;
 
 struct Stub(HandlerSpec);
 
@@ -64,11 +65,10 @@ fn retrying(delays: RetryDelays) -> InboxBuilder<Sqlite> {
 
 #[tokio::test]
 async fn each_mistake_is_one_problem() {
-    let ids_from = |places: &[IdSource]| {
-        let queue = MemoryBroker::new().queue("q").id_from(places.to_vec());
-        builder(&[], &[spec()]).source("orders", queue)
-    };
-    let header = |name: &str| IdSource::Header(name.to_owned());
+    let formatted = |format| one_source(&[spec()]).format("orders", format);
+    let ids_from = |places: &[Place]| formatted(Format::new().id(places.to_vec()));
+    let unchanged = |envelope| std::future::ready(Ok(envelope));
+    let header = |name: &str| Place::Header(name.to_owned());
     let (plain, seconds) = (|| one_source(&[spec()]), Duration::from_secs);
     let stock = HandlerSpec::new("stock", "app::other");
     let delays = RetryDelays::new();
@@ -91,8 +91,44 @@ async fn each_mistake_is_one_problem() {
         (retrying(delays.first(seconds(0))), "0ns"),
         (retrying(delays.max_delay(seconds(1) / 2)), "500ms"),
         (retrying(delays.max_delay(seconds(90_000))), "90000s"),
-        (ids_from(&[]), "id_from"),
-        (ids_from(&[header("")]), "id_header"),
+        (ids_from(&[]), "Format::id"),
+        (ids_from(&[header("")]), "Place::header"),
+        (
+            ids_from(&[Place::parts([header("a"), header("offset")])]),
+            "`offset`",
+        ),
+        (ids_from(&[Place::parts([])]), "two places"),
+        (ids_from(&[Place::CorrelationIdProperty]), "not unique"),
+        (
+            formatted(Format::new().key([Place::payload("id")])),
+            "JSON pointer",
+        ),
+        (
+            formatted(Format::new().key([header("a")]).id([Place::KeyProperty])),
+            "replaces",
+        ),
+        (
+            formatted(Format::new().transform(unchanged).transform(unchanged)),
+            "several transforms",
+        ),
+        (
+            formatted(Format::new()).format("orders", Format::new()),
+            "several formats",
+        ),
+        (
+            one_source(&[spec().from(&["orders"])]).format("oders", Format::new()),
+            "`oders`",
+        ),
+        #[cfg(feature = "webhooks")]
+        (
+            builder(&[], &[spec()])
+                .source(
+                    "api",
+                    crate::brokers::webhooks::Webhook::idempotent("/", |_| None),
+                )
+                .format("api", Format::new().id([Place::payload("/id")])),
+            "another caller's response",
+        ),
         (ids_from(&[header("x-death")]), "`x-death`"),
         (two_sources(&[spec(), stock]), "`billing`, `stock`"),
         (

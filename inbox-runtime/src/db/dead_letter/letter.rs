@@ -2,11 +2,11 @@
 
 use std::time::SystemTime;
 
-use inbox_core::Envelope;
 use sha2::{Digest as _, Sha256};
 
 use super::failure_text::FailureText;
 use super::reason::DeadLetterReason;
+use crate::db::content::Content;
 
 /// How to update the entry if a message is already a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct DeadLetter<'a> {
     /// The creation time under which the message is claimed.
     pub created_at: Option<SystemTime>,
     /// The message. Its payload and headers are stored unchanged.
-    pub envelope: &'a Envelope,
+    pub content: Content<'a>,
     /// The reason for dead-lettering it.
     pub reason: DeadLetterReason,
     /// The error text.
@@ -47,9 +47,9 @@ pub struct DeadLetter<'a> {
 impl<'a> DeadLetter<'a> {
     /// Creates a dead letter with no consumer, handler, id or attempts.
     #[must_use]
-    pub const fn new(
+    pub fn new(
         source: &'a str,
-        envelope: &'a Envelope,
+        content: impl Into<Content<'a>>,
         reason: DeadLetterReason,
         text: &'a FailureText,
     ) -> Self {
@@ -60,7 +60,7 @@ impl<'a> DeadLetter<'a> {
             handler: None,
             id: None,
             created_at: None,
-            envelope,
+            content: content.into(),
             reason,
             text,
             attempts: 0,
@@ -87,7 +87,7 @@ impl<'a> DeadLetter<'a> {
             self.consumer.or(self.owners).unwrap_or_default().as_bytes(),
             kind,
             id,
-            &self.envelope.payload,
+            &self.content.original.payload,
         ];
         for part in parts {
             hash.update((part.len() as u64).to_be_bytes());
@@ -99,6 +99,8 @@ impl<'a> DeadLetter<'a> {
 
 #[cfg(test)]
 mod tests {
+    use inbox_core::Envelope;
+
     use super::*;
 
     #[test]
@@ -119,7 +121,7 @@ mod tests {
         assert_ne!(
             base.entry_key(),
             DeadLetter {
-                envelope: &other,
+                content: Content::from(&other),
                 ..base.clone()
             }
             .entry_key()

@@ -24,7 +24,7 @@ pub enum DeadLetterReason {
     Undecodable,
     /// The handler failed `max_attempts` times.
     AttemptsExhausted,
-    /// The handler rejected the message.
+    /// The handler or the source's transform rejected the message.
     Rejected,
     /// The handler committed the inbox's transaction itself. The claim is kept, and an operator must check whether the
     /// handler's changes are complete.

@@ -11,7 +11,7 @@ use super::literals::{text, texts};
 use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
-use crate::db::claim::{ClaimKey, ExistingClaim, storable};
+use crate::db::claim::{ClaimKey, ExistingClaim};
 use crate::db::driver::{Query, all_rows, run};
 use crate::db::stored::lease::{Leasing, Nonce};
 use crate::db::stored::notify::{Notification, Notifying};
@@ -46,11 +46,9 @@ impl Storing for Postgres {
             .bind(column(new, |one| one.message.key.message_id))
             .bind(column(new, |one| one.message.key.consumer))
             .bind(column(new, |one| one.message.source))
-            .bind(column(new, |one| one.message.envelope.to_document()))
-            .bind(column(new, |one| &one.message.envelope.payload[..]))
-            .bind(column(new, |one| {
-                one.message.envelope.type_name().map(storable)
-            }))
+            .bind(column(new, |one| one.message.content.document()))
+            .bind(column(new, |one| &one.message.content.original.payload[..]))
+            .bind(column(new, |one| one.message.content.message_type()))
             .bind(column(new, |one| one.ordering_key.map(StoredKey::as_str)))
             .bind(column(new, NewMessage::due))
             .bind(column(new, |one| {

@@ -4,11 +4,12 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use inbox_core::{Envelope, InvalidDocument};
+use inbox_core::InvalidDocument;
 
 use super::order::StoredKey;
 use super::owners::Owners;
 use super::rows::{BATCH_SIZE, StoredRows};
+use crate::db::content::Received;
 use crate::db::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::{Query, Row, run};
 use crate::db::lock::lock;
@@ -95,7 +96,7 @@ pub(crate) struct LeasedMessage {
     /// The source that first delivered the message.
     pub(crate) source: String,
     /// The message, or an error if its stored headers were corrupted.
-    pub(crate) envelope: Result<Envelope, InvalidDocument>,
+    pub(crate) received: Result<Received, InvalidDocument>,
     pub(crate) payload: Bytes,
     /// The ordering key that this message is the head of.
     pub(crate) ordering_key: Option<StoredKey>,
@@ -133,7 +134,7 @@ impl LeasedMessage {
             },
             message_id: row.text(1)?,
             source: row.text(2)?,
-            envelope: Envelope::from_document(&row.text(3)?, payload.clone()),
+            received: Received::from_document(&row.text(3)?, payload.clone()),
             ordering_key: row.optional_text(4)?.as_deref().map(StoredKey::new),
             payload,
             age: row.optional_integer(6)?.map(time),
@@ -152,7 +153,7 @@ impl fmt::Debug for LeasedMessage {
             .field("lease", &self.lease)
             .field("message_id", &self.message_id)
             .field("source", &self.source)
-            .field("envelope", &self.envelope)
+            .field("received", &self.received)
             .finish_non_exhaustive()
     }
 }

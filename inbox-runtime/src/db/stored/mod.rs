@@ -29,5 +29,5 @@ pub(crate) use receipt::{NewMessage, StoreOutcome, StoredCopy};
 pub use replay::{ReplayRecord, ReplayRequest};
 pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;
-pub(crate) use scan::{Ended, RowKey, Scan, StoredContent};
+pub(crate) use scan::{Ended, RowKey, Scan};
 pub use waiting::WaitingEntry;

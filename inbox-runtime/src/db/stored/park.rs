@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use inbox_core::Envelope;
-
 use super::owners::Owners;
 use super::rows::StoredRows;
-use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN, storable};
+use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN};
+use crate::db::content::Content;
 use crate::db::dialect::Dialect;
 
 /// A message to store or park.
@@ -14,7 +13,7 @@ use crate::db::dialect::Dialect;
 pub(crate) struct WaitingMessage<'a> {
     pub(crate) key: ClaimKey<'a>,
     pub(crate) source: &'a str,
-    pub(crate) envelope: &'a Envelope,
+    pub(crate) content: Content<'a>,
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
@@ -37,10 +36,10 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .key
             .query::<Db>(Db::sql(self.statements).park.text())
             .text(message.source)
-            .text(message.envelope.to_document().as_str())
-            .bytes(&message.envelope.payload)
+            .text(message.content.document().as_str())
+            .bytes(&message.content.original.payload)
             .integer(delay.as_micros())
-            .text(message.envelope.type_name().map(storable).as_deref())
+            .text(message.content.message_type().as_deref())
             .text(owners)
             .time(message.key.created_at)
             .execute(self.conn)
@@ -55,7 +54,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         only_for: Option<&str>,
         owners: &Owners,
         source: &str,
-        envelope: &Envelope,
+        content: Content<'_>,
         delay: Duration,
     ) -> sqlx::Result<()> {
         let owners = match only_for {
@@ -71,7 +70,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             &WaitingMessage {
                 key,
                 source,
-                envelope,
+                content,
             },
             delay,
         )

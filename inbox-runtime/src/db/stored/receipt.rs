@@ -8,7 +8,7 @@ use inbox_core::PayloadHash;
 use super::order::StoredKey;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
-use crate::db::claim::{ClaimKey, ExistingClaim, storable, watermark};
+use crate::db::claim::{ClaimKey, ExistingClaim, watermark};
 use crate::db::dialect::{Dialect, list, time_literal};
 use crate::db::driver::Query;
 use crate::db::sql::RowwiseSql;
@@ -97,9 +97,9 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
         values::<Db>(sql, n, received)
     });
     let mut insert = Query::<Db>::new(sql.store.fill(&[("rows", &rows)]));
-    let envelopes = new.iter().map(|received| received.message.envelope);
-    let texts: Vec<_> = envelopes
-        .map(|envelope| (envelope.to_document(), envelope.type_name().map(storable)))
+    let contents = new.iter().map(|received| received.message.content);
+    let texts: Vec<_> = contents
+        .map(|content| (content.document(), content.message_type()))
         .collect();
     for (received, (headers, kind)) in new.iter().zip(&texts) {
         let message = &received.message;
@@ -108,7 +108,7 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
             .id(message.key.consumer)
             .text(message.source)
             .text(headers.as_str())
-            .bytes(&message.envelope.payload)
+            .bytes(&message.content.original.payload)
             .text(kind.as_deref())
             .id(received.ordering_key.map(StoredKey::as_str));
     }
@@ -166,16 +166,17 @@ impl<Db: Storing> StoredRows<'_, Db> {
         }
         let watermark = watermark::<Db>(self.conn, self.statements, timed.first().copied()).await?;
         let known = |received: &NewMessage<'_>| {
-            let WaitingMessage { key, envelope, .. } = received.message;
+            let WaitingMessage { key, content, .. } = received.message;
             let by_claim = claims.get(key.message_id).map(|hash| StoredCopy {
                 is_dead: false,
-                has_other_payload: PayloadHash::of(&envelope.payload).differs_from(hash.as_deref()),
+                has_other_payload: PayloadHash::of(&content.original.payload)
+                    .differs_from(hash.as_deref()),
             });
             let copy = by_claim.or(rows.get(key.message_id).map(|copies| StoredCopy {
                 is_dead: copies.iter().any(|(status, _)| status == "dead"),
                 has_other_payload: copies
                     .iter()
-                    .all(|(_, payload)| *payload != envelope.payload),
+                    .all(|(_, payload)| *payload != content.original.payload),
             }));
             // A dead letter with another payload says nothing about this message.
             let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.has_other_payload);

@@ -2,10 +2,11 @@
 
 use std::time::SystemTime;
 
-use inbox_core::{Envelope, InvalidDocument};
+use inbox_core::InvalidDocument;
 
 use super::rows::StoredRows;
 use crate::db::claim::ClaimKey;
+use crate::db::content::Received;
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
 use crate::db::filter::Filter;
@@ -150,7 +151,7 @@ pub struct StoredEntry {
 pub(crate) struct StoredContent {
     pub(crate) source: String,
     /// The message, or an error if its stored headers were corrupted.
-    pub(crate) envelope: Result<Envelope, InvalidDocument>,
+    pub(crate) received: Result<Received, InvalidDocument>,
 }
 
 /// These methods take no locks.
@@ -236,8 +237,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let mut contents = Vec::new();
         for row in select.uncached().all(self.conn).await? {
             let source = row.text(5)?;
-            let envelope = Envelope::from_document(&row.text(6)?, row.bytes(7)?);
-            contents.push((RowKey::read(&row)?, StoredContent { source, envelope }));
+            let received = Received::from_document(&row.text(6)?, row.bytes(7)?);
+            contents.push((RowKey::read(&row)?, StoredContent { source, received }));
         }
         Ok(contents)
     }

@@ -17,6 +17,7 @@ use crate::process::handler::Registered;
 use crate::process::message::Message;
 use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{guarded, report_collision, statement, storing};
+use crate::process::transform::TransformError;
 
 const STORING: &str = "storing the dead letter";
 
@@ -36,6 +37,7 @@ const LATE: &str = "the message was created before the consumer's retention bega
 #[derive(Clone)]
 pub(crate) enum Invalid {
     NoHandler(String),
+    Untransformed(TransformError),
     NoId(IdProblem),
     NoCreatedAt(InvalidCreatedAt),
     /// The message lacks a value that its stored handler needs to schedule it.
@@ -54,6 +56,9 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
 ) -> Outcome {
     let (reason, text) = match invalid {
         Invalid::NoHandler(text) => (DeadLetterReason::UnknownType, FailureText::new(text)),
+        Invalid::Untransformed(error) => {
+            (DeadLetterReason::Rejected, FailureText::new(error.text()))
+        }
         Invalid::Incomplete(reason, text) => (*reason, FailureText::new(text)),
         Invalid::NoCreatedAt(problem) => {
             let text = FailureText::new(problem);
@@ -273,7 +278,7 @@ fn letter_of<'a>(
     reason: DeadLetterReason,
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
-    let mut letter = DeadLetter::new(message.source, message.envelope, reason, text);
+    let mut letter = DeadLetter::new(message.source, message.content, reason, text);
     letter.consumer = message
         .spec
         .map(|spec| spec.consumer)

@@ -37,7 +37,7 @@ pub(crate) async fn park<Db: InboxDatabase>(
     let waiting = WaitingMessage {
         key: member.key(handler),
         source: member.message.source,
-        envelope: member.message.envelope,
+        content: member.message.content,
     };
     let mut rows = session.messages();
     storing(
@@ -61,7 +61,7 @@ pub(crate) async fn park_unidentified<Db: InboxDatabase>(
     let only_for = message.spec.map(|spec| spec.consumer);
     let mut session = conn.open_transaction().await?;
     let mut rows = session.messages();
-    let parking = rows.park_unidentified(only_for, owners, message.source, message.envelope, delay);
+    let parking = rows.park_unidentified(only_for, owners, message.source, message.content, delay);
     storing(conn.cx, message, PARKING, parking).await?;
     conn.commit(session).await.and(Ok(Finished::Parked))
 }
@@ -81,7 +81,7 @@ pub(super) async fn parked_already<Db: InboxDatabase>(
     .await?;
     // Unlike a rollback, this makes the parked copy durable.
     commit_without_claim(conn, session, key).await?;
-    if parked.is_some_and(|parked| parked != member.message.envelope.payload) {
+    if parked.is_some_and(|parked| parked != member.message.content.original.payload) {
         if conn.cx.dead_letters_collisions_of(member.message.source) {
             return dead_letter::collision(conn, member).await;
         }

@@ -44,7 +44,7 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
 ) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
     let claims = Claims {
         begin,
-        claims: &[Claim::new(key, message.envelope)],
+        claims: &[Claim::new(key, message.content)],
         gives_way: false,
     };
     let (mut session, mut results) = conn.begin(&claims).await?;

@@ -240,7 +240,7 @@ where
 
     async fn trial(&mut self, process: &Process<Db>) -> Trial {
         let message = (self.message)(self.inbox.setup.numbered.fetch_add(1, Relaxed) + 1);
-        let route = process.route(self.inbox.source.as_deref(), &message);
+        let route = process.route(self.inbox.source.as_deref(), &message).await;
         assert!(
             process.outcome(route, &message).await != Outcome::Processed,
             "the id of the message {:?} was processed before\nhelp: derive the id from the closure's argument",
@@ -285,7 +285,7 @@ impl Trial {
 
 /// Advances the clock until the message is processed.
 async fn finish<Db: InboxDatabase>(process: &Process<Db>, trial: &Trial, what: &str) {
-    let route = process.route(Some(&trial.source), &trial.message);
+    let route = process.route(Some(&trial.source), &trial.message).await;
     for round in 1..=ROUNDS {
         let next_due = process.work().await;
         match (process.outcome(route, &trial.message).await, next_due) {

@@ -132,7 +132,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     pub async fn deliver_all(&self, messages: impl IntoIterator<Item = Envelope>) -> Vec<Outcome> {
         let (process, mut sent) = (&self.process, Vec::new());
         for message in messages {
-            let route = process.route(self.source.as_deref(), &message);
+            let route = process.route(self.source.as_deref(), &message).await;
             sent.push((process.outcomes(route, &message).await, route, message));
         }
         for (_, route, message) in &sent {
@@ -155,7 +155,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     ///
     /// See [`advance`](Self::advance) for an example.
     pub async fn outcome(&self, message: &Envelope) -> Outcome {
-        let route = self.process.route(self.source.as_deref(), message);
+        let route = self.process.route(self.source.as_deref(), message).await;
         self.process.outcome(route, message).await
     }
 
@@ -169,13 +169,15 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// # use inbox_runtime::testing::{TestInbox, message};
     /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
     /// let order = message("order-1", &4200).message_type("OrderPlaced");
-    /// assert_eq!(inbox.consumers_of(&order), ["billing", "shipping"]);
+    /// assert_eq!(inbox.consumers_of(&order).await, ["billing", "shipping"]);
     /// # }
     /// ```
-    #[must_use]
-    pub fn consumers_of(&self, message: &Envelope) -> Vec<&'static str> {
-        let route = self.process.route(self.source.as_deref(), message);
-        let type_name = message.type_name();
+    pub async fn consumers_of(&self, message: &Envelope) -> Vec<&'static str> {
+        let route = self.process.route(self.source.as_deref(), message).await;
+        let Ok(received) = self.process.format(route, message).await else {
+            return Vec::new();
+        };
+        let type_name = received.envelope().type_name();
         let subscribers = route.subscribers_of(type_name.as_deref());
         let mut consumers = Vec::from_iter(subscribers.map(|it| it.handler.spec.consumer));
         consumers.sort_unstable();

@@ -52,7 +52,7 @@ pub enum Outcome {
     /// The message has not run yet. It is waiting for its `not_before` time, or for an earlier message with the same
     /// ordering key.
     Waiting,
-    /// The handler failed with this error and was rolled back. The message is waiting for its next attempt.
+    /// The handler or the source's transform failed with this error. The message is waiting for its next try.
     Failed(String),
     /// The message was dead-lettered with this error.
     DeadLetter(String),

@@ -19,10 +19,10 @@ use super::message::Outcome;
 use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
-use crate::db::{DeadLetterReason, InboxDatabase, TestRows};
+use crate::db::{DeadLetterReason, InboxDatabase, Received, TestRows};
 use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
-use crate::process::{Context, Invalid};
+use crate::process::{Context, Invalid, TRANSFORM_ALERT, TransformError};
 use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 
@@ -143,20 +143,18 @@ impl<Db: InboxDatabase> Process<Db> {
     }
 
     /// Returns the route of the named source, or else of the only source with a handler for the message.
-    pub(super) fn route(&self, source: Option<&str>, message: &Envelope) -> &Route<Db> {
+    pub(super) async fn route(&self, source: Option<&str>, message: &Envelope) -> &Route<Db> {
         let all = self.routes.iter();
         let all = Vec::from_iter(all.filter(|route| route.capabilities.peer != Peer::Client));
-        let fits = |route: &&Route<Db>| match source {
-            Some(source) => route.source == source,
-            None => route
-                .subscribers_of(message.type_name().as_deref())
-                .next()
-                .is_some(),
-        };
-        match (
-            &*Vec::from_iter(all.iter().copied().filter(fits)),
-            all.first(),
-        ) {
+        let mut fitting = Vec::new();
+        for &route in &all {
+            let fits = match source {
+                Some(source) => route.source == source,
+                None => all.len() == 1 || self.may_handle(route, message).await,
+            };
+            fitting.extend(fits.then_some(route));
+        }
+        match (&*fitting, all.first()) {
             ([route], _) => route,
             ([], Some(route)) if source.is_none() => route,
             _ => panic!(
@@ -165,6 +163,27 @@ impl<Db: InboxDatabase> Process<Db> {
                 list(all.iter().map(|route| route.source.as_str()))
             ),
         }
+    }
+
+    async fn may_handle(&self, route: &Route<Db>, message: &Envelope) -> bool {
+        match self.format(route, message).await {
+            Ok(received) => route
+                .subscribers_of(received.envelope().type_name().as_deref())
+                .next()
+                .is_some(),
+            Err(error) => matches!(error, TransformError::NotNow { .. }),
+        }
+    }
+
+    /// Applies the route's format, to find the message's handlers and id.
+    pub(super) async fn format(
+        &self,
+        route: &Route<Db>,
+        message: &Envelope,
+    ) -> Result<Received, TransformError> {
+        let mut received = Received::new(message.clone());
+        route.format.apply(&self.cx, &mut received).await?;
+        Ok(received)
     }
 
     /// Waits until no message is due, or until a crash. Returns the time until the next message is due.
@@ -176,7 +195,9 @@ impl<Db: InboxDatabase> Process<Db> {
             let is_delivered = self.broker.until_idle().now_or_never().is_some();
             let found = or_panic(self.rows(conn).unfinished().await);
             let health = self.cx.monitor.health();
-            if let Some(fault) = health.fault {
+            if let Some(fault) = &health.fault
+                && !fault.starts_with(TRANSFORM_ALERT)
+            {
                 panic!("{fault}");
             }
             if found.has_stale {
@@ -214,15 +235,21 @@ impl<Db: InboxDatabase> Process<Db> {
 
     /// Reads a message's outcome for each of its consumers from the tables.
     pub(super) async fn outcomes(&self, route: &Route<Db>, message: &Envelope) -> Vec<Outcome> {
+        let formatted = self.format(route, message).await;
         let mut conn = self.connection().await;
         let (mut rows, mut outcomes) = (self.rows(&mut conn), Vec::new());
         let refused = |failure: sqlx::Result<Option<String>>| {
             or_panic(failure).map_or(Outcome::Waiting, Outcome::DeadLetter)
         };
-        let type_name = message.type_name();
+        let received = match formatted {
+            Ok(received) => received,
+            Err(TransformError::NotNow { why, .. }) => return vec![Outcome::Failed(why)],
+            Err(TransformError::Never(why)) => return vec![Outcome::DeadLetter(why)],
+        };
+        let type_name = received.envelope().type_name();
         for subscriber in route.subscribers_of(type_name.as_deref()) {
             let handler = &subscriber.handler;
-            let (id, created_at) = match route.identify(message, &handler.spec) {
+            let (id, created_at) = match route.identify(received.content(), &handler.spec) {
                 Ok(identified) => identified,
                 Err(invalid) => {
                     let reason = match invalid {

@@ -464,21 +464,20 @@ async fn an_id_header_without_a_value_is_a_missing_id() {
     let queue = unique("null-id");
     let source = broker()
         .queue(&queue)
-        .declare(short_lived(QueueKind::Classic))
-        .id_header("x-event-id");
+        .declare(short_lived(QueueKind::Classic));
     let mut assignment = open(&source, 1).await;
     let mut headers = FieldTable::default();
-    headers.insert("x-event-id".into(), AMQPValue::Void);
+    headers.insert("x-message-id".into(), AMQPValue::Void);
     let properties = BasicProperties::default().with_headers(headers);
     server.publish(&queue, b"{}", properties).await;
     let delivery = next(&mut assignment).await;
     let problem = delivery.envelope.identify(
         inbox_runtime::handler::IdFrom::MessageId,
-        &source.id_sources(),
+        &source.id_places(),
         None,
     );
     assert!(
-        matches!(&problem, Err(IdProblem::Missing { searched }) if searched.contains("x-event-id")),
+        matches!(&problem, Err(IdProblem::Missing { searched }) if searched.contains("x-message-id")),
         "{problem:?}"
     );
     server.delete(&queue).await;
@@ -507,7 +506,7 @@ async fn no_message_is_too_odd_to_be_delivered() {
     let odd = next(&mut assignment).await;
     let problem = odd.envelope.identify(
         inbox_runtime::handler::IdFrom::MessageId,
-        &source.id_sources(),
+        &source.id_places(),
         None,
     );
     assert!(
@@ -930,7 +929,6 @@ async fn an_encrypted_url_is_never_plain_text() {
     let url = format!("amqps://guest:hunter2@127.0.0.1:{port}/%2f?connection_timeout=2000");
     let error = refused(&RabbitMq::new(url).queue("orders")).await;
     assert!(error.contains("TLS"), "{error}");
-    // With a TLS feature, this is the start of the handshake. Without one, nothing is sent.
     let first = reading.await.unwrap();
     assert!(!first.starts_with(b"AMQP"), "{first:?}");
 }

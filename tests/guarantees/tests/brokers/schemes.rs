@@ -12,12 +12,12 @@ use axum::routing::MethodFilter;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::{EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually};
-use inbox_runtime::brokers::IdSource;
 use inbox_runtime::brokers::webhooks::{
     GitHub, Scheme, SignatureError, Slack, Stripe, Webhook, serve,
 };
 use inbox_runtime::{
-    Admin, Attempt, HandlerError, Inbox, MessageId, Monitor, State, Steps, Tx, inbox_handler,
+    Admin, Attempt, Format, HandlerError, Inbox, MessageId, Monitor, Place, State, Steps, Tx,
+    inbox_handler,
 };
 use sha2::Sha256;
 use sqlx::Postgres;
@@ -89,12 +89,17 @@ struct Site {
 
 impl Site {
     async fn new(hook: Webhook) -> Self {
+        Self::with_format(hook, Format::new()).await
+    }
+
+    async fn with_format(hook: Webhook, format: Format) -> Self {
         let sandbox = Postgres::fresh(2).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, hook.router(), pending()));
         let builder = Inbox::builder(sandbox.another_pool(12).await)
             .source("hook", hook.redelivery_window(Duration::from_hours(1)))
+            .format("hook", format)
             .register(inline::handler())
             .register(stored::handler())
             .register(rejects_once::handler())
@@ -191,8 +196,8 @@ fn form(json: &str) -> String {
 
 #[tokio::test]
 async fn a_request_identified_by_its_body_takes_effect_once_under_any_unsigned_id() {
-    let hook = Webhook::new("/hook", GitHub::new(SECRET)).id_from([IdSource::PayloadHash]);
-    let site = Site::new(hook).await;
+    let hook = Webhook::new("/hook", GitHub::new(SECRET));
+    let site = Site::with_format(hook, Format::new().id([Place::PayloadHash])).await;
     assert!(
         site.manifest.contains("id=payload_hash"),
         "{}",

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::request::Parts;
 use axum::middleware::from_fn_with_state;
 use axum::routing::post;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -17,7 +18,7 @@ use hyper_util::client::legacy;
 use inbox_conformance::{Ability, Rig, Setup, suite};
 use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::unique;
-use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook, serve};
+use inbox_runtime::brokers::webhooks::{HmacHeader, Scheme, SignatureError, Webhook, serve};
 use inbox_runtime::{BoxError, Envelope};
 use sha2::Sha256;
 use tokio::net::TcpListener;
@@ -26,6 +27,20 @@ use tokio::sync::{Semaphore, watch};
 use crate::faults::{FAULT, falsify};
 
 const SECRET: &str = "known to both ends, and to nobody else";
+
+/// A scheme whose type is in the header `x-type`.
+struct Typed(HmacHeader);
+
+impl Scheme for Typed {
+    fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), SignatureError> {
+        self.0.verify(request, body)
+    }
+
+    fn describe(&self, request: &Parts, envelope: &mut Envelope) {
+        let value = request.headers.get("x-type");
+        envelope.message_type = value.and_then(|it| it.to_str().ok()).map(str::to_owned);
+    }
+}
 
 /// The sender's concurrency, which is more than any case leaves unsettled.
 const IN_FLIGHT: usize = 64;
@@ -56,8 +71,7 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
         // Another test may get the port of a killed process, but not its path.
         let path = unique("/orders");
         // This scheme does not sign the id, so a request without one reaches the runtime.
-        let hook = Webhook::new(&path, HmacHeader::new("x-signature", SECRET))
-            .type_header("x-type")
+        let hook = Webhook::new(&path, Typed(HmacHeader::new("x-signature", SECRET)))
             .keep_header("x-umlaut")
             .deadline(Duration::from_secs(300))
             .redelivery_window(Duration::from_secs(3600));

@@ -14,8 +14,8 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, ProcessError, ProcessRequest,
-    PurgePolicy, Retention, State, Tx, inbox_handler,
+    Envelope, Format, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, ProcessError,
+    ProcessRequest, PurgePolicy, Retention, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolOptions;
 use sqlx::{Pool, Postgres, Sqlite};
@@ -317,11 +317,16 @@ async fn a_call_that_names_no_source_finds_the_same_id_as_a_source() {
     for has_default_ids in [true, false] {
         let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
         let builder = || sqlite::builder(&sandbox.pool, Script::default());
-        let source = match has_default_ids {
-            true => broker.queue("orders"),
-            false => broker.queue("orders").id_header("x-id"),
+        let format = match has_default_ids {
+            true => Format::new(),
+            false => Format::new().id([Place::header("x-id")]),
         };
-        let inbox = builder().source("orders", source).build().await.unwrap();
+        let inbox = builder()
+            .source("orders", broker.queue("orders"))
+            .format("orders", format)
+            .build()
+            .await
+            .unwrap();
         let (processor, running) = (inbox.processor(), Running::start(inbox));
         broker.publish("orders", event.clone());
         all_acked(&broker).await;
@@ -343,7 +348,8 @@ async fn a_call_must_name_its_source_if_the_sources_read_ids_differently() {
     let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
     let builder = sqlite::builder(&sandbox.pool, Script::default())
         .source("old", broker.queue("old"))
-        .source("new", broker.queue("new").id_header("x-id"))
+        .source("new", broker.queue("new"))
+        .format("new", Format::new().id([Place::header("x-id")]))
         .shared_id_space(["old", "new"]);
     let inbox = builder.build().await.unwrap();
     let envelope = order("m-1").header("x-id", "x-1");
@@ -378,8 +384,10 @@ async fn a_message_for_a_stored_handler_is_rejected_before_any_handler_runs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_names_a_source_reads_the_id_only_where_that_source_does() {
     let sandbox = Sqlite::fresh(4).await;
-    let source = MemoryBroker::new().queue("orders").id_header("x-id");
-    let builder = sqlite::builder(&sandbox.pool, Script::default()).source("orders", source);
+    let source = MemoryBroker::new().queue("orders");
+    let builder = sqlite::builder(&sandbox.pool, Script::default())
+        .source("orders", source)
+        .format("orders", Format::new().id([Place::header("x-id")]));
     let inbox = builder.build().await.unwrap();
     let process = |envelope| inbox.process(ProcessRequest::new(envelope).source("orders"));
 

@@ -7,11 +7,11 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, unique,
 };
-use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
+use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, HandlerError, IdempotencyKey, Inbox, InboxBuilder, InboxDatabase, MessageId,
-    RetryPolicy, State, Tx, inbox_handler,
+    Envelope, Format, HandlerError, IdempotencyKey, Inbox, InboxBuilder, InboxDatabase, MessageId,
+    Place, RetryPolicy, State, Tx, inbox_handler,
 };
 use sqlx::Pool;
 
@@ -195,10 +195,8 @@ on_each_database! {
     async fn missing_empty_blank_and_null_ids_are_kept_as_dead_letters_and_nothing_is_retried() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let source = broker
-            .queue("orders")
-            .id_from([IdSource::Property, IdSource::Header("order-id".to_owned())]);
-        let inbox = inbox_of(&sandbox.pool, source, charge::handler());
+        let format = Format::new().id([Place::IdProperty, Place::header("order-id")]);
+        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler()).format("orders", format);
         let running = Running::start(inbox.build().await.unwrap());
         let without_id = |note: &str| {
             Envelope::new(format!(r#"{{"account":"acc-1","amount":100,"note":"{note}"}}"#))

@@ -12,6 +12,7 @@ mod direct;
 mod duplicates;
 #[cfg(feature = "servers")]
 mod fan_out;
+mod formats;
 mod identity;
 #[cfg(feature = "servers")]
 mod in_flight;
@@ -21,6 +22,7 @@ mod neighbors;
 mod ordering;
 #[cfg(feature = "servers")]
 mod producers;
+mod recipes;
 #[cfg(feature = "servers")]
 mod responses;
 #[cfg(feature = "servers")]

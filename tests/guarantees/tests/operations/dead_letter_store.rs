@@ -46,7 +46,8 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
             .unwrap();
         drop(conn);
         let payload: String = letter
-            .envelope
+            .content
+            .original
             .payload
             .iter()
             .map(|byte| format!("{byte:02X}"))

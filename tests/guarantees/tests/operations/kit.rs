@@ -313,7 +313,7 @@ async fn consumers_of_similar_types_run_side_by_side() {
     })
     .await;
     assert_eq!(inbox.deliver(order("m-1")).await, Outcome::Processed);
-    assert_eq!(inbox.consumers_of(&order("m-1")), ["billing", "mail"]);
+    assert_eq!(inbox.consumers_of(&order("m-1")).await, ["billing", "mail"]);
     assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 }
 
@@ -331,7 +331,7 @@ async fn a_wrong_type_shows_in_the_consumers_of_a_message() {
             .register(misnamed::handler())
     })
     .await;
-    assert_eq!(inbox.consumers_of(&order("m-1")), ["billing"]);
+    assert_eq!(inbox.consumers_of(&order("m-1")).await, ["billing"]);
 }
 
 #[inbox_handler(consumer = "ledger", order_by = "payload:/acount")]

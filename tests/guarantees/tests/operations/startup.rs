@@ -13,13 +13,13 @@ use inbox_guarantees::{
     on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
+use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::handler::{Handler, HandlerSpec, Hooks, IdFrom, Incoming, Requirements};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{
-    BuildError, HandlerError, Inbox, InboxDatabase, MessageId, RetryPolicy, State, Tx,
-    inbox_handler, migrate,
+    BuildError, Format, HandlerError, Inbox, InboxDatabase, MessageId, Place, RetryPolicy, State,
+    Tx, inbox_handler, migrate,
 };
 use sqlx::Pool;
 use sqlx::migrate::{Migration, MigrationType, Migrator};
@@ -78,8 +78,8 @@ impl Source for Asked {
         self.source.capabilities()
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.source.id_sources()
+    fn id_places(&self) -> Vec<Place> {
+        self.source.id_places()
     }
 
     async fn inspect(&self, needs: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
@@ -201,7 +201,8 @@ on_each_database! {
         Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was").await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders").id_from([IdSource::Header("x-delivery-tag".to_owned()), IdSource::Header("deliveryTag".to_owned())]))
+            .source("orders", broker.queue("orders"))
+            .format("orders", Format::new().id(["x-delivery-tag", "deliveryTag"].map(Place::header)))
             .source("more", broker.queue("more"))
             .source("more", broker.queue("more"))
             .source("unnamed", broker.queue(""))

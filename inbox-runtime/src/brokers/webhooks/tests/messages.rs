@@ -75,9 +75,7 @@ async fn a_compressed_body_is_kept_as_it_was_verified_and_a_bomb_is_too_large() 
         (&inflated, &packed, &packed, Some(401)),
         (&inflated, &bomb, &huge, Some(413)),
     ] {
-        let hook = Webhook::new("/hook", scheme.clone())
-            .max_body(1000)
-            .type_pointer("/event");
+        let hook = Webhook::new("/hook", scheme.clone()).max_body(1000);
         let signature = hex::encode(mac("key", signed));
         let request = post(
             &[("content-encoding", "gzip"), ("x-mac", &signature)],
@@ -92,7 +90,6 @@ async fn a_compressed_body_is_kept_as_it_was_verified_and_a_bomb_is_too_large() 
                 envelope.headers.get("content-encoding").is_some(),
                 sent == signed
             );
-            assert_eq!(envelope.message_type.as_deref(), Some("paid"));
         }
     }
 }
@@ -118,7 +115,7 @@ async fn no_header_changes_the_id_or_the_body_of_a_signed_cloud_event() {
                 unsigned,
             ];
             let envelope = receive(&hook, post(&headers, body.clone())).await.unwrap();
-            let id = envelope.identify(IdFrom::MessageId, &hook.id_sources(), None);
+            let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None);
             assert_eq!(id.unwrap().as_str(), "5:/shop:1", "{unsigned:?}");
             assert_eq!(&*envelope.body().unwrap(), b"7");
             assert_eq!(envelope.payload, body);

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use inbox_core::{IdFrom, IdSource, Source as _};
+use inbox_core::{IdFrom, Place, Source as _};
 
 use super::support::{mac, post, receive};
 use crate::brokers::webhooks::senders::{GitHub, HmacHeader, Shopify, StandardWebhooks, Stripe};
@@ -85,8 +85,11 @@ fn senders() -> [(Webhook, Sign); 6] {
                 beside(names, BASE64.encode(mac(keys[0], BODY)))
             },
         ),
-        (plain.id_header("X-Id").type_header("X-Type"), |keys, _| {
-            beside(["x-id", "x-type", "x-mac"], hex::encode(mac(keys[0], BODY)))
+        (plain, |keys, _| {
+            beside(
+                ["webhook-id", "ce-type", "x-mac"],
+                hex::encode(mac(keys[0], BODY)),
+            )
         }),
     ]
 }
@@ -103,7 +106,7 @@ async fn gets_in(hook: &Webhook, headers: &Headers, body: &str) -> bool {
         assert_eq!(received, Err(401), "{headers:?}");
         return false;
     };
-    let id = envelope.identify(IdFrom::MessageId, &hook.id_sources(), None);
+    let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None);
     assert_eq!(id.unwrap().as_str(), "e-1");
     assert_eq!(envelope.type_name().as_deref(), Some("paid"));
     assert!(!envelope.to_document().contains(headers.last().unwrap().1));
@@ -180,7 +183,7 @@ async fn a_sender_that_signs_its_ids_cannot_be_given_a_cloud_event_id() {
         let envelope = receive(hook, post(&headers, BODY)).await.unwrap();
         let id = |from| {
             envelope
-                .identify(from, &hook.id_sources(), None)
+                .identify(from, &hook.id_places(), None)
                 .ok()
                 .map(|id| id.to_string())
         };
@@ -240,24 +243,7 @@ fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
             Webhook::new("/", Stripe::new("hush").tolerance(Duration::ZERO)),
             "tolerance(0ns)",
         ),
-        (
-            Webhook::idempotent("/", |_| None).id_header("x-id"),
-            "another caller's response",
-        ),
-        (
-            Webhook::new("/", Stripe::new("hush")).id_header("x-id"),
-            "signs its ids",
-        ),
-        (
-            Webhook::new("/", StandardWebhooks::new("hush")).id_header("svix-id"),
-            "signs its ids",
-        ),
-        (
-            Webhook::new("/", Stripe::new("hush")).id_from([IdSource::PayloadHash]),
-            "retries vary",
-        ),
         (at("/").keep_header("a b"), r#""a b""#),
-        (at("/").type_pointer("type"), "JSON pointer"),
         (at("/").max_body(usize::MAX), "max_buffered("),
         (at("/").max_buffered(usize::MAX).max_body(0), "`max_body`"),
         (at("/").deadline(Duration::ZERO), "`deadline`"),
@@ -274,4 +260,36 @@ fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
             "{hook:?}: {found:?}"
         );
     }
+}
+
+#[test]
+fn a_format_cannot_put_unsigned_input_before_a_signed_id() {
+    let stripe = Webhook::new("/", Stripe::new("hush")).keep_header("x-id");
+    let standard = Webhook::new("/", StandardWebhooks::new("hush"));
+    let github = Webhook::new("/", GitHub::new("hush")).keep_header("x-id");
+    let (header, body) = (|| Place::header("X-Id"), || Place::payload("/id"));
+    for (hook, id, says) in [
+        (&stripe, vec![header()], "signs its ids"),
+        (
+            &stripe,
+            vec![Place::parts([body(), header()])],
+            "signs its ids",
+        ),
+        (&standard, vec![Place::header("svix-id")], "signs its ids"),
+        (
+            &github,
+            vec![header(), Place::CloudEventId],
+            "signs its ids",
+        ),
+        (&stripe, vec![Place::PayloadHash], "retries vary"),
+        (&github, vec![Place::header("x-other")], "keep_header"),
+    ] {
+        let found = hook.place_problems(&id, &[]);
+        assert!(
+            found.len() == 1 && found[0].contains(says),
+            "{id:?}: {found:?}"
+        );
+    }
+    assert!(stripe.place_problems(&[body()], &[header()]).is_empty());
+    assert!(github.place_problems(&[body(), header()], &[]).is_empty());
 }

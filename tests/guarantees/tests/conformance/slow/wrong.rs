@@ -13,8 +13,8 @@ use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, Reply, Settle, SettleError,
     SettleToken, Source, SourceError,
 };
-use inbox_runtime::brokers::{IdSource, MemoryBroker, MemorySource};
-use inbox_runtime::{BoxError, Envelope, Headers};
+use inbox_runtime::brokers::{MemoryBroker, MemorySource};
+use inbox_runtime::{BoxError, Envelope, Headers, Place};
 
 use crate::faults::{FAULT, Fault};
 use crate::webhooks::Webhooks;
@@ -113,8 +113,8 @@ impl Source for WrongSource {
         capabilities
     }
 
-    fn id_sources(&self) -> Vec<IdSource> {
-        self.source.id_sources()
+    fn id_places(&self) -> Vec<Place> {
+        self.source.id_places()
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -116,9 +116,7 @@ impl Shop {
     async fn open(replication: Replication, durability: fn() -> Durability) -> Self {
         let cluster = Cluster::start(replication).await;
         let (broker, told) = (MemoryBroker::new(), Told::default());
-        let webhook = Webhook::unverified("/orders")
-            .id_header("x-id")
-            .redelivery_window(Duration::from_hours(1));
+        let webhook = Webhook::unverified("/orders").redelivery_window(Duration::from_hours(1));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/orders", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, webhook.router(), pending()));
@@ -164,7 +162,7 @@ impl Shop {
         let (url, told) = (self.url.clone(), self.told.clone());
         tokio::spawn(async move {
             // The inbox puts the name of the source in front of the id of a request.
-            let headers = [("x-id", webhook.trim_start_matches("webhook/"))];
+            let headers = [("webhook-id", webhook.trim_start_matches("webhook/"))];
             let client = Client::default();
             while client.post(&url, &headers, ORDER).await.status != 200 {
                 sleep(POLL).await;

@@ -14,10 +14,12 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
     order, workers,
 };
-use inbox_runtime::brokers::{IdSource, MemoryBroker, QueueKind};
+use inbox_runtime::brokers::{MemoryBroker, QueueKind};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{
+    Attempt, Format, HandlerError, Inbox, MessageId, Place, State, Tx, inbox_handler,
+};
 use sqlx::pool::PoolConnection;
 use sqlx::{Executor as _, MySql, PgPool, Postgres, Sqlite};
 
@@ -43,6 +45,7 @@ where
     let commits = Commits::default();
     let inbox = Inbox::builder(database.pool(5))
         .source("orders", source)
+        .format("orders", Format::new().id([Place::IdProperty]))
         .serve(handler)
         .state(brake)
         .concurrency(workers::<H::Db>(2))
@@ -138,8 +141,7 @@ on_each_database! {
         let database = OwnDatabase::<Db>::start(3).await;
         let (memory, queue) = (MemoryBroker::new(), TestQueue::new(QueueKind::Quorum).await);
         let one = inbox(&database, memory.queue("orders"), charge::handler(), Brake::default()).await;
-        let same_ids = queue.source().id_from([IdSource::CloudEvents, IdSource::Property]);
-        let other = inbox(&database, same_ids, charge::handler(), Brake::default()).await;
+        let other = inbox(&database, queue.source(), charge::handler(), Brake::default()).await;
         database.stop().await;
         for n in 0..MESSAGES {
             memory.publish("orders", order(&format!("n-{n}")));

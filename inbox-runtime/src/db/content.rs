@@ -1,0 +1,90 @@
+//! A message in its two forms: the original, which is stored, and the one that handlers see.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use inbox_core::{Envelope, InvalidDocument};
+
+use super::claim::storable;
+
+/// The start of the stored document of a message that no handler may get without its source's transform.
+const NEEDS_TRANSFORM: &str = r#"{"transform":true,"#;
+
+/// The owned form of [`Content`].
+#[derive(Debug, Clone)]
+pub(crate) struct Received {
+    pub(crate) original: Envelope,
+    /// The result of the source's format, if that changes envelopes.
+    pub(crate) formatted: Option<Box<Envelope>>,
+    pub(crate) needs_transform: bool,
+}
+
+impl Received {
+    pub(crate) const fn new(original: Envelope) -> Self {
+        Self {
+            original,
+            formatted: None,
+            needs_transform: false,
+        }
+    }
+
+    pub(super) fn from_document(
+        document: &str,
+        payload: impl Into<Bytes>,
+    ) -> Result<Self, InvalidDocument> {
+        Ok(Self {
+            needs_transform: document.starts_with(NEEDS_TRANSFORM),
+            ..Self::new(Envelope::from_document(document, payload)?)
+        })
+    }
+
+    /// Returns the message as handlers see it.
+    pub(crate) fn envelope(&self) -> &Envelope {
+        self.formatted.as_deref().unwrap_or(&self.original)
+    }
+
+    pub(crate) fn content(&self) -> Content<'_> {
+        Content {
+            original: &self.original,
+            envelope: self.envelope(),
+            needs_transform: self.needs_transform,
+        }
+    }
+}
+
+/// A message to claim, store or dead-letter.
+#[derive(Debug, Clone, Copy)]
+pub struct Content<'a> {
+    /// The message as it was delivered.
+    pub original: &'a Envelope,
+    /// The message as handlers see it. It may be decrypted, so its payload and headers are never stored.
+    pub(crate) envelope: &'a Envelope,
+    needs_transform: bool,
+}
+
+impl<'a> Content<'a> {
+    /// Returns the value of the `message_type` column.
+    pub(super) fn message_type(self) -> Option<Cow<'a, str>> {
+        self.envelope.type_name().map(storable)
+    }
+
+    /// Returns the value of the `headers` column.
+    pub(super) fn document(self) -> String {
+        let document = self.original.to_document();
+        if self.needs_transform {
+            document.replacen('{', NEEDS_TRANSFORM, 1)
+        } else {
+            document
+        }
+    }
+}
+
+impl<'a> From<&'a Envelope> for Content<'a> {
+    fn from(envelope: &'a Envelope) -> Self {
+        Self {
+            original: envelope,
+            envelope,
+            needs_transform: false,
+        }
+    }
+}

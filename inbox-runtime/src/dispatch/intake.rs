@@ -1,0 +1,145 @@
+//! Applies a source's format to its deliveries, and passes them to routing in the order of their arrival.
+//!
+//! Transforms run concurrently in a separate task, so that they delay neither polling nor the renewal of leases.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
+use inbox_core::{Envelope, Peer};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use super::dispatcher::Dispatcher;
+use super::receipt::Receipt;
+use super::route::Route;
+use super::routing::enqueue;
+use super::settle::nack_unrouted;
+use crate::db::{InboxDatabase, Received};
+use crate::process::{Revocable as _, TransformError};
+
+type Arrival = (Received, Receipt);
+
+/// Dropping it nacks the deliveries that are not transformed yet.
+pub(crate) struct Intake<Db: InboxDatabase> {
+    dispatcher: Arc<Dispatcher<Db>>,
+    route: Arc<Route<Db>>,
+    /// `None` without a transform. It is bounded by the prefetch or the lease windows.
+    to_transform: Option<UnboundedSender<Arrival>>,
+}
+
+impl<Db: InboxDatabase> Intake<Db> {
+    pub(crate) fn new(dispatcher: &Arc<Dispatcher<Db>>, route: Arc<Route<Db>>) -> Self {
+        let to_transform = route.format.has_transform().then(|| {
+            let (sender, arrivals) = unbounded_channel();
+            // The shutdown waits for the slots of this task's deliveries.
+            tokio::spawn(run(Arc::clone(dispatcher), Arc::clone(&route), arrivals));
+            sender
+        });
+        Self {
+            dispatcher: Arc::clone(dispatcher),
+            route,
+            to_transform,
+        }
+    }
+
+    pub(crate) fn accept(&self, mut received: Received, receipt: Receipt) {
+        if let Some(task) = &self.to_transform {
+            received.needs_transform = true;
+            drop(task.send((received, receipt)));
+        } else {
+            let formatted = self.route.format.apply_places(&mut received);
+            enqueue(&self.dispatcher, &self.route, received, receipt, formatted);
+        }
+    }
+}
+
+async fn run<Db: InboxDatabase>(
+    dispatcher: Arc<Dispatcher<Db>>,
+    route: Arc<Route<Db>>,
+    mut arrivals: UnboundedReceiver<Arrival>,
+) {
+    let mut waiting = VecDeque::new();
+    let transforming = transform(&dispatcher, &route, &mut arrivals, &mut waiting);
+    dispatcher.cx.unless_stopped(transforming).await;
+    nack_unrouted(
+        &route,
+        waiting.into_iter().map(|(_, receipt)| receipt).collect(),
+    )
+    .await;
+    while let Some((_, receipt)) = arrivals.recv().await {
+        nack_unrouted(&route, vec![receipt]).await;
+    }
+}
+
+/// Runs until the intake is dropped. `waiting` has one delivery for each running transform, in the same order.
+async fn transform<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    route: &Arc<Route<Db>>,
+    arrivals: &mut UnboundedReceiver<Arrival>,
+    waiting: &mut VecDeque<Arrival>,
+) {
+    let cx = &*dispatcher.cx;
+    let start = |original: Envelope, delay: Duration| async move {
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        route.format.run_transform(cx, original).await
+    };
+    let mut running = FuturesOrdered::new();
+    // When the first delivery began to hold up the others, and its last delay.
+    let mut held = None;
+    loop {
+        let mut result = tokio::select! {
+            biased;
+            arrival = arrivals.recv() => {
+                let Some(arrival) = arrival else { return };
+                running.push_back(start(arrival.0.original.clone(), Duration::ZERO));
+                waiting.push_back(arrival);
+                continue;
+            }
+            Some(result) = running.next() => result,
+        };
+        let Some((mut received, receipt)) = waiting.pop_front() else {
+            return;
+        };
+        let held_before = held.take();
+        if let Err(error @ TransformError::NotNow { .. }) = &result
+            && let Some(limit) = hold_limit(route, &receipt)
+        {
+            let (since, delay) = match held_before {
+                // This result may date from an outage that is over.
+                None => (Instant::now(), Some(Duration::ZERO)),
+                Some((since, waited)) => (since, error.postpone(cx, &route.source, Some(waited))),
+            };
+            if let (Some(delay), Some(left)) = (delay, limit.checked_sub(since.elapsed())) {
+                held = Some((since, delay));
+                running.push_front(start(received.original.clone(), delay.min(left)));
+                waiting.push_front((received, receipt));
+                continue;
+            }
+            result = Err(TransformError::Never(format!(
+                "the transform kept failing for its `max_hold` of {limit:?}: {}",
+                error.text()
+            )));
+        }
+        let formatted = result.map(|envelope| received.formatted = Some(envelope));
+        enqueue(dispatcher, route, received, receipt, formatted);
+    }
+}
+
+/// Returns how long a delivery that cannot be transformed yet holds up its source, or `None` if it makes way.
+///
+/// Stored mode keeps the order through failures, and without the transform the message's key is unknown. A leased row
+/// already has its place.
+fn hold_limit<Db: InboxDatabase>(route: &Route<Db>, receipt: &Receipt) -> Option<Duration> {
+    let mut stored = route.handlers().filter(|handler| handler.spec.is_stored());
+    let is_ordered =
+        stored.any(|handler| handler.spec.order_by.is_some() || route.capabilities.orders_by_key);
+    let holds = is_ordered
+        && receipt.peer == Peer::Broker
+        && receipt.row.is_none()
+        && !receipt.is_revoked();
+    route.format.max_hold.filter(|_| holds)
+}

@@ -1,0 +1,130 @@
+//! Applies a source's format to a message. No connection is involved.
+
+use std::time::Duration;
+
+use inbox_core::{Envelope, ErrorAction, HandlerError};
+
+use super::call::{Interrupted, supervise};
+use super::context::Context;
+use crate::backoff;
+use crate::db::{FailureText, InboxDatabase, Received};
+use crate::settings::Format;
+
+/// The start of the alert about a message that cannot be transformed yet.
+pub(crate) const TRANSFORM_ALERT: &str = "a message is waiting for the transform of source";
+
+const MIN_DELAY: Duration = Duration::from_secs(1);
+
+/// Short enough to keep the alert raised.
+const MAX_DELAY: Duration = Duration::from_secs(45);
+
+#[derive(Clone)]
+pub(crate) enum TransformError {
+    Never(String),
+    NotNow {
+        why: String,
+        delay: Option<Duration>,
+    },
+}
+
+impl TransformError {
+    fn not_now(why: impl Into<String>) -> Self {
+        Self::NotNow {
+            why: why.into(),
+            delay: None,
+        }
+    }
+
+    fn of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerError) -> Self {
+        let why = FailureText::of_error(error.inner()).as_str().to_owned();
+        match cx.classifiers.action(error) {
+            ErrorAction::Reject => {
+                Self::Never(format!("the transform rejected the message: {why}"))
+            }
+            ErrorAction::Retry => Self::not_now(why),
+            ErrorAction::RetryAfter(delay) | ErrorAction::Postpone(delay) => Self::NotNow {
+                why,
+                delay: Some(delay.clamp(MIN_DELAY, HandlerError::MAX_DELAY)),
+            },
+        }
+    }
+
+    pub(crate) fn text(&self) -> &str {
+        let (Self::Never(why) | Self::NotNow { why, .. }) = self;
+        why
+    }
+
+    /// Raises the alert and returns the delay that follows `waited`. Returns `None` if the failure is permanent.
+    pub(crate) fn postpone<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        source: &str,
+        waited: Option<Duration>,
+    ) -> Option<Duration> {
+        let Self::NotNow { why, delay } = self else {
+            return None;
+        };
+        cx.monitor
+            .report_fault(&format!("{TRANSFORM_ALERT} `{source}`"), why);
+        let grown = backoff::grown(waited.unwrap_or_default());
+        Some(delay.unwrap_or(grown.clamp(MIN_DELAY, MAX_DELAY)))
+    }
+}
+
+impl Format {
+    /// Derives the envelope that handlers see. It starts from the original, so a transform is never applied twice.
+    pub(crate) async fn apply<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        received: &mut Received,
+    ) -> Result<(), TransformError> {
+        if !self.has_transform() {
+            return self.apply_places(received);
+        }
+        received.needs_transform = true;
+        received.formatted = Some(self.run_transform(cx, received.original.clone()).await?);
+        Ok(())
+    }
+
+    /// Applies a format that has no transform.
+    pub(crate) fn apply_places(&self, received: &mut Received) -> Result<(), TransformError> {
+        if received.needs_transform {
+            return Err(TransformError::not_now(
+                "the message was received with a transform that this process lacks; pass the same `Format` to \
+                 `.format(source, ..)` here",
+            ));
+        }
+        if self.changes_envelopes() {
+            received.formatted = Some(Box::new(self.resolve(received.original.clone())));
+        }
+        Ok(())
+    }
+
+    /// Runs the transform, and then reads the type and the key from its result.
+    pub(crate) async fn run_transform<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        mut envelope: Envelope,
+    ) -> Result<Box<Envelope>, TransformError> {
+        let running = async {
+            if let Some(transform) = self.transforms.first() {
+                envelope = transform(envelope)
+                    .await
+                    .map_err(|error| TransformError::of(cx, &error))?;
+            }
+            Ok(Box::new(self.resolve(envelope)))
+        };
+        supervise(cx, self.timeout, running)
+            .await
+            .map_err(|why| match why {
+                Interrupted::Panicked(text) => {
+                    TransformError::Never(format!("the transform panicked: {text}"))
+                }
+                Interrupted::TimedOut => TransformError::not_now(format!(
+                    "it took longer than its timeout of {:?}",
+                    self.timeout
+                )),
+                Interrupted::Aborted => TransformError::not_now("the inbox has shut down"),
+            })?
+    }
+}

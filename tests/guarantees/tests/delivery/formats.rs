@@ -1,0 +1,312 @@
+//! A transform runs on every path to a handler, only the original is stored, and its failures lose nothing.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use inbox_guarantees::{
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
+};
+use inbox_runtime::admin::Filter;
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::testing::{self, TestInbox};
+use inbox_runtime::{
+    CircuitBreaker, Envelope, Format, HandlerError, Inbox, InboxBuilder, MessageId, Monitor,
+    Outcome, Place, Tx, inbox_handler,
+};
+use sqlx::Sqlite;
+
+/// Encrypts or decrypts, so a second application makes a message unreadable again.
+fn flip(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().map(|byte| !byte).collect()
+}
+
+/// Returns an order whose id, type and key are encrypted. The id selects how the transform fails.
+fn sealed(id: &str) -> Envelope {
+    let order = format!(r#"{{"id":"{id}","type":"OrderPlaced","account":"acc-1","amount":100}}"#);
+    // The source would prefer this id to the transform's.
+    Envelope::new(flip(order.as_bytes()))
+        .header("ce-source", "/vault")
+        .header("ce-id", "outer")
+}
+
+#[derive(Clone, Default)]
+struct Vault {
+    is_fixed: Arc<AtomicBool>,
+}
+
+impl Vault {
+    fn fix(&self) {
+        self.is_fixed.store(true, SeqCst);
+    }
+
+    fn format(&self) -> Format {
+        let vault = self.clone();
+        Format::new()
+            .transform(move |envelope| vault.clone().open(envelope))
+            .message_type([Place::payload("/type")])
+            .key([Place::payload("/account")])
+    }
+
+    async fn open(self, envelope: Envelope) -> Result<Envelope, HandlerError> {
+        let body = flip(&envelope.payload);
+        let envelope = envelope.with_body(body);
+        let id = envelope.text_at("/id").unwrap();
+        match id.as_str() {
+            _ if self.is_fixed.load(SeqCst) => {}
+            "never" => return Err(HandlerError::reject("unknown key")),
+            "panics" => panic!("a bug"),
+            "hangs" => pending().await,
+            id if id.starts_with("later") => return Err(HandlerError::new("the vault is down")),
+            _ => {}
+        }
+        Ok(envelope.id(id))
+    }
+}
+
+fn builder<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
+    Inbox::builder(sandbox.pool.clone()).poll_interval(Duration::from_millis(20))
+}
+
+/// Returns a broker with these messages, and a builder that reads them.
+fn receiving<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    format: Format,
+    ids: &[&str],
+) -> (MemoryBroker, InboxBuilder<Db>) {
+    let broker = MemoryBroker::new();
+    let builder = builder(sandbox)
+        .source("orders", broker.queue("orders"))
+        .format("orders", format);
+    for id in ids {
+        broker.publish("orders", sealed(id));
+    }
+    (broker, builder)
+}
+
+async fn alerted(monitor: &Monitor, text: &str) {
+    eventually(text, || async {
+        monitor
+            .health()
+            .fault
+            .is_some_and(|fault| fault.contains(text))
+    })
+    .await;
+}
+
+async fn ledger_of<Db: TestDatabase>(sandbox: &Sandbox<Db>, rows: i64) {
+    eventually("the orders are billed", || async {
+        sandbox.ledger_total().await == rows
+    })
+    .await;
+}
+
+#[inbox_handler(consumer = "billing", on = "OrderPlaced")]
+async fn inline(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    if id.as_str() == "unwanted" {
+        return Err(HandlerError::reject("unwanted"));
+    }
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+#[inbox_handler(consumer = "billing", mode = "stored", order_by = "key")]
+async fn ordered(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    inline(order, tx, id).await
+}
+
+on_each_database! {
+    #[inbox_handler(consumer = "billing", mode = "stored")]
+    async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_original_is_stored_and_only_a_worker_with_the_transform_runs_it() {
+        let (sandbox, format) = (Db::fresh(10).await, Vault::default().format());
+        let (broker, receiver) = receiving(&sandbox, format.clone(), &["m-1", "m-1"]);
+        let running = Running::start(receiver.register(stored::handler()).build().await.unwrap());
+        all_acked(&broker).await;
+        ledger_of(&sandbox, 1).await;
+        running.stop().await;
+        let rows = "SELECT payload FROM inbox_messages WHERE message_type = 'OrderPlaced' AND ordering_key = 'acc-1'";
+        assert_eq!(Db::bytes(&sandbox.pool, rows).await, [sealed("m-1").payload]);
+
+        let worker = || builder(&sandbox).register(stored::handler());
+        let (without, with) = (worker().build().await.unwrap(), worker().format("orders", format));
+        let (with, filter) = (with.build().await.unwrap(), Filter::new().consumer("billing"));
+        assert_eq!(with.dry_run(&filter, |_| {}).await.unwrap().succeeded, 1);
+        let request = inbox_runtime::admin::ReplayRequest { id: "again", by: "ada", reason: "a test" };
+        let admin = with.admin();
+        admin.messages().replay(&filter, request, |_| {}).await.unwrap();
+
+        let (monitor, running) = (without.monitor(), Running::start(without));
+        alerted(&monitor, "this process lacks").await;
+        running.stop().await;
+        admin.messages().retry_now(&filter, "ada", |_| {}).await.unwrap();
+        let running = Running::start(with);
+        ledger_of(&sandbox, 2).await;
+        running.stop().await;
+        assert!(sandbox.dead_letters().await.is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
+    let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
+    let format = vault.format().timeout(Duration::from_millis(20));
+    let ids = ["never", "panics", "later", "hangs", "m-1", "unwanted"];
+    let (broker, builder) = receiving(&sandbox, format, &ids);
+    let inbox = builder
+        .register(inline::handler().max_attempts(1))
+        .build()
+        .await
+        .unwrap();
+    let (admin, monitor, running) = (inbox.admin(), inbox.monitor(), Running::start(inbox));
+    all_acked(&broker).await;
+    alerted(&monitor, "the transform of source `orders`").await;
+    assert_eq!(sandbox.ledger_total().await, 1);
+    assert_eq!(sandbox.dead_letters().await, ["rejected"; 3]);
+    let typed = "SELECT payload FROM inbox_dead_letters WHERE message_type = 'OrderPlaced'";
+    assert_eq!(
+        Sqlite::bytes(&sandbox.pool, typed).await,
+        [sealed("unwanted").payload]
+    );
+
+    vault.fix();
+    let all = Filter::new();
+    admin
+        .messages()
+        .retry_now(&all, "ada", |_| {})
+        .await
+        .unwrap();
+    admin
+        .dead_letters()
+        .replay_all(&all, "ada", |_| {})
+        .await
+        .unwrap();
+    ledger_of(&sandbox, 5).await;
+    running.stop().await;
+    for id in &ids[..5] {
+        sandbox.assert_stored_once(id).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
+    let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
+    let (_broker, builder) =
+        receiving(&sandbox, vault.format(), &["later-1", "later-2", "later-3"]);
+    let builder = builder.circuit_breaker(CircuitBreaker::default().failure_threshold(2));
+    let inbox = builder.register(inline::handler()).build().await.unwrap();
+    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+    let is_open = || {
+        monitor
+            .health()
+            .alerts()
+            .concat()
+            .contains("circuit breaker")
+    };
+    eventually("the breaker opens", || async { is_open() }).await;
+    vault.fix();
+    ledger_of(&sandbox, 3).await;
+    assert!(!is_open());
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_messages_keep_their_order_while_a_transform_waits() {
+    let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
+    let ids = ["later-1", "m-2", "later-3", "m-4"];
+    let (_broker, builder) = receiving(&sandbox, vault.format(), &ids);
+    let inbox = builder.register(ordered::handler()).build().await.unwrap();
+    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+    alerted(&monitor, "the vault is down").await;
+    vault.fix();
+    ledger_of(&sandbox, 4).await;
+    running.stop().await;
+    assert_eq!(
+        Sqlite::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await,
+        ids
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_the_source_nor_the_shutdown_waits_forever_for_a_transform() {
+    let sandbox = Sqlite::fresh(6).await;
+    let format = Vault::default()
+        .format()
+        .max_hold(Duration::from_millis(20))
+        .timeout(Duration::MAX);
+    let (broker, builder) = receiving(&sandbox, format, &["later", "m-1", "hangs"]);
+    let running = Running::start(builder.register(ordered::handler()).build().await.unwrap());
+    ledger_of(&sandbox, 1).await;
+    running.stop().await;
+    assert!(sandbox.dead_letter_texts().await[0].contains("max_hold"));
+
+    let vault = Vault::default();
+    vault.fix();
+    let next = self::builder(&sandbox)
+        .source("orders", broker.queue("orders"))
+        .format("orders", vault.format());
+    let running = Running::start(next.register(ordered::handler()).build().await.unwrap());
+    ledger_of(&sandbox, 2).await;
+    running.stop().await;
+    sandbox.assert_stored_once("hangs").await;
+}
+
+#[tokio::test]
+async fn process_applies_the_format_and_its_id_rule_is_recorded() {
+    let (sandbox, format) = (Sqlite::fresh(6).await, Vault::default().format());
+    let with = |format| {
+        builder(&sandbox)
+            .register(inline::handler())
+            .format("orders", format)
+    };
+    let inbox = with(format.clone()).build().await.unwrap();
+    for (id, expected) in [
+        ("m-1", Outcome::Processed),
+        ("m-1", Outcome::Duplicate),
+        ("never", Outcome::DeadLettered),
+        ("later", Outcome::Retry(Duration::from_secs(1))),
+    ] {
+        assert_eq!(inbox.process(sealed(id)).await, Ok(expected));
+    }
+    sandbox.assert_stored_exactly(["m-1".to_owned()]).await;
+    for changed in [Format::new(), format.id([Place::payload("/account")])] {
+        let error = with(changed).build().await.unwrap_err().to_string();
+        assert!(
+            error.contains("accept-ids") && error.contains("transform=true"),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_test_kit_retries_a_transform_when_its_clock_advances() {
+    let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
+    let inbox = TestInbox::start(&sandbox.pool, |builder| {
+        builder
+            .register(ordered::handler())
+            .format("orders", vault.format())
+    })
+    .await;
+    assert_eq!(
+        inbox.deliver(sealed("later")).await,
+        testing::Outcome::Failed("the vault is down".to_owned())
+    );
+    inbox.advance(Duration::from_secs(3)).await;
+    vault.fix();
+    inbox.advance(Duration::from_mins(1)).await;
+    assert_eq!(sandbox.ledger_rows("later").await, 1);
+}

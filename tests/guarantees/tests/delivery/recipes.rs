@@ -1,0 +1,294 @@
+//! The guide's recipes read messages in their producers' documented formats.
+
+use inbox_guarantees::{OrderPlaced, TestDatabase, bill, order};
+use inbox_runtime::testing::{Outcome, TestInbox};
+use inbox_runtime::{
+    Envelope, Format, HandlerError, MessageId, Place, Protobuf, RawBytes, Tx, inbox_handler,
+};
+use serde_json::{Value, json};
+use sqlx::Sqlite;
+
+fn mass_transit() -> Format {
+    Format::new()
+        .id([Place::payload("/messageId")])
+        .message_type([Place::payload("/messageType/0")])
+}
+
+fn spring_amqp() -> Format {
+    Format::new().message_type([Place::header("__TypeId__")])
+}
+
+fn event_bridge() -> Format {
+    let source_and_type = ["/source", "/detail-type"].map(Place::payload);
+    Format::new()
+        .id([Place::payload("/id")])
+        .message_type([Place::parts(source_and_type)])
+}
+
+fn s3() -> Format {
+    let bucket = Place::payload("/Records/0/s3/bucket/name");
+    Format::new()
+        .transform(|envelope| async move {
+            let event: Value =
+                serde_json::from_slice(&envelope.payload).map_err(HandlerError::reject)?;
+            let mut changes = Vec::new();
+            for record in event["Records"].as_array().into_iter().flatten() {
+                let object = &record["s3"]["object"];
+                let version = object.get("sequencer").unwrap_or(&record["eventTime"]);
+                changes.push([&record["eventName"], &object["key"], version]);
+            }
+            Ok(envelope.header("s3-changes", json!(changes).to_string()))
+        })
+        .id([Place::parts([bucket, Place::header("s3-changes")])])
+        .message_type(["/Event", "/Records/0/eventSource"].map(Place::payload))
+}
+
+fn debezium_outbox() -> Format {
+    Format::new()
+        .transform(|envelope| async move {
+            let json = envelope.text_at("/payload").or(envelope.text_at(""));
+            let json = json.ok_or_else(|| HandlerError::reject("expected JSON in a string"))?;
+            Ok(envelope.with_body(json))
+        })
+        .id([Place::header("id")])
+        .message_type([Place::header("eventType")])
+}
+
+fn confluent_protobuf() -> Format {
+    Format::new().transform(|envelope| async move {
+        let [0, _, _, _, _, ..] = envelope.payload[..] else {
+            return Err(HandlerError::reject("expected Confluent's framing"));
+        };
+        let mut body = envelope.payload.slice(5..);
+        // Skip the message indexes. Their count is zigzag-encoded, which doubles it.
+        let mut varint = || prost::decode_length_delimiter(&mut body).map_err(HandlerError::reject);
+        for _ in 0..varint()? / 2 {
+            varint()?;
+        }
+        Ok(envelope.with_body(body))
+    })
+}
+
+#[test]
+fn the_guide_has_these_recipes() {
+    let guide = include_str!("../../../../inbox-runtime/docs/guide/formats.md");
+    let items = include_str!("recipes.rs").split("\n\n");
+    let recipes = Vec::from_iter(items.filter(|item| item.contains("() -> Format {\n")));
+    assert_eq!(recipes.len(), 6);
+    for recipe in recipes {
+        assert!(guide.contains(recipe), "the guide differs from:\n{recipe}");
+    }
+}
+
+const ID: &str = "5f0c1b52-7c0e-4d0b-9a57-0d6f3a1e8b24";
+
+#[inbox_handler(consumer = "billing", on = ["com.shop.OrderPlaced", "OrderPlaced"])]
+async fn plain(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+#[derive(serde::Deserialize)]
+struct Wrapped {
+    #[serde(alias = "detail")]
+    message: OrderPlaced,
+}
+
+#[inbox_handler(consumer = "billing", on = ["urn:message:Shop:OrderPlaced", "com.shop|Order Placed"])]
+async fn wrapped(event: Wrapped, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
+    plain(event.message, tx, id).await
+}
+
+#[derive(serde::Deserialize)]
+enum Tagged {
+    Placed(OrderPlaced),
+}
+
+#[inbox_handler(consumer = "billing", on = "Placed")]
+async fn tagged(
+    Tagged::Placed(order): Tagged,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    plain(order, tx, id).await
+}
+
+#[derive(prost::Message)]
+struct ProtoOrder {
+    #[prost(string, tag = "1")]
+    account: String,
+    #[prost(int64, tag = "2")]
+    amount: i64,
+}
+
+#[inbox_handler(consumer = "billing", on = "proto")]
+async fn proto(
+    Protobuf(order): Protobuf<ProtoOrder>,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    let ProtoOrder { account, amount } = order;
+    plain(OrderPlaced { account, amount }, tx, id).await
+}
+
+#[inbox_handler(consumer = "billing", on = "raw")]
+async fn raw(
+    RawBytes(bytes): RawBytes,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    let (account, amount) = ("acc-1".to_owned(), bytes.into_iter().map(i64::from).sum());
+    plain(OrderPlaced { account, amount }, tx, id).await
+}
+
+#[inbox_handler(consumer = "billing", on = "aws:s3")]
+async fn uploaded(event: Value, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
+    let records = event["Records"].as_array().unwrap().len();
+    let (account, amount) = ("acc-1".to_owned(), records as i64);
+    plain(OrderPlaced { account, amount }, tx, id).await
+}
+
+/// Delivers each message twice, and returns the balance. A message that is not ignored must be processed once.
+async fn balance_after(format: Format, messages: &[Envelope]) -> i64 {
+    let sandbox = Sqlite::fresh(4).await;
+    let inbox = TestInbox::start(&sandbox.pool, |builder| {
+        builder
+            .format("orders", format.clone())
+            .ignore(["s3:TestEvent"])
+            .register(plain::handler())
+            .register(wrapped::handler())
+            .register(tagged::handler())
+            .register(proto::handler())
+            .register(raw::handler())
+            .register(uploaded::handler())
+    })
+    .await;
+    for expected in [Outcome::Processed, Outcome::Duplicate] {
+        for outcome in inbox.deliver_all(messages.to_vec()).await {
+            assert!(
+                outcome == expected || outcome == Outcome::Ignored,
+                "{outcome:?}"
+            );
+        }
+    }
+    sandbox.balance("acc-1").await
+}
+
+fn body() -> Value {
+    json!({ "account": "acc-1", "amount": 100 })
+}
+
+#[tokio::test]
+async fn a_mass_transit_envelope_takes_effect_once() {
+    let sent = json!({
+        "messageId": ID,
+        "correlationId": null,
+        "destinationAddress": "rabbitmq://localhost/Shop:OrderPlaced",
+        "messageType": ["urn:message:Shop:OrderPlaced", "urn:message:Shop:IOrderEvent"],
+        "message": body(),
+        "sentTime": "2026-03-01T10:00:00.1234567Z",
+        "headers": {},
+    });
+    let sent = Envelope::new(sent.to_string()).content_type("application/vnd.masstransit+json");
+    assert_eq!(balance_after(mass_transit(), &[sent]).await, 100);
+}
+
+#[tokio::test]
+async fn a_spring_amqp_message_takes_effect_once() {
+    let sent = Envelope::json(&body())
+        .unwrap()
+        .id(ID)
+        .header("content-encoding", "UTF-8")
+        .header("__TypeId__", "com.shop.OrderPlaced");
+    assert_eq!(balance_after(spring_amqp(), &[sent]).await, 100);
+}
+
+#[tokio::test]
+async fn an_event_bridge_event_takes_effect_once() {
+    let sent = json!({
+        "version": "0",
+        "id": ID,
+        "detail-type": "Order Placed",
+        "source": "com.shop",
+        "account": "123456789012",
+        "time": "2026-03-01T10:00:00Z",
+        "region": "eu-west-1",
+        "resources": [],
+        "detail": body(),
+    });
+    assert_eq!(
+        balance_after(event_bridge(), &[Envelope::new(sent.to_string())]).await,
+        100
+    );
+}
+
+#[tokio::test]
+async fn every_record_of_an_s3_event_is_part_of_its_id() {
+    let record = |key: &str, sequencer: &str| {
+        json!({
+            "eventVersion": "2.1",
+            "eventSource": "aws:s3",
+            "awsRegion": "eu-west-1",
+            "eventTime": "2026-03-01T10:00:00.000Z",
+            "eventName": "ObjectCreated:Put",
+            "s3": {
+                "s3SchemaVersion": "1.0",
+                "bucket": { "name": "scans", "arn": "arn:aws:s3:::scans" },
+                "object": { "key": key, "size": 1024, "sequencer": sequencer },
+            },
+        })
+    };
+    let sent = [
+        json!({ "Service": "Amazon S3", "Event": "s3:TestEvent", "Bucket": "scans" }),
+        json!({ "Records": [record("a.pdf", "0065E1A7A01")] }),
+        json!({ "Records": [record("a.pdf", "0065E1A7A02")] }),
+        json!({ "Records": [record("a.pdf", "0065E1A7A02"), record(&"b".repeat(1024), "0065E1A7A03")] }),
+    ];
+    let sent = sent.map(|event| Envelope::new(event.to_string()));
+    assert_eq!(balance_after(s3(), &sent).await, 4);
+}
+
+#[tokio::test]
+async fn a_debezium_outbox_record_takes_effect_once_with_or_without_a_schema() {
+    let text = json!(body().to_string());
+    let schema = json!({ "type": "string", "optional": true, "name": "io.debezium.data.Json", "version": 1 });
+    let sent = [
+        ("1", json!({ "schema": schema, "payload": text })),
+        ("2", text),
+    ]
+    .map(|(id, value)| {
+        Envelope::new(value.to_string())
+            .key("acc-1")
+            .header("id", id)
+            .header("eventType", "OrderPlaced")
+    });
+    assert_eq!(balance_after(debezium_outbox(), &sent).await, 200);
+}
+
+#[tokio::test]
+async fn protobuf_in_confluents_framing_takes_effect_once() {
+    // The first message of the schema, and the first nested message of the second.
+    let sent = [("1", &[0][..]), ("2", &[4, 2, 0])].map(|(id, indexes)| {
+        let payload = [&[0, 0, 0, 1, 7], indexes, b"\x0a\x05acc-1\x10\x64"].concat();
+        Envelope::new(payload).id(id).message_type("proto")
+    });
+    assert_eq!(balance_after(confluent_protobuf(), &sent).await, 200);
+}
+
+#[tokio::test]
+async fn enum_tags_select_handlers_and_raw_bytes_are_not_decoded() {
+    let places = [
+        Place::variant(""),
+        Place::payload("/type"),
+        Place::TypeProperty,
+    ];
+    let sent = [
+        order("1").with_body(json!({ "Placed": body() }).to_string()),
+        Envelope::new(r#"{"type":"OrderPlaced","account":"acc-1","amount":100}"#).id("2"),
+        Envelope::new(vec![255, 0, 1]).id("3").message_type("raw"),
+    ];
+    assert_eq!(
+        balance_after(Format::new().message_type(places), &sent).await,
+        456
+    );
+}
