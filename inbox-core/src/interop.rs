@@ -21,6 +21,10 @@ impl<Db: Database> Tx<Db> {
     /// released immediately. Keep the result in a variable to call several functions. Functions that take
     /// `impl Acquire`, `impl Executor` or a connection accept `&mut *tx` directly.
     ///
+    /// The inbox does not see the statements that run through `Transaction`, `Acquire` or the connection. The test kit
+    /// therefore cannot make them fail. If you catch their lock timeouts instead of returning them, set
+    /// `own_transaction = true`, because a shared transaction waits for locks only briefly.
+    ///
     /// # Errors
     ///
     /// Returns an error if the connection is lost or the transaction is aborted.

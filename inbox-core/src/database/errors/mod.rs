@@ -58,8 +58,13 @@ pub fn inbox_table_error(text: String, source: Option<sqlx::Error>) -> sqlx::Err
 pub(super) fn sqlx_error<'e>(
     error: &'e (dyn std::error::Error + 'static),
 ) -> Option<&'e sqlx::Error> {
-#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite", feature = "mysql")))]
-if let Some(error) = crate::orm::sqlx_error(error) { return Some(error); }
+    #[cfg(all(
+        feature = "sea-orm",
+        any(feature = "postgres", feature = "sqlite", feature = "mysql")
+    ))]
+    if let Some(error) = crate::orm::sqlx_error(error) {
+        return Some(error);
+    }
     error.downcast_ref()
 }
 
