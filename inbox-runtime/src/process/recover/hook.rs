@@ -3,7 +3,7 @@
 //! The claim has already been deleted by then, so no mistake of the hook can make the message count as processed.
 
 use inbox_core::__private::{ErrorClass, with_middleware};
-use inbox_core::{CallError, DeadLetterHook, FailedMessage};
+use inbox_core::{CallError, DeadLetterHook, FailedMessage, Isolation};
 
 use crate::backoff;
 use crate::db::{
@@ -15,12 +15,12 @@ use crate::process::context::Context;
 use crate::process::failure::Failure;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::outcome::Retry;
+use crate::process::outcome::{Fault, Retry};
 use crate::process::report::statement;
 use crate::process::stages::{Fence, outcome_of_timeout};
 
-/// The number of runs for a hook that fails through no fault of its own, for example in a deadlock.
-const MAX_RUNS: u32 = 10;
+/// The number of immediate runs for a hook that meets a conflict, an outage or a lost connection.
+const MAX_RUNS: u32 = 5;
 
 /// After this many crashes beyond the handler's last attempt, the dead letter is stored without the hook.
 const MAX_CRASHES: u32 = 2;
@@ -101,7 +101,9 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
         };
         let failure = match self.call(cx, function, &mut session, member, letter).await {
             Ok(()) => {
-                let fence = Fence::of_one(key, spec.isolation, &session);
+                // At a higher level, the commit would delete the attempts row. A waiting copy whose snapshot is too old
+                // to see the dead letter must conflict with that row.
+                let fence = Fence::of_one(key, Isolation::ReadCommitted, &session);
                 let (request, has_published) = (fence.request(), session.has_published());
                 let committing = session.fence_and_commit(&request, None);
                 let committed = tokio::time::timeout(cx.settings.commit_timeout, committing).await;
@@ -126,20 +128,45 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 session.close().await;
                 return Err(Retry::Aborted);
             }
+            Err(Unhandled::Failed(failure)) if !failure.spoils_session() => {
+                conn.roll_back(session).await;
+                return self.note_failure(cx, failure).await.and(Ok(false));
+            }
             Err(Unhandled::Failed(failure)) => failure,
-            Err(_) => Failure::too_slow(spec),
+            Err(_) => {
+                session.close().await;
+                self.fail(Failure::too_slow(spec).text);
+                return Ok(false);
+            }
         };
         session.close().await;
+        self.note_failure(cx, failure).await.and(Ok(false))
+    }
+
+    /// Decides whether the hook runs again now, later or not at all.
+    async fn note_failure(&mut self, cx: &Context<Db>, failure: Failure) -> Result<(), Retry> {
+        use ErrorClass::{Connection, Outage, Transient};
         self.runs += 1;
         match failure.cause {
-            Some(ErrorClass::Transient | ErrorClass::Connection | ErrorClass::Outage)
-                if self.runs < MAX_RUNS =>
-            {
+            Some(Transient | Outage | Connection) if self.runs < MAX_RUNS => {
                 cx.sleep(backoff::conflict(self.runs)).await;
+            }
+            // These are never the hook's fault, so the dead letter waits for it.
+            Some(class @ (Transient | Outage)) => {
+                cx.monitor
+                    .report_fault("a dead-letter hook cannot commit", failure.text.as_str());
+                return Err(Retry::Postponed {
+                    delay: backoff::temporary(self.runs),
+                    fault: if class == Outage {
+                        Fault::Outage
+                    } else {
+                        Fault::Conflict
+                    },
+                });
             }
             _ => self.fail(failure.text),
         }
-        Ok(false)
+        Ok(())
     }
 
     async fn call(

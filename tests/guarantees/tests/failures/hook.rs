@@ -185,3 +185,57 @@ async fn the_hook_runs_after_crashes_unless_it_keeps_crashing_too() {
         ["hook:in-handler"]
     );
 }
+
+#[tokio::test]
+async fn conflicts_never_cost_a_message_its_hook() {
+    let sandbox = Postgres::fresh(5).await;
+    let conflicts = vec![vec![run("DO $$ BEGIN RAISE serialization_failure; END $$")]; 12];
+    let script =
+        Script::default().first("hook:rejected", conflicts.into_iter().chain([Vec::new()]));
+    let inbox = builder(&sandbox.pool, &script).build().await.unwrap();
+    eventually("it is a dead letter", || async {
+        inbox.process(order("rejected")).await == Ok(Outcome::DeadLettered)
+    })
+    .await;
+    assert_eq!(sandbox.ledger_rows("hook:rejected").await, 1);
+}
+
+#[tokio::test]
+async fn a_copy_whose_snapshot_is_older_than_the_hook_is_not_processed() {
+    #[inbox_handler(consumer = "billing", isolation = "repeatable read")]
+    async fn snapshot(
+        mut order: OrderPlaced,
+        tx: &mut Tx<Postgres>,
+        id: MessageId,
+        State(rejects): State<bool>,
+    ) -> Result<(), HandlerError> {
+        if rejects {
+            return Err(HandlerError::reject("the account is closed"));
+        }
+        // The hook's account would cause a conflict of its own.
+        order.account = "acc-2".into();
+        bill!(Postgres, order, id, tx);
+        Ok(())
+    }
+    let sandbox = Postgres::fresh(8).await;
+    let until_copy_waits = "DO $$ BEGIN
+        WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND transactionid = xid(pg_current_xact_id())) LOOP
+            PERFORM pg_sleep(0.01);
+        END LOOP; END $$";
+    let script = Script::default().once("hook:m-1", [run(until_copy_waits)]);
+    let start = |rejects: bool| {
+        postgres::builder(&sandbox.pool, snapshot::handler(), &script)
+            .state(rejects)
+            .build()
+    };
+    let (first, second) = (start(true).await.unwrap(), start(false).await.unwrap());
+    let copy = async {
+        eventually("the hook runs", || async { script.runs("hook:m-1") == 1 }).await;
+        second.process(order("m-1")).await
+    };
+    let _ = tokio::join!(first.process(order("m-1")), copy);
+    assert_eq!(
+        Postgres::texts(&sandbox.pool, "SELECT msg_id FROM ledger").await,
+        ["hook:m-1"]
+    );
+}
