@@ -9,7 +9,7 @@ use sqlx::{Acquire, Transaction};
 use sqlx_core::transaction::TransactionManager as _;
 
 use crate::database::Database;
-use crate::tx::Tx;
+use crate::tx::{CommitBelongsToTheRuntime, Tx};
 
 impl<Db: Database> Tx<Db> {
     /// Borrows this transaction as sqlx's [`Transaction`], for a function that takes `&mut Transaction<'_, Db>`.
@@ -86,9 +86,18 @@ impl<Db: Database> SqlxTx<'_, Db> {
     #[doc(hidden)]
     pub fn commit(&self) -> Ready<sqlx::Result<()>>
     where
-        Self: crate::tx::CommitBelongsToTheRuntime,
+        Self: CommitBelongsToTheRuntime,
     {
         ready(Ok(()))
+    }
+
+    /// Not available, like [`Tx::begin`].
+    #[doc(hidden)]
+    pub fn begin(&mut self) -> Ready<sqlx::Result<Transaction<'_, Db>>>
+    where
+        Self: TransactionIsAlreadyOpen,
+    {
+        ready(Err(sqlx::Error::BeginFailed))
     }
 }
 

@@ -236,7 +236,7 @@ impl<Db: Database> fmt::Debug for HandlerFn<Db> {
 #[diagnostic::on_unimplemented(
     message = "the second parameter of an inbox handler must be `&mut Tx<DB>`, found `&mut {Self}`",
     label = "not an inbox transaction",
-    note = "write `&mut Tx<Postgres>`, `&mut Tx<MySql>` or `&mut Tx<Sqlite>`; it is an sqlx executor and dereferences to the connection",
+    note = "write `&mut Tx<Postgres>`, `&mut Tx<MySql>` or `&mut Tx<Sqlite>`; it is an sqlx executor, and `as_sqlx()` borrows it as a `Transaction`",
     note = "statements run through anything else are not rolled back together with the claim"
 )]
 pub trait HandlerTx: Sized + Sealed {

@@ -65,6 +65,9 @@ pub(crate) fn remedy(unknown: &str) -> String {
     if word == "key" {
         return r#"write `id = ".."` for the message id, or `order_by = ".."` for the ordering key"#.to_owned();
     }
+    if matches!(word, "middleware" | "dead_letter_hook") {
+        return format!("add it when you register the handler: `name::handler().{word}(function)`");
+    }
     if SUBSCRIPTION.contains(&word) {
         return r#"the subscription belongs to the inbox builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#
             .to_owned();
