@@ -329,7 +329,7 @@ impl<Db: InboxDatabase> Shared<Db> {
 
     async fn run_handler(&self, call: &mut Call<'_, Db>, subscriber: &Subscriber<Db>) -> Outcome {
         let handler = &*subscriber.handler;
-        let (id, created_at) = match call.route.identify(call.content, &handler.spec) {
+        let (id, created_at) = match call.route.identify(call.content.envelope, &handler.spec) {
             Ok(identified) => identified,
             Err(problem) => {
                 let target = Err((Some(handler), problem));
@@ -516,7 +516,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             }
             Err((_, invalid)) => {
                 let from = handler.map_or(IdFrom::MessageId, |handler| handler.spec.id);
-                let id = route.id_of(content, from).ok();
+                let id = route.id_of(content.envelope, from).ok();
                 let id = id.as_ref().map(MessageId::as_str);
                 dead_letter_invalid(conn, &message, id, invalid, &route.owners).await
             }

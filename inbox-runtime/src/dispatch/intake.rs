@@ -47,11 +47,44 @@ impl<Db: InboxDatabase> Intake<Db> {
     pub(crate) fn accept(&self, mut received: Received, receipt: Receipt) {
         if let Some(task) = &self.to_transform {
             received.needs_transform = true;
-            drop(task.send((received, receipt)));
+            if has_order(&receipt) {
+                drop(task.send((received, receipt)));
+            } else {
+                tokio::spawn(transform_alone(
+                    Arc::clone(&self.dispatcher),
+                    Arc::clone(&self.route),
+                    received,
+                    receipt,
+                ));
+            }
         } else {
             let formatted = self.route.format.apply_places(&mut received);
             enqueue(&self.dispatcher, &self.route, received, receipt, formatted);
         }
+    }
+}
+
+/// Returns `true` for a broker's delivery, and for a replayed one that no consumer has had yet.
+fn has_order(receipt: &Receipt) -> bool {
+    let row = receipt.row.as_ref();
+    receipt.peer == Peer::Broker
+        && row.is_none_or(|row| row.consumer.is_none() && !row.is_unidentified)
+}
+
+/// Transforms a request or a due row, which need not wait for a slow transform of another.
+async fn transform_alone<Db: InboxDatabase>(
+    dispatcher: Arc<Dispatcher<Db>>,
+    route: Arc<Route<Db>>,
+    mut received: Received,
+    receipt: Receipt,
+) {
+    let cx = &*dispatcher.cx;
+    match cx
+        .unless_stopped(route.format.apply(cx, &mut received))
+        .await
+    {
+        Some(formatted) => enqueue(&dispatcher, &route, received, receipt, formatted),
+        None => nack_unrouted(&route, vec![receipt]).await,
     }
 }
 
@@ -137,9 +170,6 @@ fn hold_limit<Db: InboxDatabase>(route: &Route<Db>, receipt: &Receipt) -> Option
     let mut stored = route.handlers().filter(|handler| handler.spec.is_stored());
     let is_ordered =
         stored.any(|handler| handler.spec.order_by.is_some() || route.capabilities.orders_by_key);
-    let holds = is_ordered
-        && receipt.peer == Peer::Broker
-        && receipt.row.is_none()
-        && !receipt.is_revoked();
+    let holds = is_ordered && receipt.row.is_none() && !receipt.is_revoked();
     route.format.max_hold.filter(|_| holds)
 }

@@ -90,7 +90,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let stored_time = row.and_then(|row| row.created_at);
         let identified = match (&subscriber, row.and_then(|row| row.id.clone())) {
             (Ok(_), Some(id)) => Ok((id, stored_time)),
-            (Ok(subscriber), None) => route.identify(received.content(), &subscriber.handler.spec),
+            (Ok(subscriber), None) => route.identify(received.envelope(), &subscriber.handler.spec),
             (Err(why), _) => Err(why.clone().into()),
         };
         let (id, created_at) = match identified {
@@ -174,7 +174,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let subscriber = self.subscriber.as_ref();
         let from = subscriber.map_or(IdFrom::MessageId, |it| it.handler.spec.id);
         let of_row = self.row().and_then(|row| row.id.clone());
-        of_row.or_else(|| self.route.id_of(self.received.content(), from).ok())
+        of_row.or_else(|| self.route.id_of(self.received.envelope(), from).ok())
     }
 
     /// Returns `true` if the job's source waits for a write that needs no handler: storing or dead-lettering it.
@@ -395,11 +395,20 @@ impl<Db: InboxDatabase> Job<Db> {
         };
         if is_permanent_failure {
             if self.is_guarded() && breaker.on_failure(Instant::now()) {
+                let (cause, remedy) = match self.awaits_transform() {
+                    true => (
+                        "the source's transform keeps failing",
+                        "Check the services that it calls",
+                    ),
+                    false => (
+                        "every recent message failed permanently",
+                        "Fix or roll back the last deploy",
+                    ),
+                };
                 tracing::error!(
                     consumer,
                     source,
-                    "the circuit breaker is open, because every recent message failed permanently; the rest wait \
-                     until one succeeds. Fix or roll back the last deploy"
+                    "the circuit breaker is open, because {cause}; messages wait until one succeeds. {remedy}"
                 );
             }
         } else if self.is_probe {

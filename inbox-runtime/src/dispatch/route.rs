@@ -123,29 +123,15 @@ impl<Db: InboxDatabase> Route<Db> {
     /// Returns the id and the creation time under which a handler claims a message.
     pub(crate) fn identify(
         &self,
-        content: Content<'_>,
+        envelope: &Envelope,
         spec: &HandlerSpec,
     ) -> Result<(MessageId, Option<SystemTime>), Invalid> {
-        let id = self.id_of(content, spec.id).map_err(Invalid::NoId)?;
-        let created_at = spec
-            .created_at
-            .map(|from| content.envelope.created_at(from, &id));
+        let id = self.id_of(envelope, spec.id).map_err(Invalid::NoId)?;
+        let created_at = spec.created_at.map(|from| envelope.created_at(from, &id));
         Ok((id, created_at.transpose().map_err(Invalid::NoCreatedAt)?))
     }
 
-    pub(crate) fn id_of(&self, content: Content<'_>, from: IdFrom) -> Result<MessageId, IdProblem> {
-        let Content {
-            original, envelope, ..
-        } = content;
-        let is_from_transform = self.format.has_transform()
-            && self.format.id.is_none()
-            && envelope.id.is_some()
-            && envelope.id != original.id;
-        let places: &[Place] = if is_from_transform {
-            &[Place::IdProperty]
-        } else {
-            &self.id_places
-        };
-        envelope.identify(from, places, self.id_scope.as_deref())
+    pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {
+        envelope.identify(from, &self.id_places, self.id_scope.as_deref())
     }
 }

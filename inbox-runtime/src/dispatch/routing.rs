@@ -52,7 +52,7 @@ pub(super) fn is_in_flight<Db: InboxDatabase>(
     envelope: &Envelope,
 ) -> bool {
     route.handlers().any(|handler| {
-        let id = route.id_of(envelope.into(), handler.spec.id);
+        let id = route.id_of(envelope, handler.spec.id);
         id.is_ok_and(|id| {
             dispatcher
                 .in_flight

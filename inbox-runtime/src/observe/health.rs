@@ -31,7 +31,8 @@ pub struct Health {
     pub database: Condition,
     /// The name of each source, and whether it is reachable.
     pub sources: Vec<(String, Condition)>,
-    /// The sources whose [circuit breaker](crate::CircuitBreaker) is open because their messages match no handler.
+    /// The sources whose [circuit breaker](crate::CircuitBreaker) is open because their messages match no handler,
+    /// or because their transform keeps failing.
     pub sources_with_open_breaker: Vec<String>,
     /// The consumers with a handler whose [circuit breaker](crate::CircuitBreaker) is open.
     pub consumers_with_open_breaker: Vec<String>,
@@ -108,7 +109,7 @@ impl Health {
             (
                 "source",
                 &self.sources_with_open_breaker,
-                "has an open circuit breaker: its messages match no handler",
+                "has an open circuit breaker: its messages match no handler, or its transform keeps failing",
             ),
             (
                 "consumer",

@@ -64,8 +64,14 @@ impl TransformError {
         let Self::NotNow { why, delay } = self else {
             return None;
         };
+        // An outage affects every message, so only the alert is logged as an error.
+        tracing::warn!(
+            source,
+            error = why,
+            "the transform failed; the message will be retried"
+        );
         cx.monitor
-            .report_fault(&format!("{TRANSFORM_ALERT} `{source}`"), why);
+            .set_fault(format!("{TRANSFORM_ALERT} `{source}`: {why}"));
         let grown = backoff::grown(waited.unwrap_or_default());
         Some(delay.unwrap_or(grown.clamp(MIN_DELAY, MAX_DELAY)))
     }

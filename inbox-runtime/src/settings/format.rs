@@ -101,9 +101,9 @@ impl Format {
 
     /// Rewrites each message before it is identified, outside any transaction. A format can have one transform.
     ///
-    /// Handlers and this format's places see the result. If the transform changes [`Envelope::id`], that is the message
-    /// id, unless you also call [`id`](Self::id). The inbox stores only the original, and transforms it again whenever
-    /// it reads it from the database. **The transform must give a message the same id every time.**
+    /// Handlers and this format's places see the result. You must also call [`id`](Self::id), with
+    /// [`Place::IdProperty`] if the transform sets [`Envelope::id`]. The inbox stores only the original, and transforms
+    /// it again whenever it reads it from the database. **The transform must give a message the same id every time.**
     ///
     /// A [rejection](HandlerError::reject) or a panic dead-letters the message. After any other error, the message
     /// [waits](crate::guide::formats#when-a-transform-fails) without spending an attempt.
@@ -111,8 +111,8 @@ impl Format {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{Format, HandlerError};
-    /// let format = Format::new().transform(|envelope| async move {
+    /// # use inbox_runtime::{Format, HandlerError, Place};
+    /// let format = Format::new().id([Place::header("id")]).transform(|envelope| async move {
     ///     let inner = envelope.text_at("/json").ok_or_else(|| HandlerError::reject("`json` is missing"))?;
     ///     Ok(envelope.with_body(inner))
     /// });

@@ -40,6 +40,13 @@ pub(super) fn problems<Db: InboxDatabase>(
         problems.extend(applies.then(|| problem.to_owned()));
     }
     let id = format.id_places(source);
+    // Whether a transform has set the id cannot be told from its result, and a wrong guess would double effects.
+    if format.has_transform() && format.id.is_none() && !has_client {
+        problems.push(format!(
+   "a format with a transform must say where the id is; add `.id([Place::IdProperty])` if the transform sets \
+             it, or pass the source's own places to `.id(..)`: {id:?}"
+ ));
+    }
     for (method, places) in [
         ("id", Some(&id)),
         ("message_type", format.message_type.as_ref()),

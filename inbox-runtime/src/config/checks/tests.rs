@@ -108,7 +108,16 @@ async fn each_mistake_is_one_problem() {
             "replaces",
         ),
         (
-            formatted(Format::new().transform(unchanged).transform(unchanged)),
+            formatted(Format::new().transform(unchanged)),
+            "must say where the id is",
+        ),
+        (
+            formatted(
+                Format::new()
+                    .id([Place::IdProperty])
+                    .transform(unchanged)
+                    .transform(unchanged),
+            ),
             "several transforms",
         ),
         (

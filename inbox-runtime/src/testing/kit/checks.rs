@@ -243,7 +243,8 @@ where
         let route = process.route(self.inbox.source.as_deref(), &message).await;
         assert!(
             process.outcome(route, &message).await != Outcome::Processed,
-            "the id of the message {:?} was processed before\nhelp: derive the id from the closure's argument",
+            "the id of the message {:?} was processed before\nhelp: derive the id from the closure's argument, and put \
+             it where the handler's `id` option or the source's format reads it",
             message.id.as_deref().unwrap_or_default()
         );
         process.tripwire.take_points();

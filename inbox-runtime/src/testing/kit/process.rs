@@ -249,7 +249,7 @@ impl<Db: InboxDatabase> Process<Db> {
         let type_name = received.envelope().type_name();
         for subscriber in route.subscribers_of(type_name.as_deref()) {
             let handler = &subscriber.handler;
-            let (id, created_at) = match route.identify(received.content(), &handler.spec) {
+            let (id, created_at) = match route.identify(received.envelope(), &handler.spec) {
                 Ok(identified) => identified,
                 Err(invalid) => {
                     let reason = match invalid {

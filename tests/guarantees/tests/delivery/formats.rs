@@ -45,6 +45,7 @@ impl Vault {
         let vault = self.clone();
         Format::new()
             .transform(move |envelope| vault.clone().open(envelope))
+            .id([Place::IdProperty])
             .message_type([Place::payload("/type")])
             .key([Place::payload("/account")])
     }
@@ -265,6 +266,46 @@ async fn neither_the_source_nor_the_shutdown_waits_forever_for_a_transform() {
     sandbox.assert_stored_once("hangs").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
+    let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
+    let format = vault.format().timeout(Duration::from_millis(20));
+    let (broker, first) = receiving(&sandbox, format, &["hangs", "later"]);
+    let running = Running::start(first.register(inline::handler()).build().await.unwrap());
+    all_acked(&broker).await;
+    running.stop().await;
+
+    vault.fix();
+    let format = Format::new()
+        .id([Place::IdProperty])
+        .message_type([Place::payload("/type")])
+        .timeout(Duration::MAX);
+    let format = format.transform(move |envelope| {
+        let hangs = envelope.payload == sealed("hangs").payload;
+        if hangs {
+            Vault::default()
+        } else {
+            vault.clone()
+        }
+        .open(envelope)
+    });
+    let inbox = receiving(&sandbox, format, &[])
+        .1
+        .register(inline::handler())
+        .build()
+        .await
+        .unwrap();
+    inbox
+        .admin()
+        .messages()
+        .retry_now(&Filter::new(), "ada", |_| {})
+        .await
+        .unwrap();
+    let running = Running::start(inbox);
+    ledger_of(&sandbox, 1).await;
+    running.stop().await;
+}
+
 #[tokio::test]
 async fn process_applies_the_format_and_its_id_rule_is_recorded() {
     let (sandbox, format) = (Sqlite::fresh(6).await, Vault::default().format());
@@ -272,6 +313,7 @@ async fn process_applies_the_format_and_its_id_rule_is_recorded() {
         builder(&sandbox)
             .register(inline::handler())
             .format("orders", format)
+            .id_scope("orders", "eu")
     };
     let inbox = with(format.clone()).build().await.unwrap();
     for (id, expected) in [
@@ -282,7 +324,7 @@ async fn process_applies_the_format_and_its_id_rule_is_recorded() {
     ] {
         assert_eq!(inbox.process(sealed(id)).await, Ok(expected));
     }
-    sandbox.assert_stored_exactly(["m-1".to_owned()]).await;
+    sandbox.assert_stored_exactly(["eu/m-1".to_owned()]).await;
     for changed in [Format::new(), format.id([Place::payload("/account")])] {
         let error = with(changed).build().await.unwrap_err().to_string();
         assert!(

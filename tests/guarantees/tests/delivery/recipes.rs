@@ -55,7 +55,8 @@ fn debezium_outbox() -> Format {
 }
 
 fn confluent_protobuf() -> Format {
-    Format::new().transform(|envelope| async move {
+    let format = Format::new().id([Place::header("id")]);
+    format.transform(|envelope| async move {
         let [0, _, _, _, _, ..] = envelope.payload[..] else {
             return Err(HandlerError::reject("expected Confluent's framing"));
         };
@@ -270,7 +271,9 @@ async fn protobuf_in_confluents_framing_takes_effect_once() {
     // The first message of the schema, and the first nested message of the second.
     let sent = [("1", &[0][..]), ("2", &[4, 2, 0])].map(|(id, indexes)| {
         let payload = [&[0, 0, 0, 1, 7], indexes, b"\x0a\x05acc-1\x10\x64"].concat();
-        Envelope::new(payload).id(id).message_type("proto")
+        Envelope::new(payload)
+            .header("id", id)
+            .message_type("proto")
     });
     assert_eq!(balance_after(confluent_protobuf(), &sent).await, 200);
 }
