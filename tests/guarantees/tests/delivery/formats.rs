@@ -127,7 +127,7 @@ async fn ordered(
 
 on_each_database! {
     #[inbox_handler(consumer = "billing", mode = "stored")]
-    async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    pub(super) async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -268,10 +268,16 @@ async fn neither_the_source_nor_the_shutdown_waits_forever_for_a_transform() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
-    let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
+    let (sandbox, vault) = (sqlx::Postgres::fresh(10).await, Vault::default());
     let format = vault.format().timeout(Duration::from_millis(20));
     let (broker, first) = receiving(&sandbox, format, &["hangs", "later"]);
-    let running = Running::start(first.register(inline::handler()).build().await.unwrap());
+    let running = Running::start(
+        first
+            .register(postgres::stored::handler())
+            .build()
+            .await
+            .unwrap(),
+    );
     all_acked(&broker).await;
     running.stop().await;
 
@@ -291,7 +297,7 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
     });
     let inbox = receiving(&sandbox, format, &[])
         .1
-        .register(inline::handler())
+        .register(postgres::stored::handler())
         .build()
         .await
         .unwrap();
