@@ -8,7 +8,7 @@ use inbox_core::{Envelope, Incoming, MessageId};
 
 use super::connection::Connection;
 use super::context::Context;
-use super::failure::{Abort, Failure};
+use super::failure::{Abort, Blocked, Failure};
 use super::group::Group;
 use super::handler::{Registered, handler_of_row};
 use super::message::{History, Message};
@@ -57,6 +57,10 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     Ok(match handle(conn, &mut group, session, suspended).await {
         Ok(session) => fence(conn, handler, session, key).await,
         Err(Abort::Failed(failure)) => Err(failure.text),
+        Err(Abort::Blocked(Blocked::Undecodable(text), session)) => {
+            conn.roll_back(*session).await;
+            Err(text)
+        }
         Err(_) => Err(FailureText::new("the handler was interrupted")),
     })
 }

@@ -38,6 +38,7 @@ pub(super) enum Blocked {
     Late,
     /// It has used up its attempts.
     Exhausted,
+    Undecodable(FailureText),
 }
 
 #[derive(Debug)]

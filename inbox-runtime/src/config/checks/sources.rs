@@ -48,7 +48,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
     let windows = config.redelivery_windows.iter();
     let windows = windows.map(|(name, _)| ("redelivery_window", name));
     for (method, name) in scoped.chain(shared).chain(windows) {
-        if !config.all_sources().any(|(source, _)| source == name) {
+        if !config.has_source(name) {
             problems.push(format!(
                 "{method} names the source `{name}`, which does not exist"
             ));

@@ -193,6 +193,17 @@ pub(crate) async fn dead_letter_late<Db: InboxDatabase>(
     late(conn, handler, member, session).await
 }
 
+pub(super) async fn undecodable<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    handler: &Registered<Db>,
+    member: &Member<'_>,
+    session: Session<Db>,
+    text: &FailureText,
+) -> Outcome {
+    let letter = letter(member, DeadLetterReason::Undecodable, text);
+    store_under_claim(conn, session, &member.message, member.key(handler), letter).await
+}
+
 /// Dead-letters a message whose claim found no attempts left, because of crashes during or just after its attempts.
 pub(super) async fn exhausted<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
@@ -200,7 +211,6 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
     member: &mut Member<'_>,
     session: Session<Db>,
 ) -> Outcome {
-    conn.roll_back(session).await;
     let failures = member.counted().attempts;
     let text = match member.earlier().all().saturating_sub(failures) {
         0 => FailureText::new("the message had already used up its attempts"),
@@ -209,14 +219,13 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
              killed), and {failures} failed"
         )),
     };
-    failed(
-        conn,
-        handler,
-        member,
-        DeadLetterReason::AttemptsExhausted,
-        &text,
-    )
-    .await
+    let reason = DeadLetterReason::AttemptsExhausted;
+    if handler.hooks.dead_letter.is_some() {
+        conn.roll_back(session).await;
+        return failed(conn, handler, member, reason, &text).await;
+    }
+    let letter = letter(member, reason, &text);
+    store_under_claim(conn, session, &member.message, member.key(handler), letter).await
 }
 
 /// Finishes a message whose id has an open dead letter. A copy changes nothing, and another payload gets its own entry.

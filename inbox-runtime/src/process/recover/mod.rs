@@ -44,6 +44,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
         Abort::Blocked(why, session) if message.is_request => {
             conn.roll_back(*session).await;
             Err(message.refuse(match why {
+                Blocked::Undecodable(text) => Reply::Invalid(text.as_str().to_owned()),
                 Blocked::Late => {
                     Reply::Invalid("the request is too old to be checked for duplicates".to_owned())
                 }
@@ -52,7 +53,9 @@ pub(super) async fn recover<Db: InboxDatabase>(
                 Blocked::DeadLetter | Blocked::Exhausted => Reply::Failed,
             }))
         }
-        Abort::Blocked(Blocked::Exhausted, session) if message.is_probe => {
+        Abort::Blocked(Blocked::Undecodable(_) | Blocked::Exhausted, session)
+            if message.is_probe =>
+        {
             conn.roll_back(*session).await;
             Err(Retry::ProbeFailed { retry_after: None })
         }
@@ -73,6 +76,9 @@ pub(super) async fn recover<Db: InboxDatabase>(
         }
         Abort::Blocked(Blocked::Parked, session) => {
             park::parked_already(conn, handler, member, *session).await
+        }
+        Abort::Blocked(Blocked::Undecodable(text), session) => {
+            dead_letter::undecodable(conn, handler, member, *session, &text).await
         }
     }
 }

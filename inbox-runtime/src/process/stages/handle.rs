@@ -16,7 +16,7 @@ use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
 use crate::process::context::Context;
 use crate::process::error_type;
-use crate::process::failure::{Abort, Failure, FailureKind};
+use crate::process::failure::{Abort, Blocked, Failure, FailureKind};
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
 use crate::process::outcome::Retry;
@@ -50,6 +50,17 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     };
     match handled {
         Ok(()) if !group.has_no_claim() => return Ok(session),
+        // Without middleware, the transaction holds nothing but the claim, and can write the dead letter.
+        Err(Unhandled::Failed(Failure {
+            kind: FailureKind::Undecodable,
+            text,
+            ..
+        })) if group.is_single() && group.handler.hooks.middleware.is_empty() => {
+            return Err(Abort::Blocked(
+                Blocked::Undecodable(text),
+                Box::new(session),
+            ));
+        }
         // It may be in the middle of a statement.
         Err(Unhandled::TimedOut | Unhandled::Aborted) => session.close().await,
         // Roll back before closing, so that the locks are released before the retry.
