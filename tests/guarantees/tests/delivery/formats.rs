@@ -127,7 +127,7 @@ async fn ordered(
 
 on_each_database! {
     #[inbox_handler(consumer = "billing", mode = "stored")]
-    pub(super) async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -266,18 +266,21 @@ async fn neither_the_source_nor_the_shutdown_waits_forever_for_a_transform() {
     sandbox.assert_stored_once("hangs").await;
 }
 
+/// This needs PostgreSQL, because with SQLite's one worker, a process starts with a single lease.
+#[cfg(feature = "servers")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
-    let (sandbox, vault) = (sqlx::Postgres::fresh(10).await, Vault::default());
+    use sqlx::Postgres;
+
+    #[inbox_handler(consumer = "billing")]
+    async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+        Postgres::bill(tx, &order, id.as_str()).await
+    }
+
+    let (sandbox, vault) = (Postgres::fresh(10).await, Vault::default());
     let format = vault.format().timeout(Duration::from_millis(20));
     let (broker, first) = receiving(&sandbox, format, &["hangs", "later"]);
-    let running = Running::start(
-        first
-            .register(postgres::stored::handler())
-            .build()
-            .await
-            .unwrap(),
-    );
+    let running = Running::start(first.register(charge::handler()).build().await.unwrap());
     all_acked(&broker).await;
     running.stop().await;
 
@@ -297,7 +300,7 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
     });
     let inbox = receiving(&sandbox, format, &[])
         .1
-        .register(postgres::stored::handler())
+        .register(charge::handler())
         .build()
         .await
         .unwrap();
