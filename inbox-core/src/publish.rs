@@ -80,8 +80,8 @@ impl<Db: Database> Tx<Db> {
 
 /// An extension trait that lets any sqlx transaction publish through the outbox, like [`Tx::publish`] in a handler.
 ///
-/// The process does not need to run an inbox. If the transaction is [borrowed from a handler](Tx::as_sqlx), its messages
-/// are treated like the handler's own. See [`Publishing`] for options, errors and cancel safety.
+/// The process does not need to run an inbox. If the transaction is [borrowed from a handler](Tx::as_sqlx), its
+/// messages are treated like the handler's own. See [`Publishing`] for options, errors and cancel safety.
 ///
 /// # Examples
 ///

@@ -52,8 +52,7 @@ impl Headers {
 
     /// Replaces all values of `name`.
     pub fn set(&mut self, name: &str, value: impl Into<Bytes>) {
-        self.0
-            .retain(|(other, _)| !other.eq_ignore_ascii_case(name));
+        self.remove(name);
         self.push(name, value);
     }
 
