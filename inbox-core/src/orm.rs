@@ -1,6 +1,5 @@
 //! Runs SeaORM's statements through the executor of [`Tx`], so that the inbox observes them like any others.
 
-use std::error::Error;
 use std::fmt::{Debug, Display};
 use std::sync::Arc;
 
@@ -8,8 +7,8 @@ use async_trait::async_trait;
 use futures_core::future::BoxFuture;
 use sea_orm::sea_query::Values;
 use sea_orm::{
-    AccessMode, ConnAcquireErr, ConnectionTrait, DbBackend, DbErr, ExecResult, IsolationLevel,
-    QueryResult, RuntimeErr, Statement, TransactionError, TransactionOptions, TransactionSession,
+    AccessMode, ConnectionTrait, DbBackend, DbErr, ExecResult, IsolationLevel, QueryResult,
+    RuntimeErr, Statement, TransactionError, TransactionOptions, TransactionSession,
     TransactionTrait,
 };
 use sea_query_sqlx::SqlxValues;
@@ -247,15 +246,4 @@ fn exec_error(error: sqlx::Error) -> DbErr {
 
 fn query_error(error: sqlx::Error) -> DbErr {
     DbErr::Query(RuntimeErr::SqlxError(error.into()))
-}
-
-/// Returns the sqlx error behind the source of a [`DbErr`], where SeaORM's source chain ends.
-pub(crate) fn sqlx_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e sqlx::Error> {
-    if let Some(RuntimeErr::SqlxError(error)) = error.downcast_ref() {
-        return Some(error);
-    }
-    Some(match error.downcast_ref()? {
-        ConnAcquireErr::Timeout => &sqlx::Error::PoolTimedOut,
-        ConnAcquireErr::ConnectionClosed => &sqlx::Error::PoolClosed,
-    })
 }

@@ -92,7 +92,7 @@ struct SourceSettings {
     deny_unknown_fields,
     expecting = "a table with the settings of a consumer"
 )]
-pub(super) struct ConsumerSettings {
+struct ConsumerSettings {
     concurrency: Option<usize>,
     timeout: Option<Time>,
     max_attempts: Option<u32>,
@@ -143,7 +143,9 @@ impl InboxSettings {
             if let Some(workers) = consumer.concurrency {
                 config.consumer_concurrency.insert(name.clone(), workers);
             }
-            config.consumer_settings.push((name, consumer));
+            config
+                .consumer_settings
+                .push((name, Box::new(move |spec| consumer.apply(spec))));
         }
     }
 }
@@ -160,10 +162,10 @@ impl ConsumerSettings {
 impl<Db: InboxDatabase> Config<Db> {
     /// Overrides the options of the handlers. Call this when all of them are registered.
     pub(super) fn with_consumer_settings(mut self) -> Self {
-        for (consumer, settings) in &self.consumer_settings {
+        for (consumer, apply) in &self.consumer_settings {
             for handler in &mut self.handlers {
                 if handler.spec.consumer == consumer {
-                    settings.apply(&mut handler.spec);
+                    apply(&mut handler.spec);
                 }
             }
         }

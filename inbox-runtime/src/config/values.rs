@@ -11,7 +11,6 @@ use inbox_core::{
 };
 use sqlx::Pool;
 
-use super::loaded::ConsumerSettings;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
 use crate::process::{Classifiers, SharingLimits};
@@ -20,6 +19,9 @@ use crate::settings::{Durability, Format, Settings};
 const DEFAULT_MESSAGES_PER_TRANSACTION: usize = 16;
 
 const MAX_DEFAULT_PREFETCH: usize = 4096;
+
+/// Applies loaded settings to the options of a handler.
+type SpecOverride = Box<dyn Fn(&mut HandlerSpec) + Send + Sync>;
 
 pub(super) struct Config<Db: InboxDatabase> {
     pub(super) settings: Settings,
@@ -46,7 +48,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) namespace: Option<String>,
     pub(super) concurrency: Option<usize>,
     pub(super) consumer_concurrency: BTreeMap<String, usize>,
-    pub(super) consumer_settings: Vec<(String, ConsumerSettings)>,
+    pub(super) consumer_settings: Vec<(String, SpecOverride)>,
     pub(super) prefetch: Option<usize>,
     pub(super) messages_per_transaction: Option<usize>,
     pub(super) skip_slow_start: bool,

@@ -7,12 +7,13 @@ use std::time::{Duration, SystemTime};
 use inbox_core::{MessageId, PayloadHash};
 
 use super::content::Content;
+use super::dead_letter::failure_text::storable;
 use super::dialect::{Dialect, time_literal};
 use super::driver::{Driver, Query, Row};
 use super::session::Sessions;
 use super::tables::TableNames;
 use super::time::moment;
-use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason, FailureText};
+use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
 
 /// The columns that identify a message in each table.
 pub(super) const KEY_COLUMNS: &str = "message_id, consumer_name";
@@ -291,15 +292,6 @@ impl<'a> Claim<'a> {
     #[must_use]
     pub const fn key(&self) -> ClaimKey<'a> {
         self.key
-    }
-}
-
-/// Escapes and truncates descriptive text so that every database can store it. Never use it on the id of a claim.
-pub(super) fn storable(text: Cow<'_, str>) -> Cow<'_, str> {
-    if FailureText::takes(&text) {
-        text
-    } else {
-        Cow::Owned(FailureText::new(text).as_str().to_owned())
     }
 }
 

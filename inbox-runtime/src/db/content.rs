@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use inbox_core::{Envelope, InvalidDocument};
 
-use super::claim::storable;
+use super::dead_letter::failure_text::storable;
 
 /// The start of the stored document of a message that no handler may get without its source's transform.
 const NEEDS_TRANSFORM: &str = r#"{"transform":true,"#;

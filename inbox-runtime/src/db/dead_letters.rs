@@ -1,7 +1,8 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
 use super::attempts;
-use super::claim::{BY_KEY, ClaimKey, storable};
+use super::claim::{BY_KEY, ClaimKey};
+use super::dead_letter::failure_text::storable;
 use super::dialect::{Dialect, count_up_to};
 use super::driver::{Query, Row};
 use super::filter::{DeadLetterState, Filter};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::SystemTime;
 
-use super::claim::storable;
+use super::dead_letter::failure_text::storable;
 use super::dialect::list;
 use super::driver::{Driver, Query};
 use super::time::microseconds;

@@ -7,6 +7,11 @@
 
 #[cfg(feature = "mysql")]
 pub mod mysql;
+#[cfg(all(
+    feature = "sea-orm",
+    any(feature = "postgres", feature = "sqlite", feature = "mysql")
+))]
+mod orm;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 #[cfg(feature = "sqlite")]
@@ -62,7 +67,7 @@ pub(super) fn sqlx_error<'e>(
         feature = "sea-orm",
         any(feature = "postgres", feature = "sqlite", feature = "mysql")
     ))]
-    if let Some(error) = crate::orm::sqlx_error(error) {
+    if let Some(error) = orm::sqlx_error(error) {
         return Some(error);
     }
     error.downcast_ref()

@@ -36,7 +36,7 @@ pub(super) fn envelope(
 
     let is_event = envelope.is_structured_cloud_event();
     copy_headers(request, &mut envelope, |name| {
-        is_kept(settings, name) && !is_rival_id(settings, is_event, name)
+        settings.keeps(name) && !is_rival_id(settings, is_event, name)
     });
     if let Access::Sender(scheme) = &settings.access {
         envelope.id = settings
@@ -105,18 +105,4 @@ fn inflated(sent: &Envelope, limit: usize) -> Result<Bytes, Rejection> {
         Cow::Borrowed(_) => sent.payload.clone(),
         Cow::Owned(bytes) => bytes.into(),
     })
-}
-
-/// Keeps only known or requested headers, because envelopes are stored and any header could hold a credential.
-pub(super) fn is_kept(settings: &Settings, name: &str) -> bool {
-    match name {
-        CONTENT_ENCODING | client::CALLER | client::PATH => false,
-        "traceparent" | "tracestate" | "idempotency-key" => true,
-        _ => {
-            name.starts_with("ce-")
-                || settings
-                    .named_headers()
-                    .any(|named| named.eq_ignore_ascii_case(name))
-        }
-    }
 }

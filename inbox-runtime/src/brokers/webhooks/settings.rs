@@ -6,10 +6,9 @@ use std::time::Duration;
 use axum::http::HeaderName;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::{Peer, Place};
+use inbox_core::{CONTENT_ENCODING, Peer, Place};
 
 use super::client::{CALLER, PATH};
-use super::message::is_kept;
 use super::scheme::Scheme;
 
 /// axum's router panics if a path has more captures.
@@ -137,8 +136,22 @@ impl Settings {
         problems
     }
 
+    /// Keeps only known or requested headers, because envelopes are stored and any header could hold a credential.
+    pub(super) fn keeps(&self, name: &str) -> bool {
+        match name {
+            CONTENT_ENCODING | CALLER | PATH => false,
+            "traceparent" | "tracestate" | "idempotency-key" => true,
+            _ => {
+                name.starts_with("ce-")
+                    || self
+                        .named_headers()
+                        .any(|named| named.eq_ignore_ascii_case(name))
+            }
+        }
+    }
+
     fn has_header(&self, name: &str) -> bool {
-        is_kept(self, name) || (self.peer() == Peer::Client && [CALLER, PATH].contains(&name))
+        self.keeps(name) || (self.peer() == Peer::Client && [CALLER, PATH].contains(&name))
     }
 
     /// Returns an unsigned place that would take precedence over a signed id.

@@ -1,5 +1,6 @@
 //! Error text that every database can store.
 
+use std::borrow::Cow;
 use std::fmt;
 
 /// Error text in a form that every database can store.
@@ -40,6 +41,15 @@ impl FailureText {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+/// Escapes and truncates descriptive text so that every database can store it. Never use it on the id of a claim.
+pub(in crate::db) fn storable(text: Cow<'_, str>) -> Cow<'_, str> {
+    if FailureText::takes(&text) {
+        text
+    } else {
+        Cow::Owned(FailureText::new(text).as_str().to_owned())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The data that is stored about messages that failed permanently.
 
 mod entry;
-mod failure_text;
+pub(super) mod failure_text;
 mod letter;
 mod reason;
 
