@@ -175,8 +175,14 @@ impl Fleet {
 
     async fn shut_down(&self, mut member: Member) {
         self.counts.now().shutdowns += 1;
-        for line in member.consumer.stop().await {
-            self.record_report(&mut member.told, &line);
+        let (status, said) = member.consumer.ended().await;
+        for line in &said {
+            self.record_report(&mut member.told, line);
+        }
+        match status.signal() {
+            // A message can also crash a process that is shutting down.
+            Some(6) if self.killers => self.counts.now().aborts += 1,
+            _ => assert!(status.success(), "{status} after {said:?}"),
         }
     }
 
