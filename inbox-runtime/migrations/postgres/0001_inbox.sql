@@ -39,6 +39,7 @@ CREATE TABLE inbox_partitioned_claims (
 -- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
+-- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE inbox_dead_letters (
@@ -48,6 +49,7 @@ CREATE TABLE inbox_dead_letters (
     owners          text,
     consumer_name   text COLLATE "C",
     message_id      text COLLATE "C",
+    tenant          text COLLATE "C",
     message_type    text,
     handler         text,
     reason          text NOT NULL,

@@ -19,6 +19,7 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
+-- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE inbox_dead_letters (
@@ -28,6 +29,7 @@ CREATE TABLE inbox_dead_letters (
     owners          TEXT,
     consumer_name   TEXT,
     message_id      TEXT,
+    tenant          TEXT,
     message_type    TEXT,
     handler         TEXT,
     reason          TEXT NOT NULL,

@@ -38,9 +38,10 @@ ON DUPLICATE KEY UPDATE
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
 -- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at)
+    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $13 MICROSECOND,
-    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)))
+    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)),
+    $14)
 ON DUPLICATE KEY UPDATE
     {dead_letters}.reason = IF({reopens}, VALUES(reason), {dead_letters}.reason),
     {dead_letters}.failure = IF({reopens}, VALUES(failure), {dead_letters}.failure),

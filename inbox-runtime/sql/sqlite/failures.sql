@@ -39,10 +39,11 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
 -- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at)
+    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, strftime('%Y-%m-%dT%H:%M:%fZ', $13 / 1e6, 'unixepoch'),
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
-        strftime('%Y-%m-%dT%H:%M:%fZ', 'now')))
+        strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
+    $14)
 ON CONFLICT (entry_key) DO UPDATE SET
     reason = excluded.reason,
     failure = excluded.failure,

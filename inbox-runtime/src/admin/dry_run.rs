@@ -5,7 +5,7 @@ use std::fmt::{self, Write as _};
 use super::messages::STORED;
 use super::validate::check_filter;
 use super::{Admin, AdminError, Filter, Progress};
-use crate::db::{Ended, FailureText, InboxDatabase, RowKey, Scan};
+use crate::db::{Ended, FailureText, InboxDatabase, RowKey, Scan, id_and_tenant};
 use crate::dispatch::Route;
 use crate::process;
 use crate::process::{Connection, Context};
@@ -67,6 +67,8 @@ pub struct DryRunFailure {
     pub consumer: String,
     /// The message id.
     pub message_id: String,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
     /// The error text, as it would appear in a dead letter.
     pub failure: String,
 }
@@ -121,12 +123,14 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
 impl DryRunReport {
     fn add(&mut self, row: RowKey, result: Result<(), FailureText>) {
         self.tried += 1;
+        let (message_id, tenant) = id_and_tenant(&row.message_id);
         match result {
             Ok(()) => self.succeeded += 1,
             Err(_) if self.failures.len() == MAX_FAILURES => {}
             Err(text) => self.failures.push(DryRunFailure {
                 consumer: row.consumer,
-                message_id: row.message_id,
+                message_id,
+                tenant,
                 failure: text.as_str().to_owned(),
             }),
         }
@@ -153,7 +157,11 @@ impl fmt::Display for DryRunReport {
 /// Writes one line. Control characters are escaped, because an error may quote the message.
 impl fmt::Display for DryRunFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} (consumer `{}`): ", self.message_id, self.consumer)?;
+        write!(f, "{:?}", self.message_id)?;
+        if let Some(tenant) = &self.tenant {
+            write!(f, " of tenant {tenant:?}")?;
+        }
+        write!(f, " (consumer `{}`): ", self.consumer)?;
         self.failure.chars().try_for_each(|character| {
             if character.is_control() {
                 write!(f, "{}", character.escape_default())

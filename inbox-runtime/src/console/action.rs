@@ -115,7 +115,9 @@ impl Action {
             Self::DiscardAll(filter) => {
                 format!("permanently delete {} ({filter})", counted("dead letter"))
             }
-            Self::RetryNow { .. } => format!("retry {} now", counted("waiting message")),
+            Self::RetryNow { filter, .. } => {
+                format!("retry {} now ({filter})", counted("waiting message"))
+            }
             Self::Reassign {
                 owner,
                 consumer,

@@ -37,6 +37,22 @@ impl Table {
         }
     }
 
+    /// Removes a column if all of its cells are empty.
+    pub(super) fn without_empty(mut self, column: &str) -> Self {
+        if let Some(index) = self.columns.iter().position(|name| *name == column)
+            && self
+                .rows
+                .iter()
+                .all(|row| matches!(row[index], Cell::Empty))
+        {
+            self.columns.remove(index);
+            for row in &mut self.rows {
+                row.remove(index);
+            }
+        }
+        self
+    }
+
     /// Returns `true` if a column should be right-aligned.
     pub(super) fn is_numeric(&self, column: usize) -> bool {
         let is_numeric = |row: &Vec<Cell>| {

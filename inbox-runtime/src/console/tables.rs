@@ -206,12 +206,13 @@ pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
             ("id", Id(entry.id)),
             ("failed", Time(entry.last_failed_at)),
             ("consumer", entry.consumer.as_ref().into()),
+            ("tenant", entry.tenant.as_ref().into()),
             ("message id", entry.message_id.as_ref().into()),
             ("reason", Cell::text(&entry.reason)),
             ("failure", Cell::text(&entry.failure)),
         ]
     });
-    Table::new("Dead letters", "No dead letters.", rows)
+    Table::new("Dead letters", "No dead letters.", rows).without_empty("tenant")
 }
 
 pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -> Table {
@@ -231,6 +232,7 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
         ("reason", Cell::text(&entry.reason)),
         ("consumer", entry.consumer.as_ref().into()),
         ("source", Cell::text(&entry.source)),
+        ("tenant", entry.tenant.as_ref().into()),
         ("message id", entry.message_id.as_ref().into()),
         ("type", entry.message_type.as_ref().into()),
         ("handler", entry.handler.as_ref().into()),
@@ -242,7 +244,7 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
         ("replayed by", entry.replayed_by.as_ref().into()),
         ("size", Bytes(entry.payload_bytes)),
     ];
-    Table::new("Dead letter", "", [row])
+    Table::new("Dead letter", "", [row]).without_empty("tenant")
 }
 
 /// Returns advice on how to resolve a dead letter.
@@ -272,6 +274,9 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
         Ok(R::Late) => {
             "This message is too old to be checked for duplicates. If your data shows that it was never processed, \
              force a replay. Otherwise, discard it."
+        }
+        Ok(R::InvalidTenant) => {
+            "Correct the builder's `tenant` and replay, or have the producer resend it with a tenant and discard this."
         }
         Ok(R::InvalidCreatedAt) => {
             "Fix the handler's `created_at` option and replay the message, or resend it with a valid time and discard \
@@ -306,6 +311,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
         [
             ("id", Id(entry.id)),
             ("consumer", Cell::text(&entry.consumer)),
+            ("tenant", entry.tenant.as_ref().into()),
             ("message id", Cell::text(&entry.message_id)),
             ("ordering key", entry.ordering_key.as_ref().into()),
             ("attempts", Number(entry.attempts.into())),
@@ -313,7 +319,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
             ("failure", entry.failure.as_ref().into()),
         ]
     });
-    Table::new("Waiting messages", "No messages are waiting.", rows)
+    Table::new("Waiting messages", "No messages are waiting.", rows).without_empty("tenant")
 }
 
 pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
@@ -322,6 +328,7 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
         [
             ("head", Id(key.head)),
             ("consumer", Cell::text(&key.consumer)),
+            ("tenant", key.tenant.as_ref().into()),
             ("ordering key", Cell::text(&key.ordering_key)),
             ("message id", Cell::text(&key.message_id)),
             ("waiting", Number(key.waiting)),
@@ -329,7 +336,7 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
             ("failure", letter.map(|letter| &letter.failure).into()),
         ]
     });
-    Table::new("Blocked ordering keys", "No keys are blocked.", rows)
+    Table::new("Blocked ordering keys", "No keys are blocked.", rows).without_empty("tenant")
 }
 
 pub(super) fn stored(entries: &[StoredEntry]) -> Table {
@@ -337,11 +344,12 @@ pub(super) fn stored(entries: &[StoredEntry]) -> Table {
         [
             ("received", Time(entry.received_at)),
             ("consumer", Cell::text(&entry.consumer)),
+            ("tenant", entry.tenant.as_ref().into()),
             ("message id", Cell::text(&entry.message_id)),
             ("type", entry.message_type.as_ref().into()),
         ]
     });
-    Table::new("Processed stored messages", "No messages found.", rows)
+    Table::new("Processed stored messages", "No messages found.", rows).without_empty("tenant")
 }
 
 /// The states of unsent messages with their names, the most urgent first.

@@ -1,11 +1,14 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
+use inbox_core::MessageId;
+
 use super::attempts;
 use super::claim::{BY_KEY, ClaimKey};
 use super::dead_letter::failure_text::storable;
 use super::dialect::{Dialect, count_up_to};
 use super::driver::{Query, Row};
 use super::filter::{DeadLetterState, Filter};
+use super::tenant::without_tenant;
 use super::time::{microseconds, moment};
 use crate::db::dead_letter::{
     DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, StoredDeadLetter,
@@ -55,6 +58,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .bytes(&letter.content.original.payload)
             .text(letter.owners)
             .time(letter.created_at)
+            .id(letter.tenant)
             .execute(self.conn)
             .await
             .map_err(Db::name_sequence)?;
@@ -124,8 +128,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
-            document: row.text(16)?,
-            payload: row.bytes(17)?.into(),
+            document: row.text(17)?,
+            payload: row.bytes(18)?.into(),
         }))
     }
 
@@ -204,7 +208,9 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             let failed = Db::epoch_microseconds("last_failed_at");
             conditions += &format!(" AND {failed} <= {}", microseconds(time));
         }
-        filter.query(|matches| select(&format!("{} WHERE {conditions}{matches}", self.table)))
+        filter.query("tenant", |matches| {
+            select(&format!("{} WHERE {conditions}{matches}", self.table))
+        })
     }
 }
 
@@ -227,20 +233,28 @@ fn columns<Db: Dialect>() -> String {
     .map(Db::epoch_microseconds);
     format!(
         "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
-         replayed_by, attempts, replays, length(payload), {}",
+         replayed_by, attempts, replays, length(payload), {}, tenant",
         times.join(", ")
     )
 }
 
 fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
+    let (stored_id, tenant) = (row.optional_text(3)?, row.optional_text(16)?);
+    let reason = row.text(6)?;
+    let valid_id = stored_id
+        .as_deref()
+        .filter(|_| reason != DeadLetterReason::InvalidId.as_str())
+        .and_then(|id| MessageId::from_stored(id).ok());
     Ok(DeadLetterEntry {
         id: row.integer(0)?,
         source: row.text(1)?,
         consumer: row.optional_text(2)?,
-        message_id: row.optional_text(3)?,
+        message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
+        tenant,
+        valid_id,
         message_type: row.optional_text(4)?,
         handler: row.optional_text(5)?,
-        reason: row.text(6)?,
+        reason,
         failure: row.text(7)?,
         replayed_by: row.optional_text(8)?,
         attempts: row.integer(9)?,

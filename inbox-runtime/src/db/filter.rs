@@ -1,14 +1,17 @@
 //! The filter for every list and bulk action of `Admin`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;
 
 use super::dead_letter::failure_text::storable;
-use super::dialect::list;
-use super::driver::{Driver, Query};
+use super::dialect::{Dialect, list};
+use super::driver::Query;
 use super::time::microseconds;
 use crate::db::dead_letter::DeadLetterReason;
+
+/// A filter with more message ids scans the table, because SQLite limits the depth of an expression.
+const MAX_ID_RANGES: usize = 500;
 
 /// The conditions that select entries for an [`Admin`](crate::Admin) method. An entry must meet every condition.
 ///
@@ -26,10 +29,12 @@ use crate::db::dead_letter::DeadLetterReason;
 pub struct Filter {
     pub(super) id: Option<i64>,
     pub(super) consumer: Option<String>,
+    pub(super) tenant: Option<String>,
     pub(super) source: Option<String>,
     pub(super) reason: Option<DeadLetterReason>,
     pub(super) message_type: Option<String>,
-    pub(super) message_ids: Option<BTreeSet<String>>,
+    /// Maps each id to an upper bound of its stored forms, whatever their tenant.
+    pub(super) message_ids: Option<BTreeMap<String, String>>,
     pub(super) state: Option<DeadLetterState>,
     pub(super) since: Option<SystemTime>,
     pub(super) until: Option<SystemTime>,
@@ -95,6 +100,20 @@ impl Filter {
         self
     }
 
+    /// Selects the entries of one [tenant](crate::Tenant).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().tenant("acme").message_ids(["1001"]);
+    /// ```
+    #[must_use]
+    pub fn tenant(mut self, name: impl Into<String>) -> Self {
+        self.tenant = Some(as_stored(name));
+        self
+    }
+
     /// Selects the dead letters from one source.
     ///
     /// # Examples
@@ -137,9 +156,9 @@ impl Filter {
         self
     }
 
-    /// Selects the messages with one of these ids.
+    /// Selects the messages with one of these ids, in every tenant unless you also set [`tenant`](Self::tenant).
     ///
-    /// An empty list selects nothing. A database may reject more than 30,000 ids.
+    /// An empty list selects nothing. Up to 500 ids are looked up by index, and a database may reject more than 30,000.
     ///
     /// # Examples
     ///
@@ -149,7 +168,9 @@ impl Filter {
     /// ```
     #[must_use]
     pub fn message_ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
-        self.message_ids = Some(ids.into_iter().map(as_stored).collect());
+        // A space is the character after U+001F, which separates the tenant.
+        let with_bound = |id: String| (id.clone(), id + " ");
+        self.message_ids = Some(ids.into_iter().map(as_stored).map(with_bound).collect());
         self
     }
 
@@ -272,25 +293,40 @@ impl Filter {
     }
 
     /// Builds a query with the conditions on text columns. `sql` gets them as text, each preceded by ` AND `.
-    pub(super) fn query<Db: Driver>(&self, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
+    ///
+    /// `tenant` is the expression for a row's tenant.
+    pub(super) fn query<Db: Dialect>(
+        &self,
+        tenant: &str,
+        sql: impl FnOnce(&str) -> String,
+    ) -> Query<'_, Db> {
         let (mut conditions, mut values) = (String::new(), Vec::new());
+        let mut bind = |value| {
+            values.push(value);
+            format!("${}", values.len())
+        };
         for (column, value) in [
             ("consumer_name", self.consumer.as_deref()),
+            (tenant, self.tenant.as_deref()),
             ("source", self.source.as_deref()),
             ("reason", self.reason.map(DeadLetterReason::as_str)),
             ("message_type", self.message_type.as_deref()),
         ] {
             if let Some(value) = value {
-                values.push(value);
-                conditions += &format!(" AND {column} = ${}", values.len());
+                conditions += &format!(" AND {column} = {}", bind(value));
             }
         }
         if let Some(ids) = &self.message_ids {
-            let parameters = list(ids, |id| {
-                values.push(id);
-                format!("${}", values.len())
-            });
-            conditions += &format!(" AND message_id IN ({parameters})");
+            let parameters = list(ids.keys(), |id| bind(id));
+            conditions += &format!(" AND {} IN ({parameters})", Db::PLAIN_ID);
+            // The ranges only let the database use an index.
+            if (1..=MAX_ID_RANGES).contains(&ids.len()) {
+                let ranges = Vec::from_iter(ids.iter().map(|(id, bound)| {
+                    let (id, bound) = (bind(id), bind(bound));
+                    format!("message_id {} BETWEEN {id} AND {bound}", Db::BYTE_ORDER)
+                }));
+                conditions += &format!(" AND ({})", ranges.join(" OR "));
+            }
         }
         let query = Query::new(sql(&conditions)).uncached();
         values.into_iter().fold(query, Query::id)
@@ -302,6 +338,7 @@ impl Filter {
         let Self {
             id,
             consumer,
+            tenant,
             source,
             reason,
             message_type,
@@ -317,6 +354,7 @@ impl Filter {
         let time = |time: &Option<SystemTime>| {
             time.map(|time| u64::try_from(microseconds(time)).unwrap_or(u64::MAX))
         };
+        let message_ids = message_ids.as_ref().map(|ids| Vec::from_iter(ids.keys()));
         // In alphabetical order, so that `replay_key` does not depend on whether serde_json sorts keys.
         let all = [
             ("after", serde_json::json!(after)),
@@ -331,6 +369,7 @@ impl Filter {
             ("since", time(since).into()),
             ("source", source.as_deref().into()),
             ("state", state.map(|state| format!("{state:?}")).into()),
+            ("tenant", tenant.as_deref().into()),
             ("until", time(until).into()),
         ];
         all.into_iter().filter(|(_, value)| !value.is_null())

@@ -24,7 +24,7 @@
 //! | `filter`, `audit` | the operator's filters and the audit log |
 //! | `reports`, `statistics` | monitoring reports and table statistics |
 //! | `testing` | the test kit's queries and simulated time |
-//! | `dialect`, `driver`, `sql`, `tables`, `time` | building, sending and reading shared SQL |
+//! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time` | building, sending and reading shared SQL |
 
 // Some types are public only for `testing::storage`.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
@@ -71,6 +71,7 @@ mod statistics;
 mod steps;
 mod stored;
 mod tables;
+mod tenant;
 mod testing;
 mod time;
 mod trial;
@@ -116,6 +117,7 @@ pub(crate) use stored::{
     Owners, RowKey, Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, WaitingMessage,
 };
 pub use stored::{StoredEntry, WaitingEntry};
+pub(crate) use tenant::id_and_tenant;
 pub(crate) use testing::TestRows;
 pub(crate) use trial::trial_claim;
 pub use worker_session::{Session, SessionConfig};

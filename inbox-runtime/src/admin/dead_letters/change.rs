@@ -304,6 +304,7 @@ fn log(entry: &DeadLetterEntry, by: &str, event: &'static str) {
         dead_letter = entry.id,
         consumer = entry.consumer,
         message_id = entry.message_id,
+        tenant = entry.tenant,
         reason = entry.reason,
         by,
         "{event}"

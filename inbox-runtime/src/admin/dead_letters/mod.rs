@@ -15,6 +15,7 @@ pub(super) use change::Force;
 /// The filter conditions that select dead letters.
 const CONDITIONS: &[&str] = &[
     "consumer",
+    "tenant",
     "source",
     "reason",
     "message_type",
@@ -31,6 +32,7 @@ const CONDITIONS: &[&str] = &[
 /// | reason | meaning | remedy |
 /// |---|---|---|
 /// | `attempts_exhausted`, `rejected`, `undecodable` | The handler failed. | Fix it, then replay. |
+/// | `invalid_tenant` | The message has no valid tenant. | Fix `.tenant(..)` and replay, or resend and discard. |
 /// | `unknown_type` | No handler subscribes to the type. | Register one, then replay. |
 /// | `blocked` | Another open dead letter has the same id. | Discard the wrong one and replay the other. |
 /// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
@@ -39,8 +41,8 @@ const CONDITIONS: &[&str] = &[
 ///
 /// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.
 ///
-/// Methods that take a [`Filter`] support the conditions `consumer`, `source`, `reason`, `message_type`, `message_ids`,
-/// `state` and `as_of`.
+/// Methods that take a [`Filter`] support the conditions `consumer`, `tenant`, `source`, `reason`, `message_type`,
+/// `message_ids`, `state` and `as_of`.
 ///
 /// # Cancel safety
 ///

@@ -10,11 +10,12 @@ use crate::db::{BlockedKey, Ended, InboxDatabase, Scan, StoredEntry, WaitingEntr
 pub use replay::ReplayReport;
 
 /// The filter conditions that select waiting messages.
-const WAITING: &[&str] = &["consumer", "id"];
+const WAITING: &[&str] = &["consumer", "tenant", "message_ids", "id"];
 
 /// The filter conditions that select processed or dead stored messages.
 pub(super) const STORED: &[&str] = &[
     "consumer",
+    "tenant",
     "message_type",
     "message_ids",
     "since",
@@ -72,7 +73,7 @@ impl<Db: InboxDatabase> Admin<Db> {
 impl<Db: InboxDatabase> Messages<Db> {
     /// Lists waiting messages, sorted by consumer and due time.
     ///
-    /// The filter supports `consumer`, `id` and `limit`.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `id` and `limit`.
     ///
     /// # Errors
     ///
@@ -86,7 +87,7 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Counts the messages that [`retry_now`](Self::retry_now) would make due.
     ///
-    /// The filter supports `consumer` and `id`.
+    /// The filter supports `consumer`, `tenant`, `message_ids` and `id`.
     ///
     /// # Errors
     ///
@@ -100,8 +101,8 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Makes waiting messages due immediately, and returns how many were changed.
     ///
-    /// The filter supports `consumer` and `id`. This only ends retry delays, so a message that is scheduled with
-    /// `not_before` keeps waiting. `progress` is called after each batch.
+    /// The filter supports `consumer`, `tenant`, `message_ids` and `id`. This only ends retry delays, so a message that
+    /// is scheduled with `not_before` keeps waiting. `progress` is called after each batch.
     ///
     /// # Errors
     ///
@@ -178,7 +179,7 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Returns one page of blocked ordering keys, oldest head first.
     ///
-    /// The filter supports `consumer`, `after` and `limit`.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -187,7 +188,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         check_filter(
             filter,
             "listing blocked ordering keys",
-            &[&["consumer", "after", "limit"]],
+            &[&["consumer", "tenant", "message_ids", "after", "limit"]],
         )?;
         let keys = self
             .admin

@@ -41,7 +41,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// Queues processed stored messages again, so that their handler runs **a second time**.
     ///
     /// This deletes the messages' claims, and returns when all of them are queued. The filter supports `consumer`,
-    /// `message_type`, `message_ids`, `since`, `until` and `as_of`. `progress` is called after each batch.
+    /// `tenant`, `message_type`, `message_ids`, `since`, `until` and `as_of`. `progress` is called after each batch.
     ///
     /// Each message is queued only once per replay id, so it is safe to repeat the call. Messages that were processed
     /// after the first call began are not included.

@@ -130,6 +130,9 @@ pub(super) enum CliCommand {
             value_name = "NUMBER"
         )]
         after: usize,
+        /// On Citus, distribute the claims by tenant, next to the rows of this distributed table
+        #[arg(long, value_name = "TABLE")]
+        colocate_with: Option<String>,
     },
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
@@ -219,7 +222,7 @@ pub(super) enum Waiting {
     /// List waiting messages by consumer and due time
     List {
         #[command(flatten)]
-        filter: ConsumerFilter,
+        filter: WaitingFilter,
         #[command(flatten)]
         limit: Limit,
     },
@@ -228,7 +231,7 @@ pub(super) enum Waiting {
         #[command(flatten)]
         target: OneOrAll,
         #[command(flatten)]
-        filter: ConsumerFilter,
+        filter: WaitingFilter,
     },
     /// Hand over the messages that wait for a consumer or source that was renamed
     Reassign {
@@ -248,7 +251,7 @@ pub(super) enum Blocked {
     /// List blocked ordering keys, and the message that blocks each one (its head)
     List {
         #[command(flatten)]
-        filter: ConsumerFilter,
+        filter: WaitingFilter,
         #[command(flatten)]
         limit: Limit,
     },
@@ -320,10 +323,16 @@ pub(super) struct Limit {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ConsumerFilter {
+pub(super) struct WaitingFilter {
     /// Filter by consumer
     #[arg(long)]
     consumer: Option<String>,
+    /// Filter by tenant
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Filter by message id (can be repeated)
+    #[arg(long)]
+    message_id: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -331,6 +340,9 @@ pub(super) struct DeadLetterFilter {
     /// Filter by consumer
     #[arg(long)]
     consumer: Option<String>,
+    /// Filter by tenant
+    #[arg(long)]
+    tenant: Option<String>,
     /// Filter by source
     #[arg(long)]
     source: Option<String>,
@@ -350,6 +362,9 @@ pub(super) struct StoredFilter {
     /// Filter by consumer
     #[arg(long)]
     consumer: Option<String>,
+    /// Filter by tenant
+    #[arg(long)]
+    tenant: Option<String>,
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
@@ -364,17 +379,20 @@ pub(super) struct StoredFilter {
     until: Option<SystemTime>,
 }
 
-impl ConsumerFilter {
+impl WaitingFilter {
     pub(super) fn build(self) -> Filter {
-        self.consumer
-            .into_iter()
-            .fold(Filter::new(), Filter::consumer)
+        message_filter(self.consumer, self.tenant, None, self.message_id)
     }
 }
 
 impl DeadLetterFilter {
     pub(super) fn build(self) -> Filter {
-        let filter = message_filter(self.consumer, self.message_type, self.message_id);
+        let filter = message_filter(
+            self.consumer,
+            self.tenant,
+            self.message_type,
+            self.message_id,
+        );
         let filter = self.source.into_iter().fold(filter, Filter::source);
         self.reason.into_iter().fold(filter, Filter::reason)
     }
@@ -382,7 +400,12 @@ impl DeadLetterFilter {
 
 impl StoredFilter {
     pub(super) fn build(self) -> Filter {
-        let filter = message_filter(self.consumer, self.message_type, self.message_id);
+        let filter = message_filter(
+            self.consumer,
+            self.tenant,
+            self.message_type,
+            self.message_id,
+        );
         let filter = self.since.into_iter().fold(filter, Filter::since);
         self.until.into_iter().fold(filter, Filter::until)
     }
@@ -390,12 +413,13 @@ impl StoredFilter {
 
 fn message_filter(
     consumer: Option<String>,
+    tenant: Option<String>,
     message_type: Option<String>,
     ids: Vec<String>,
 ) -> Filter {
-    let filter = message_type
-        .into_iter()
-        .fold(ConsumerFilter { consumer }.build(), Filter::message_type);
+    let filter = consumer.into_iter().fold(Filter::new(), Filter::consumer);
+    let filter = tenant.into_iter().fold(filter, Filter::tenant);
+    let filter = message_type.into_iter().fold(filter, Filter::message_type);
     if ids.is_empty() {
         filter
     } else {

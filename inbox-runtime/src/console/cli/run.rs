@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
 
-use inbox_core::{BoxError, Envelope};
+use inbox_core::{BoxError, Envelope, Tables};
 use indicatif::{ProgressBar, ProgressStyle};
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection as _, Pool};
@@ -35,10 +35,15 @@ pub(super) async fn run<Db: InboxDatabase>(
     command: CliCommand,
     options: &Options,
 ) -> CommandResult {
-    let (mut output, tables) = (Output::new(options.json), options.tables());
+    let (mut output, mut tables) = (Output::new(options.json), options.tables());
+    if let CliCommand::Migrate { colocate_with, .. } = &command {
+        tables = colocate_with.iter().fold(tables, Tables::colocate_with);
+    }
     tables.check()?;
     let is_ok = match command {
-        CliCommand::Migrate { print: true, after } => {
+        CliCommand::Migrate {
+            print: true, after, ..
+        } => {
             let sql = String::from_iter(migration_sql::<Db>(&tables)?.into_iter().skip(after));
             output.print(sql.trim_end());
             output.value("sql", sql);
@@ -47,7 +52,8 @@ pub(super) async fn run<Db: InboxDatabase>(
         CliCommand::Migrate { .. } => {
             let pool = connect::<Db>(options).await?;
             migrate_tables(&pool, &tables).await?;
-            let version = migration_sql::<Db>(&tables)?.len();
+            // The scripts for Citus are not numbered.
+            let version = migration_sql::<Db>(&options.tables())?.len();
             output.print(&format!(
                 "The tables are up to date, at migration {version}."
             ));

@@ -40,6 +40,7 @@ impl Params {
         for (name, value) in &self.0 {
             filter = match name.as_str() {
                 "consumer" => filter.consumer(value),
+                "tenant" => filter.tenant(value),
                 "source" => filter.source(value),
                 "reason" => filter.reason(value.parse().map_err(|error: UnknownReason| {
                     PageError(StatusCode::BAD_REQUEST, error.to_string())

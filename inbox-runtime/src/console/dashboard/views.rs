@@ -20,6 +20,18 @@ const ROWS: u32 = 50;
 /// The maximum number of dead letters counted.
 const MAX_COUNT: u32 = 10_000;
 
+/// The fields of the filter forms.
+const DEAD_LETTER_FIELDS: &[&str] = &[
+    "consumer",
+    "tenant",
+    "source",
+    "reason",
+    "type",
+    "message_id",
+    "replayed",
+];
+const WAITING_FIELDS: &[&str] = &["consumer", "tenant", "message_id"];
+
 type View = Result<(String, Markup), PageError>;
 
 pub(super) async fn show<Db: InboxDatabase>(
@@ -106,6 +118,8 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
     let letters = admin.dead_letters();
     let count = letters.count(&filter.clone().limit(MAX_COUNT)).await?;
     let page = letters.list(&paged(filter, request)?).await?;
+    let list = tables::dead_letters(&page.entries);
+    let has_tenants = list.columns.contains(&"tenant");
     let here = request.params.without("done");
     let content = html! {
         div.heading {
@@ -118,8 +132,8 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
                 (button(request, "Discard all…", "discard-all", None))
             }
         }
-        (filter_form(&request.params))
-        (table(&tables::dead_letters(&page.entries), Some("id"), |_| html! {}))
+        (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
+        (table(&list, Some("id"), |_| html! {}))
         p.pages {
             @if here.get("after").is_some() { a href=(here.without("after").link()) { "Newest" } }
             @if let Some(next) = page.next { a href=(here.with("after", next).link()) { "Older" } }
@@ -133,26 +147,27 @@ fn paged(filter: Filter, request: &PageRequest<'_>) -> Result<Filter, PageError>
     Ok(after.into_iter().fold(filter.limit(ROWS), Filter::after))
 }
 
-fn filter_form(params: &Params) -> Markup {
+fn filter_form(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
     html! {
         form.filter {
-            input type="hidden" name="view" value="dead-letters";
-            @for name in ["consumer", "source", "reason", "type", "message_id"] {
-                label {
-                    (name.replace('_', " "))
-                    @if name == "reason" {
-                        select name="reason" {
+            input type="hidden" name="view" value=[params.get("view")];
+            @for &name in fields {
+                @let value = params.get(name);
+                @match name {
+                    "tenant" if !has_tenants && value.is_none() => {},
+                    "replayed" => label.check { input type="checkbox" name=(name) checked[value.is_some()]; (name) },
+                    "reason" => label {
+                        (name)
+                        select name=(name) {
                             option value="" { "any" }
                             @for reason in DeadLetterReason::ALL {
-                                option selected[params.get(name) == Some(reason.as_str())] { (reason.as_str()) }
+                                option selected[value == Some(reason.as_str())] { (reason.as_str()) }
                             }
                         }
-                    } @else {
-                        input name=(name) value=[params.get(name)];
-                    }
+                    },
+                    _ => label { (name.replace('_', " ")) input name=(name) value=[value]; },
                 }
             }
-            label.check { input type="checkbox" name="replayed" checked[params.get("replayed").is_some()]; "replayed" }
             button { "Filter" }
         }
     }
@@ -199,21 +214,17 @@ async fn dead_letter<Db: InboxDatabase>(
 }
 
 async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
-    let consumer = request.params.get("consumer");
     let (messages, filter) = (admin.messages(), request.params.filter()?);
     let waiting = messages.waiting(&filter.clone().limit(ROWS)).await?;
     let blocked = messages.blocked(&paged(filter, request)?).await?;
     let (delayed, heads) = (tables::waiting(&waiting), tables::blocked(&blocked.entries));
+    let has_tenants = delayed.columns.contains(&"tenant") || heads.columns.contains(&"tenant");
     let content = html! {
         div.heading {
             h1 { (delayed.title) }
             @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-now", None)) }
         }
-        form.filter {
-            input type="hidden" name="view" value="waiting";
-            label { "consumer" input name="consumer" value=[consumer]; }
-            button { "Filter" }
-        }
+        (filter_form(&request.params, WAITING_FIELDS, has_tenants))
         (table(&delayed, None, |row| button(request, "Retry now", "retry-now", Some(waiting[row].id))))
         @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ", by consumer and due time." } }
         h2 { (heads.title) }

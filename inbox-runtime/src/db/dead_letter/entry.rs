@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use inbox_core::{Envelope, InvalidDocument};
+use inbox_core::{Envelope, InvalidDocument, MessageId};
 
 /// A dead letter without its payload and headers.
 ///
@@ -29,6 +29,8 @@ pub struct DeadLetterEntry {
     pub consumer: Option<String>,
     /// The message id. In an invalid id, U+0000 is escaped and anything beyond 4,000 bytes is truncated.
     pub message_id: Option<String>,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
     /// The message's type.
     pub message_type: Option<String>,
     /// The name that the handler had when the message failed.
@@ -53,6 +55,8 @@ pub struct DeadLetterEntry {
     pub replays: u32,
     /// The size of the payload in bytes.
     pub payload_bytes: u64,
+    /// The id and tenant under which the message is claimed, if they are valid.
+    pub(in crate::db) valid_id: Option<MessageId>,
 }
 
 impl DeadLetterEntry {

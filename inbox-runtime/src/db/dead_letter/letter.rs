@@ -32,6 +32,8 @@ pub struct DeadLetter<'a> {
     pub handler: Option<&'a str>,
     /// The message id, or the invalid value if the reason is [`InvalidId`](DeadLetterReason::InvalidId).
     pub id: Option<&'a str>,
+    /// The message's tenant. It is known even if the message has no valid id.
+    pub tenant: Option<&'a str>,
     /// The creation time under which the message is claimed.
     pub created_at: Option<SystemTime>,
     /// The message. Its payload and headers are stored unchanged.
@@ -59,6 +61,7 @@ impl<'a> DeadLetter<'a> {
             owners: None,
             handler: None,
             id: None,
+            tenant: None,
             created_at: None,
             content: content.into(),
             reason,

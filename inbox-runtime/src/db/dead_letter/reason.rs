@@ -18,6 +18,8 @@ use std::str::FromStr;
 pub enum DeadLetterReason {
     /// The message id is missing or invalid.
     InvalidId,
+    /// The message's [tenant](crate::guide::tenants) is missing or invalid. A replay reads it again.
+    InvalidTenant,
     /// No handler is registered for the message type.
     UnknownType,
     /// The payload cannot be decoded.
@@ -49,6 +51,7 @@ impl DeadLetterReason {
     /// All reasons.
     pub const ALL: &[Self] = &[
         Self::InvalidId,
+        Self::InvalidTenant,
         Self::UnknownType,
         Self::Undecodable,
         Self::AttemptsExhausted,
@@ -67,6 +70,7 @@ impl DeadLetterReason {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::InvalidId => "invalid_id",
+            Self::InvalidTenant => "invalid_tenant",
             Self::UnknownType => "unknown_type",
             Self::Undecodable => "undecodable",
             Self::AttemptsExhausted => "attempts_exhausted",

@@ -78,6 +78,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
             ("owners", NOTE, Sometimes),
             ("consumer_name", CONSUMER, Sometimes),
             ("message_id", Id(FailureText::MAX_BYTES), Sometimes),
+            ("tenant", Id(MAX_ID_BYTES), Sometimes),
             ("message_type", NOTE, Sometimes),
             ("handler", NAME, Sometimes),
             ("reason", Text(32), Always),

@@ -2,6 +2,8 @@
 //!
 //! Like all other code, this module takes locks in the order claim, dead letter, order lock, row.
 
+use inbox_core::__private::stored_id;
+
 use super::order::Advancing;
 use super::owners::Owners;
 use super::rows::StoredRows;
@@ -10,6 +12,7 @@ use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::dead_letters::DeadLetterRows;
 use crate::db::driver::Query;
 use crate::db::filter::Filter;
+use crate::db::tenant::{id_and_tenant, without_tenant};
 
 /// An ordering key whose messages wait behind a dead letter.
 ///
@@ -30,6 +33,8 @@ pub struct BlockedKey {
     pub head: i64,
     /// The consumer.
     pub consumer: String,
+    /// The tenant that the key belongs to, if any.
+    pub tenant: Option<String>,
     /// The ordering key. A key with a NUL or more than 255 bytes is replaced by `sha256:` and its hash.
     pub ordering_key: String,
     /// The message id of the head.
@@ -55,22 +60,25 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     /// Returns one page of blocked ordering keys, and the first of the next page if there is one.
     pub(crate) async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
-        let consumer = filter.consumer.as_deref();
-        let select = Query::<Db>::new(format!(
-            "SELECT id, consumer_name, message_id, ordering_key FROM {} WHERE status = 'stopped' \
-             AND ($1 IS NULL OR consumer_name = $1) AND id > {after} ORDER BY id LIMIT {limit}",
-            self.table
-        ));
+        let select = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
+            format!(
+                "SELECT id, consumer_name, message_id, ordering_key FROM {} \
+                 WHERE status = 'stopped'{matches} AND id > {after} ORDER BY id LIMIT {limit}",
+                self.table
+            )
+        });
         let mut keys = Vec::new();
-        for row in select.id(consumer).uncached().all(self.conn).await? {
-            let (consumer, message_id, ordering_key) = (row.text(1)?, row.text(2)?, row.text(3)?);
-            let key = ClaimKey::new(&consumer, &message_id);
+        for row in select.all(self.conn).await? {
+            let (consumer, stored_id, ordering_key) = (row.text(1)?, row.text(2)?, row.text(3)?);
+            let key = ClaimKey::new(&consumer, &stored_id);
+            let (message_id, tenant) = id_and_tenant(&stored_id);
             keys.push(BlockedKey {
                 head: row.integer(0)?,
                 dead_letter: self.open_letter(key).await?,
                 waiting: self.count_waiting(&consumer, &ordering_key).await?,
                 consumer,
-                ordering_key,
+                ordering_key: without_tenant(&ordering_key, tenant.as_deref()),
+                tenant,
                 message_id,
             });
         }
@@ -79,10 +87,13 @@ impl<Db: Advancing> StoredRows<'_, Db> {
 
     /// Unblocks an ordering key by skipping its head. Returns `false` if that head no longer blocks it.
     pub(crate) async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
-        self.lock_order(&blocked.consumer).await?;
+        let id = stored_id(&blocked.message_id, blocked.tenant.as_deref());
+        let Some(row) = self.lock_row(ClaimKey::new(&blocked.consumer, &id)).await? else {
+            return Ok(false);
+        };
         let head = format!("id = {} AND status = 'stopped'", blocked.head);
         let is_skipped = self.update("status = 'dead'", &head).await? > 0;
-        self.reorder(&blocked.consumer, &[&blocked.ordering_key])
+        self.reorder(&blocked.consumer, row.ordering_key.as_deref().as_slice())
             .await?;
         Ok(is_skipped)
     }

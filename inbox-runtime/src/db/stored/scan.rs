@@ -10,6 +10,7 @@ use crate::db::content::Received;
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
 use crate::db::filter::Filter;
+use crate::db::tenant::id_and_tenant;
 use crate::db::time::{microseconds, moment};
 
 /// How many ids one statement of a scan covers, so that no plan can make it read the whole table.
@@ -83,7 +84,7 @@ impl<'a> Scan<'a> {
                 conditions += &format!(" AND {column} {operator} {}", microseconds(time));
             }
         }
-        filter.query(|matches| {
+        filter.query(Db::TENANT_OF_ID, |matches| {
             format!("SELECT {columns} FROM {table} WHERE {conditions}{matches} {rest}")
         })
     }
@@ -140,6 +141,8 @@ pub struct StoredEntry {
     pub consumer: String,
     /// The message id.
     pub message_id: String,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
     /// The message type.
     pub message_type: Option<String>,
     /// When the message was received, by the database's clock.
@@ -179,9 +182,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             &format!("ORDER BY id DESC LIMIT {limit}"),
         );
         let read = |row: &Row<Db>| {
+            let (message_id, tenant) = id_and_tenant(&row.text(2)?);
             Ok(StoredEntry {
                 consumer: row.text(1)?,
-                message_id: row.text(2)?,
+                message_id,
+                tenant,
                 message_type: row.optional_text(4)?,
                 received_at: moment(row.integer(5)?),
             })

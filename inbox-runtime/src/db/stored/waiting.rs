@@ -7,6 +7,7 @@ use crate::db::claim::KEY_COLUMNS;
 use crate::db::dialect::{Dialect, count_up_to, has_id};
 use crate::db::driver::Query;
 use crate::db::filter::Filter;
+use crate::db::tenant::{id_and_tenant, without_tenant};
 use crate::db::time::moment;
 
 /// A message that is due, or is waiting for a retry or a scheduled time.
@@ -29,6 +30,8 @@ pub struct WaitingEntry {
     pub consumer: String,
     /// The message id.
     pub message_id: String,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
     /// The ordering key, whose later messages wait for this one.
     pub ordering_key: Option<String>,
     /// The number of failed attempts.
@@ -39,17 +42,12 @@ pub struct WaitingEntry {
     pub failure: Option<String>,
 }
 
-/// Returns the SQL condition for a filter, with the consumer as `$1`.
-fn condition(filter: &Filter) -> String {
-    let id = filter
-        .id
-        .map(|id| format!(" AND id = {id}"))
-        .unwrap_or_default();
-    format!("status = 'pending' AND ($1 IS NULL OR consumer_name = $1){id}")
-}
-
-fn query<Db: Dialect>(filter: &Filter, text: String) -> Query<'_, Db> {
-    Query::new(text).id(filter.consumer.as_deref()).uncached()
+/// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.
+fn query<Db: Dialect>(filter: &Filter, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
+    filter.query(Db::TENANT_OF_ID, |matches| match filter.id {
+        Some(id) => sql(&format!("{matches} AND id = {id}")),
+        None => sql(matches),
+    })
 }
 
 /// Returns the condition that a row's delay may be ended. A message's own `not_before` time is never overridden.
@@ -63,26 +61,28 @@ fn is_delayed<Db: Dialect>() -> String {
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Lists the waiting messages by consumer and then by due time.
     pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
-        let select = query::<Db>(
-            filter,
+        let select = query::<Db>(filter, |matches| {
             format!(
                 "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure \
              FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS}) \
-             WHERE {condition} ORDER BY consumer_name, next_attempt_at, id LIMIT {limit}",
+             WHERE status = 'pending'{matches} ORDER BY consumer_name, next_attempt_at, id LIMIT {limit}",
                 due = Db::epoch_microseconds("next_attempt_at"),
                 messages = self.table,
                 attempts = Db::table_names(self.statements).attempts,
-                condition = condition(filter),
                 limit = filter.page_size(),
-            ),
-        );
+            )
+        });
         let mut entries = Vec::new();
         for row in select.all(self.conn).await? {
+            let (message_id, tenant) = id_and_tenant(&row.text(2)?);
             entries.push(WaitingEntry {
                 id: row.integer(0)?,
                 consumer: row.text(1)?,
-                message_id: row.text(2)?,
-                ordering_key: row.optional_text(3)?,
+                message_id,
+                ordering_key: row
+                    .optional_text(3)?
+                    .map(|key| without_tenant(&key, tenant.as_deref())),
+                tenant,
                 attempts: row.integer(4)?,
                 next_attempt_at: moment(row.integer(5)?),
                 failure: row.optional_text(6)?.filter(|failure| !failure.is_empty()),
@@ -93,16 +93,10 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Counts the rows that [`end_delays`](Self::end_delays) would change.
     pub(crate) async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
-        let rows = format!(
-            "{} WHERE {} AND {}",
-            self.table,
-            condition(filter),
-            is_delayed::<Db>()
-        );
-        let select = query::<Db>(
-            filter,
-            format!("SELECT {}", count_up_to(u32::MAX.into(), &rows)),
-        );
+        let select = query::<Db>(filter, |matches| {
+            let rows = format!("{} WHERE {}{matches}", self.table, is_delayed::<Db>());
+            format!("SELECT {}", count_up_to(u32::MAX.into(), &rows))
+        });
         select.one(self.conn).await?.integer(0)
     }
 
@@ -112,15 +106,13 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         filter: &Filter,
         after: i64,
     ) -> sqlx::Result<(usize, Option<i64>)> {
-        let select = query::<Db>(
-            filter,
+        let select = query::<Db>(filter, |matches| {
             format!(
-                "SELECT id FROM {} WHERE {} AND {} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
+                "SELECT id FROM {} WHERE {}{matches} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
                 self.table,
-                condition(filter),
                 is_delayed::<Db>(),
-            ),
-        );
+            )
+        });
         let rows = select.all(self.conn).await?;
         let ids: Vec<i64> = rows
             .iter()

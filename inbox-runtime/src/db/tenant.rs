@@ -1,0 +1,15 @@
+//! Separates the tenant from stored ids and ordering keys, for display.
+
+use inbox_core::__private::split_stored_id;
+
+/// Splits a valid stored id into the producer's id and the tenant.
+pub(crate) fn id_and_tenant(stored: &str) -> (String, Option<String>) {
+    let (id, tenant) = split_stored_id(stored);
+    (id.to_owned(), tenant.map(str::to_owned))
+}
+
+/// Removes `tenant` from an ordering key or an unvalidated id. Text that only resembles the stored form is unchanged.
+pub(super) fn without_tenant(stored: &str, tenant: Option<&str>) -> String {
+    let (plain, found) = split_stored_id(stored);
+    if found == tenant { plain } else { stored }.to_owned()
+}
