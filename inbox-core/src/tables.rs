@@ -101,6 +101,7 @@ impl TableKind {
 pub struct Tables {
     schema: Option<String>,
     prefix: Option<String>,
+    colocated_with: Option<String>,
     /// Indexed by [`TableKind`].
     names: [Cow<'static, str>; TableKind::ALL.len()],
 }
@@ -110,6 +111,7 @@ impl Default for Tables {
         Self {
             schema: None,
             prefix: None,
+            colocated_with: None,
             names: std::array::from_fn(|index| TableKind::ALL[index].names().0.into()),
         }
     }
@@ -170,6 +172,31 @@ impl Tables {
     pub fn processed(mut self, name: impl Into<String>) -> Self {
         self.names[TableKind::Processed as usize] = name.into().into();
         self
+    }
+
+    /// Makes the migration distribute the claims by tenant on Citus, next to the rows of your distributed `table`.
+    ///
+    /// `table` is a name as you would write it in SQL, such as `shop.orders`. Its distribution column must hold the
+    /// tenant, as text, an integer or a UUID. Only migrations read this setting: an inbox finds out at startup where
+    /// its claims are. By default, they stay on the coordinator.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let tables = Tables::default().colocate_with("orders");
+    /// assert_eq!(tables.colocated_with(), Some("orders"));
+    /// ```
+    #[must_use]
+    pub fn colocate_with(mut self, table: impl Into<String>) -> Self {
+        self.colocated_with = Some(table.into());
+        self
+    }
+
+    /// Returns the table that was passed to [`colocate_with`](Self::colocate_with).
+    #[must_use]
+    pub fn colocated_with(&self) -> Option<&str> {
+        self.colocated_with.as_deref()
     }
 
     /// Returns the schema, if one was set.

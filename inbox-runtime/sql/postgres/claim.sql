@@ -4,7 +4,7 @@
 -- they can share a round trip with BEGIN and COMMIT.
 --
 -- A placeholder that is named after a setting is the value that the pool gives it. If the pool does not set it, that is
--- NULL, which makes `set_config` reset the setting.
+-- NULL, which makes `set_config` reset the setting. {citus_guard} is empty without Citus.
 
 -- name: claim
 -- Claims one message. Inserts no row for a duplicate. It also does the work of `claimed`, which saves a statement.
@@ -73,7 +73,7 @@ SELECT $1, concat(
     set_config('role', {role}, false),
     set_config('client_encoding', 'UTF8', false),
     set_config('synchronous_commit', {synchronous_commit}, false),
-    set_config('default_transaction_read_only', 'on', false));
+    set_config('default_transaction_read_only', 'on', false){citus_guard});
 
 -- name: guard
 -- Sets the only session settings that the guarantee depends on, in case a handler or the application has changed them.
@@ -83,7 +83,7 @@ SELECT
     set_config('role', {role}, false),
     set_config('client_encoding', 'UTF8', false),
     set_config('synchronous_commit', {synchronous_commit}, false),
-    set_config('default_transaction_read_only', 'on', false);
+    set_config('default_transaction_read_only', 'on', false){citus_guard};
 
 -- name: history
 -- Finds the failed attempts and the open dead letters of the messages $1 of the consumer $2, and their parked copies if

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{MessageId, PayloadHash};
+use inbox_core::PayloadHash;
 
 use super::content::Content;
 use super::dead_letter::failure_text::storable;
@@ -191,11 +191,15 @@ impl<'a> ClaimKey<'a> {
 
     /// Returns the SQL after FROM for each table that may hold this claim, for use with [`query`](Self::query).
     fn locations<Db: Dialect>(self, tables: &TableNames) -> impl Iterator<Item = String> + use<Db> {
+        let by_key = match &tables.tenant {
+            Some(tenant) => &format!("{BY_KEY} AND tenant = {tenant}($1)"),
+            None => BY_KEY,
+        };
         let partitioned = self.created_at.filter(|_| Db::HAS_PARTITIONS).map(|time| {
             let (table, time) = (&tables.partitioned, time_literal::<Db>(time));
-            format!("{table} WHERE {BY_KEY} AND created_at = {time}")
+            format!("{table} WHERE {by_key} AND created_at = {time}")
         });
-        let unpartitioned = format!("{} WHERE {BY_KEY}", tables.processed);
+        let unpartitioned = format!("{} WHERE {by_key}", tables.processed);
         partitioned.into_iter().chain([unpartitioned])
     }
 
@@ -207,12 +211,9 @@ impl<'a> ClaimKey<'a> {
 
     /// Like [`of_dead_letter`](Self::of_dead_letter), but an invalid creation time counts as none.
     pub(crate) fn of_forced_replay(entry: &'a DeadLetterEntry) -> Option<Self> {
-        let is_usable = |id: &&str| {
-            entry.reason != DeadLetterReason::InvalidId.as_str() && MessageId::new(id).is_ok()
-        };
         Some(Self {
             consumer: entry.consumer.as_deref()?,
-            message_id: entry.message_id.as_deref().filter(is_usable)?,
+            message_id: entry.valid_id.as_ref()?.stored(),
             created_at: entry.created_at,
         })
     }
@@ -309,9 +310,11 @@ pub struct Claims<'a> {
 }
 
 impl<'a> Claims<'a> {
-    /// Returns one of the keys that have a creation time.
+    /// Returns the key with the earliest creation time, if any has one.
     pub(super) fn timed(&self) -> Option<ClaimKey<'a>> {
-        self.claims.iter().map(Claim::key).find(ClaimKey::is_timed)
+        let keys = self.claims.iter().map(Claim::key);
+        keys.filter(ClaimKey::is_timed)
+            .min_by_key(|key| key.created_at)
     }
 
     /// Marks the won claims whose messages were created before the watermark.

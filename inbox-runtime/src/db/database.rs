@@ -67,6 +67,12 @@ pub(crate) trait Storage:
         tables: &Tables,
     ) -> impl Future<Output = Result<(), MigrationError>> + Send;
 
+    /// Returns the scripts that distribute the claims, or `None` if this database cannot do that.
+    #[must_use]
+    fn colocation_sql(_tables: &Tables) -> Option<[String; 2]> {
+        None
+    }
+
     /// Checks the tables and the effective settings of a pooled session, and reports anything that would break the
     /// guarantee.
     fn inspect(

@@ -16,6 +16,15 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// The time at which the statement started, in UTC. It is never the start of the transaction.
     const CURRENT_TIME: &str;
 
+    /// An expression for the `message_id` column without its tenant.
+    const PLAIN_ID: &str;
+
+    /// An expression for the tenant in the `message_id` column, which is NULL if there is none.
+    const TENANT_OF_ID: &str;
+
+    /// The clause that makes an id column sort by its bytes.
+    const BYTE_ORDER: &str = "";
+
     /// The statements that force index scans for the rest of a transaction, regardless of statistics.
     const BY_INDEX: &[&str] = &[];
 
@@ -57,7 +66,14 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     fn epoch_microseconds(time: &str) -> String;
 
     /// Returns a SELECT of the estimated rows and bytes, including indexes, of the table `$2` in the schema `$1`.
-    fn size_of(table: &str) -> String;
+    fn size_of(statements: &Self::Statements, table: &str) -> String;
+
+    /// Returns the statements that drop whatever the migration has created besides the tables.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    fn drop_other_objects(_tables: &inbox_core::Tables) -> Vec<String> {
+        Vec::new()
+    }
 
     /// Returns the condition that the time in `column` is not after `moment`.
     #[must_use]

@@ -47,6 +47,14 @@ pub enum MigrationError {
         "the connection has no database for the inbox tables: set one in its URL, or with `.schema(..)`"
     )]
     NoDatabase,
+    /// [`Tables::colocate_with`] was set, but the database does not have Citus.
+    #[error(
+        "only Citus can distribute the claims: run `CREATE EXTENSION citus` on PostgreSQL, or remove `colocate_with`"
+    )]
+    NoCitus,
+    /// The server is a worker node of a Citus cluster.
+    #[error("the server is a Citus worker node: connect to the coordinator")]
+    NotCoordinator,
     /// A statement of a migration failed.
     #[error("migration {version} of the inbox tables failed")]
     Failed {

@@ -55,7 +55,7 @@ templates! {
 
 /// The statements of one database, and the values of the placeholders that are known at startup.
 pub(super) struct SqlFiles<'a> {
-    text: &'static str,
+    texts: Vec<&'static str>,
     values: Vec<(&'a str, &'a str)>,
 }
 
@@ -70,7 +70,17 @@ impl<'a> SqlFiles<'a> {
             ("messages", &*tables.messages),
             ("outbox", &*tables.outbox),
         ];
-        Self { text, values }
+        Self {
+            texts: vec![text],
+            values,
+        }
+    }
+
+    /// Adds statements, which replace those with the same name.
+    #[cfg(feature = "postgres")]
+    pub(super) fn extended(mut self, text: &'static str) -> Self {
+        self.texts.insert(0, text);
+        self
     }
 
     /// Sets the value of one more placeholder.
@@ -81,7 +91,7 @@ impl<'a> SqlFiles<'a> {
 
     /// Returns the statement with this name, on one line and without comments.
     pub(super) fn template(&self, name: &str) -> sqlx::Result<Template> {
-        let mut sections = self.text.split("-- name: ");
+        let mut sections = self.texts.iter().flat_map(|text| text.split("-- name: "));
         let section = sections.find_map(|section| {
             let (heading, body) = section.split_once('\n')?;
             (heading.trim_end() == name).then_some(body)
@@ -109,7 +119,7 @@ pub(super) struct Template {
 }
 
 impl Template {
-    fn parse(mut sql: &str, values: &[(&str, &str)]) -> Self {
+    pub(super) fn parse(mut sql: &str, values: &[(&str, &str)]) -> Self {
         let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
         let (mut parts, mut text) = (Vec::new(), String::new());
         while let Some((before, after)) = sql.split_once('{') {
@@ -164,7 +174,9 @@ mod tests {
     #[test]
     fn comments_are_dropped_and_values_are_not_searched_for_placeholders() {
         let files = SqlFiles {
-            text: "-- name: one_more\nSELECT 2;\n-- name: one\n-- Not {sent}.\nSELECT '{10}', f(\n    {a}, {b}\n)\nFROM {table};\n\n-- Next file.\n",
+            texts: vec![
+                "-- name: one_more\nSELECT 2;\n-- name: one\n-- Not {sent}.\nSELECT '{10}', f(\n    {a}, {b}\n)\nFROM {table};\n\n-- Next file.\n",
+            ],
             values: vec![("table", "\"{a} -- x\"")],
         };
         assert_eq!(

@@ -138,7 +138,7 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             );
             let count = format!("SELECT {}", count_up_to(MAX_COUNT, table));
             let found = one_row::<Db>(self.conn, count).await?;
-            let size = Query::<Db>::new(Db::size_of(table))
+            let size = Query::<Db>::new(Db::size_of(self.statements, table))
                 .text(tables.plain.schema_name())
                 .text(name);
             let size = size.uncached().one(self.conn).await?;

@@ -17,6 +17,8 @@ pub(crate) struct TableNames {
     pub(super) reports: String,
     pub(super) consumers: String,
     pub(super) namespace: String,
+    /// If the claims are distributed: the function that returns the value of their `tenant` column for a message id.
+    pub(super) tenant: Option<String>,
     /// The unquoted names, with the resolved schema.
     pub(super) plain: Tables,
 }
@@ -38,6 +40,7 @@ impl TableNames {
             reports: qualified(TableKind::Reports),
             consumers: qualified(TableKind::Consumers),
             namespace: qualified(TableKind::Namespace),
+            tenant: None,
             plain,
         }
     }

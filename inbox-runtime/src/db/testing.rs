@@ -54,6 +54,9 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             let table = Db::quoted_table(tables, kind);
             run::<Db>(conn, format!("DROP TABLE IF EXISTS {table}")).await?;
         }
+        for statement in Db::drop_other_objects(tables) {
+            run::<Db>(conn, statement).await?;
+        }
         Ok(())
     }
 

@@ -12,7 +12,8 @@ use crate::db::{InboxDatabase, MigrationError, migrations};
 /// interfere with your own sqlx migrations. To migrate during startup instead, use
 /// [`InboxBuilder::migrate_on_start`](crate::InboxBuilder::migrate_on_start).
 ///
-/// If the tables are up to date, or a later version has upgraded them, this only reads `_inbox_migrations`.
+/// If the tables are up to date, or a later version has upgraded them, this changes nothing. On
+/// [Citus](crate::guide::citus), it also adds the triggers that force two-phase commit.
 ///
 /// # Errors
 ///
@@ -66,6 +67,7 @@ pub async fn migrate_tables<Db: InboxDatabase>(
 /// Returns the SQL of each migration, oldest first, for use with your own migration tool.
 ///
 /// `inbox migrate --print` prints the same text. Each migration records itself, so [`migrate`] does not repeat it.
+/// On PostgreSQL, [`Tables::colocate_with`] adds the scripts for [Citus](crate::guide::citus). Send each as one query.
 ///
 /// # Errors
 ///
@@ -85,7 +87,13 @@ pub fn migration_sql<Db: InboxDatabase>(tables: &Tables) -> Result<Vec<String>, 
     tables.check()?;
     let numbered = (1..).zip(migrations::<Db>(Db::MIGRATIONS, tables));
     let text = |(number, (name, sql))| format!("-- {number:04}_{name}\n{sql}\n");
-    Ok(numbered.map(text).collect())
+    let colocation = tables
+        .colocated_with()
+        .and_then(|_| Db::colocation_sql(tables));
+    Ok(numbered
+        .map(text)
+        .chain(colocation.into_iter().flatten())
+        .collect())
 }
 
 #[inline(never)] // See `precompiled`.
@@ -96,6 +104,9 @@ pub(crate) fn migrate_boxed<'a, Db: InboxDatabase>(
     Box::pin(async move {
         // The names are interpolated into SQL, so validate them first.
         tables.check()?;
+        if tables.colocated_with().is_some() && Db::colocation_sql(tables).is_none() {
+            return Err(MigrationError::NoCitus);
+        }
         let mut conn = pool.acquire().await?;
         // A migration's lock must not return to the pool after an error or a cancellation.
         conn.close_on_drop();

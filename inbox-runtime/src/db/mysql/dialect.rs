@@ -34,6 +34,10 @@ impl Dialect for MySql {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "UTC_TIMESTAMP(6)";
+    const PLAIN_ID: &str = "IF(RIGHT(message_id, 1) = X'1F', LEFT(message_id, \
+        CHAR_LENGTH(message_id) - CHAR_LENGTH(SUBSTRING_INDEX(message_id, X'1F', -2)) - 1), message_id)";
+    const TENANT_OF_ID: &str = "IF(RIGHT(message_id, 1) = X'1F', \
+        SUBSTRING_INDEX(SUBSTRING_INDEX(message_id, X'1F', -2), X'1F', 1), NULL)";
     const UPDATES_FROM_ITSELF: bool = false;
     const HAS_RETURNING: bool = false;
 
@@ -45,7 +49,7 @@ impl Dialect for MySql {
         &statements.shared_sql
     }
 
-    fn size_of(_table: &str) -> String {
+    fn size_of(_statements: &Self::Statements, _table: &str) -> String {
         "SELECT CAST(TABLE_ROWS AS SIGNED), CAST(DATA_LENGTH + INDEX_LENGTH AS SIGNED) \
          FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2"
             .to_owned()

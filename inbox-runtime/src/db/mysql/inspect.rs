@@ -38,7 +38,7 @@ pub(super) async fn inspect(
     let settings = Settings::read(conn).await?;
     let database = resolve_database(conn, tables).await?;
     let mut findings = match &database {
-        Some(database) => check_tables::<MySql>(conn, tables, database).await?,
+        Some(database) => check_tables::<MySql>(conn, tables, database, false).await?,
         None => vec![Finding::problem(
             "the pool's connections have no database: set one in the URL, or with `.schema(..)`",
         )],

@@ -27,6 +27,9 @@ const IS_STILL_OPEN: &str = "SELECT pg_sleep(0.02) FROM pg_locks \
      WHERE locktype = 'transactionid' AND transactionid = xid($1::text::xid8) \
      AND mode = 'ExclusiveLock' AND granted AND pid IS NOT NULL";
 
+/// Waits for the end of a transaction that has made distributed claims, and returns no row.
+const AWAIT_DISTRIBUTED: &str = "SELECT WHERE pg_advisory_xact_lock($1) IS NULL";
+
 impl Claiming for Postgres {
     async fn claim(
         conn: &mut PgConnection,
@@ -62,6 +65,7 @@ impl Claiming for Postgres {
         state.set_interruptible(None);
         let mut pipeline = Pipeline::new(statements, state);
         let existing = push_existing(&mut pipeline, keys);
+        pipeline.extend(statements.distributed().map(|citus| citus.barrier(keys)));
         let commit = push_commit(&mut pipeline);
         let next = next.map(|next| push_claims(&mut pipeline, next));
         let results = pipeline.send(conn).await;
@@ -83,7 +87,10 @@ impl Claiming for Postgres {
     ) -> sqlx::Result<Option<i64>> {
         Self::begin(conn, statements, state, BEGIN_TO_READ).await?;
         if let Some(mark) = awaited {
-            let is_still_open = || Query::<Self>::new(IS_STILL_OPEN).integer(mark.transaction);
+            let select = statements
+                .distributed()
+                .map_or(IS_STILL_OPEN, |_| AWAIT_DISTRIBUTED);
+            let is_still_open = || Query::<Self>::new(select).integer(mark.transaction);
             while is_still_open().optional(conn).await?.is_some() {}
         }
         let row = select::<Self>(conn, &statements.tables, key, "claim_nonce").await?;
@@ -100,7 +107,7 @@ pub(super) struct SentClaims<'a> {
     insert: usize,
     history: Option<usize>,
     watermark: Option<usize>,
-    /// The statement that identifies the transaction. The `claim` statement does that itself.
+    /// The statement that identifies the transaction. The `claim` statement does that itself, except on Citus.
     claimed: Option<usize>,
 }
 
@@ -112,8 +119,19 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     if group.gives_way {
         pipeline.push(format_args!("SET LOCAL lock_timeout = {lock_timeout}"));
     }
+    let distributed = pipeline.statements.distributed();
+    if let Some(citus) = &pipeline.statements.citus
+        && (group.gives_way || distributed.is_some())
+    {
+        pipeline.push(citus.sql.spread_lock_timeout.text());
+    }
     let timed = group.timed();
     let insert = push_insert(pipeline, claims, timed.is_some(), mark.nonce);
+    pipeline.extend(
+        distributed
+            .zip(timed)
+            .map(|(citus, oldest)| citus.lock_watermark(oldest)),
+    );
     let watermark = timed.map(|key| pipeline.execute(Prepared::Watermark, text(key.consumer)));
     let lookup = claims.iter().map(|claim| claim.lookup).max();
     let history = (lookup > Some(HistoryLookup::None)).then(|| {
@@ -131,7 +149,7 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         mark,
         insert,
         history,
-        claimed: (claims.len() > 1 || timed.is_some())
+        claimed: (claims.len() > 1 || timed.is_some() || distributed.is_some())
             .then(|| pipeline.execute(Prepared::Claimed, lock_timeout)),
     }
 }
@@ -163,7 +181,7 @@ fn push_insert(
     if is_timed {
         let times = times(claims.iter().map(|claim| claim.key.created_at));
         // Without a forced generic plan, the server plans this statement again for every small group.
-        pipeline.execute_by_index(Prepared::ClaimTimed, format_args!("{values},{times}"))
+        pipeline.execute_on_claims(Prepared::ClaimTimed, format_args!("{values},{times}"))
     } else {
         pipeline.execute(Prepared::ClaimMany, values)
     }
@@ -235,16 +253,26 @@ impl SentClaims<'_> {
 }
 
 fn push_existing(pipeline: &mut Pipeline<'_>, keys: &[ClaimKey<'_>]) -> usize {
-    if keys.iter().any(ClaimKey::is_timed) {
-        return pipeline.push(select_timed(pipeline.statements, keys));
+    if let Some(select) = select_existing(pipeline.statements, keys) {
+        return pipeline.push(select);
     }
     let ids = texts(keys.iter().map(|key| Some(key.message_id)));
     let consumer = text(keys.first().map(|key| key.consumer));
     pipeline.execute_by_index(Prepared::Existing, format_args!("{ids},{consumer}"))
 }
 
-/// Returns the `existing_timed` statement for these keys.
-pub(super) fn select_timed(statements: &Statements, keys: &[ClaimKey<'_>]) -> String {
+/// Returns a SELECT of the existing claims under these keys, if any may be in a partition or on another node.
+pub(super) fn select_existing(statements: &Statements, keys: &[ClaimKey<'_>]) -> Option<String> {
+    match statements.distributed() {
+        Some(citus) => Some(citus.find_claims(&statements.tables, keys)),
+        None => keys
+            .iter()
+            .any(ClaimKey::is_timed)
+            .then(|| select_timed(statements, keys)),
+    }
+}
+
+fn select_timed(statements: &Statements, keys: &[ClaimKey<'_>]) -> String {
     let ids = texts(keys.iter().map(|key| Some(key.message_id)));
     let consumer = text(keys.first().map(|key| key.consumer));
     let created = || keys.iter().map(|key| key.created_at);

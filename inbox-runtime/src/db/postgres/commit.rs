@@ -47,6 +47,8 @@ impl Committing for Postgres {
         let mut pipeline = Pipeline::new(statements, state);
         let fence = pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
         push_bookkeeping(&mut pipeline, done);
+        let citus = statements.distributed();
+        pipeline.extend(citus.and_then(|citus| citus.explain_commit(done.keys)));
         let commit = push_commit(&mut pipeline);
         let next = next.map(|next| push_claims(&mut pipeline, next));
         let results = pipeline.send(conn).await;
@@ -72,6 +74,11 @@ impl Committing for Postgres {
             None => CommitOutcome::Garbled,
             Some(error) if failed <= fence => fence_failed(statements, error),
             Some(error) if failed < commit => bookkeeping_failed(error),
+            Some(error)
+                if citus.is_some_and(|citus| citus.note_failed_commit(done.keys, &error)) =>
+            {
+                CommitOutcome::Unknown(error)
+            }
             Some(error) if is_known_rollback(&error) => {
                 state.is_open = false;
                 CommitOutcome::Refused(error)
@@ -134,7 +141,7 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     let consumer = text(done.keys.first().map(|key| key.consumer));
     if let (Some(response), [key]) = (done.response.map(encode), done.keys) {
         let (id, response) = (text(key.message_id), Hex(&response));
-        pipeline.execute_by_index(
+        pipeline.execute_on_claims(
             Prepared::Response,
             format_args!("{id},{consumer},'{response}'"),
         );

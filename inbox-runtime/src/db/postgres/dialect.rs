@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlx::Postgres;
 
+use super::citus::statements::Citus;
 use crate::db::dialect::Dialect;
 use crate::db::sql::{SharedSql, sql_files, templates};
 use crate::db::tables::TableNames;
@@ -47,12 +48,24 @@ pub(crate) struct Statements {
     pub(super) version: i64,
     pub(super) behind_pooler: bool,
     pub(super) waits_for_standbys: bool,
+    /// `None` unless the database has the extension.
+    pub(super) citus: Option<Citus>,
+}
+
+impl Statements {
+    /// Returns `Some` if the claims are on the worker nodes of a Citus cluster.
+    pub(super) fn distributed(&self) -> Option<&Citus> {
+        self.tables.tenant.as_ref().and(self.citus.as_ref())
+    }
 }
 
 impl Dialect for Postgres {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "statement_timestamp()";
+    const PLAIN_ID: &str = r"regexp_replace(message_id, E'\x1F[^\x1F]+\x1F$', '')";
+    const TENANT_OF_ID: &str = r"substring(message_id FROM E'\x1F([^\x1F]+)\x1F$')";
+    const BYTE_ORDER: &str = r#"COLLATE "C""#;
     const CAN_EXTEND_BEGIN: bool = true;
     const HAS_PARTITIONS: bool = true;
     const BY_INDEX: &[&str] = &[
@@ -74,7 +87,17 @@ impl Dialect for Postgres {
         statements.behind_pooler
     }
 
-    fn size_of(_table: &str) -> String {
+    #[cfg(feature = "testing")]
+    fn drop_other_objects(tables: &inbox_core::Tables) -> Vec<String> {
+        super::citus::objects::drop_all(tables)
+    }
+
+    fn size_of(statements: &Statements, table: &str) -> String {
+        if let Some(citus) = statements.distributed()
+            && table == statements.tables.processed
+        {
+            return citus.size_of(table);
+        }
         "SELECT reltuples::bigint, pg_total_relation_size(pg_class.oid) FROM pg_class \
          JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE nspname = $1 AND relname = $2"
             .to_owned()

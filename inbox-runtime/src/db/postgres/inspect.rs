@@ -7,6 +7,9 @@ use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 
+use super::citus::layout::Layout;
+use super::citus::objects;
+use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
 use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements};
 use super::literals::text;
 use super::{durability, pooler};
@@ -44,7 +47,12 @@ pub(super) async fn inspect(
     // Use one transaction, because behind a pooler the driver's prepared statements do not outlast it.
     let mut tx = conn.begin().await?;
     let schema = resolve_schema(&mut tx, tables).await?;
-    let mut findings = check_tables::<Postgres>(&mut tx, tables, &schema).await?;
+    let mut names = TableNames::new::<Postgres>(tables, &schema);
+    let layout = Layout::read(&mut tx, &names.plain).await?;
+    let is_distributed = layout.as_ref().is_some_and(|it| it.is_distributed);
+    names.tenant = is_distributed.then(|| objects::name(&names.plain, "tenant"));
+    let mut findings = layout.as_ref().map(Layout::problems).unwrap_or_default();
+    findings.extend(check_tables::<Postgres>(&mut tx, tables, &schema, is_distributed).await?);
     let foreign: Vec<String> = sqlx::query_scalar(FOREIGN_TABLES)
         .fetch_all(&mut *tx)
         .await?;
@@ -57,7 +65,7 @@ pub(super) async fn inspect(
     let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
     tx.rollback().await?;
 
-    settings.check(options, &mut findings);
+    settings.check(options, layout.is_some(), &mut findings);
     if options.behind_pooler {
         findings.extend(pooler::cache_finding(conn));
     }
@@ -66,13 +74,21 @@ pub(super) async fn inspect(
     } else {
         &[READ_ONLY]
     };
-    let names = TableNames::new::<Postgres>(tables, &schema);
+
     let pool_value = |name| set_by_pool.get(name).map(String::as_str);
     let role = text(&*settings.role).to_string();
     let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
+    let functions = objects::functions(&names.plain);
     let mut files = SqlFiles::new(SQL_FILES, &names).with("role", &role);
-    for (name, value) in &restored {
+    for (name, value) in restored.iter().chain(&functions) {
         files = files.with(name, value);
+    }
+    files = match layout {
+        Some(_) => files.extended(CLUSTER_SQL).with("citus_guard", GUARD),
+        None => files.with("citus_guard", ""),
+    };
+    if is_distributed {
+        files = files.extended(DISTRIBUTED_SQL);
     }
     let set = |&(name, value): &(&str, &str)| format!("SET {name} = {}", text(value));
     let restore = |&(name, _): &(&'static str, &str)| match pool_value(name) {
@@ -84,6 +100,7 @@ pub(super) async fn inspect(
         statements: Statements {
             sql: PostgresSql::load(&files)?,
             shared_sql: SharedSql::load(&files)?,
+            citus: layout.map(|_| Citus::load(&files)).transpose()?,
             tables: names,
             set_for_worker: worker_settings.iter().map(set).collect(),
             set_for_pool: worker_settings.iter().map(restore).collect(),
@@ -161,7 +178,7 @@ impl Settings {
         })
     }
 
-    fn check(&self, options: &InspectOptions, findings: &mut Vec<Finding>) {
+    fn check(&self, options: &InspectOptions, has_citus: bool, findings: &mut Vec<Finding>) {
         if self.version < 130_000 {
             findings.push(Finding::problem(format!(
                 "the server's version is {}, but the inbox needs PostgreSQL 13 or later",
@@ -187,7 +204,7 @@ impl Settings {
                 "the server is a standby in recovery, but the inbox must write; connect the pool to the primary",
             ));
         }
-        if self.synchronous_commit == "off" && !options.waits_for_standbys {
+        if self.synchronous_commit == "off" && !options.waits_for_standbys && !has_citus {
             findings.push(Finding::warning(
                 "synchronous_commit = off: a crash of the server can lose a commit after its message was acked; \
                  set it to on",
@@ -198,7 +215,7 @@ impl Settings {
                 "fsync = off: a power failure can lose a commit after its message was acked; set it to on",
             ));
         }
-        if self.prepared_transactions > 0 {
+        if self.prepared_transactions > 0 && !has_citus {
             findings.push(Finding::warning(format!(
                 "max_prepared_transactions = {}: a handler that runs PREPARE TRANSACTION keeps its claim locked; \
                  set it to 0 unless something else needs it",

@@ -4,6 +4,8 @@ use inbox_core::__private::Backend as _;
 use inbox_core::Tables;
 use sqlx::{Connection as _, PgConnection, Postgres};
 
+use super::citus::layout::Layout;
+use super::citus::objects::{COLOCATE, TWO_PHASE, script};
 use super::inspect::resolve_schema;
 use super::session::BEGIN_TO_READ;
 use crate::db::driver::{Query, run};
@@ -14,6 +16,10 @@ pub(super) const FILES: Files = [include_str!("../../../migrations/postgres/0001
 /// All inboxes of a database share this lock, because they may create the same schema. The key is "inbox" in ASCII.
 const LOCK: &str = "SELECT pg_advisory_xact_lock(x'696e626f78'::bigint)";
 
+/// Keeps Citus from taking over the new schema and its tables.
+const PLAIN_TABLES: &str = "SELECT set_config(name, 'off', true) FROM pg_settings \
+    WHERE name IN ('citus.enable_schema_based_sharding', 'citus.use_citus_managed_tables')";
+
 pub(super) async fn migrate(
     conn: &mut PgConnection,
     tables: &Tables,
@@ -21,6 +27,13 @@ pub(super) async fn migrate(
     let mut tx = conn.begin_with(BEGIN_TO_READ).await?;
     let schema = resolve_schema(&mut tx, tables).await?;
     let tables = tables.clone().schema(schema.as_str());
+    let layout = Layout::read(&mut tx, &tables).await?;
+    match &layout {
+        Some(layout) if !layout.is_coordinator => return Err(MigrationError::NotCoordinator),
+        Some(_) => run::<Postgres>(&mut tx, PLAIN_TABLES).await?,
+        None if tables.colocated_with().is_some() => return Err(MigrationError::NoCitus),
+        None => {}
+    }
     let missing = pending::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
     if !missing.is_empty() {
         run::<Postgres>(&mut tx, LOCK).await?;
@@ -32,6 +45,14 @@ pub(super) async fn migrate(
             run::<Postgres>(&mut tx, create).await?;
         }
         apply::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
+    }
+    if let Some(layout) = layout {
+        let two_phase = (!missing.is_empty() || !layout.forces_two_phase).then_some(TWO_PHASE);
+        let colocate = tables.colocated_with().map(|_| COLOCATE);
+        for file in two_phase.into_iter().chain(colocate) {
+            run::<Postgres>(&mut tx, LOCK).await?;
+            run::<Postgres>(&mut tx, script(file, &tables)).await?;
+        }
     }
     Ok(tx.commit().await?)
 }

@@ -10,6 +10,7 @@
 //!
 //! The SQL behind each EXECUTE is in `sql/postgres`. `pipeline.rs` and `literals.rs` assemble the round trip.
 
+mod citus;
 mod claim;
 mod commit;
 mod dialect;
@@ -32,6 +33,7 @@ use inbox_core::__private::errors::postgres as errors;
 use inbox_core::Tables;
 use sqlx::{PgConnection, PgPool, Postgres};
 
+use self::citus::objects;
 use crate::db::database::{InboxDatabase, Storage};
 use crate::db::inspect::{Finding, InspectOptions, Inspection};
 use crate::db::migrate::MigrationError;
@@ -60,6 +62,10 @@ impl Storage for Postgres {
 
     async fn migrate(conn: &mut PgConnection, tables: &Tables) -> Result<(), MigrationError> {
         migrate::migrate(conn, tables).await
+    }
+
+    fn colocation_sql(tables: &Tables) -> Option<[String; 2]> {
+        Some([objects::TWO_PHASE, objects::COLOCATE].map(|file| objects::script(file, tables)))
     }
 
     async fn inspect(

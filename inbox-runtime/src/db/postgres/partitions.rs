@@ -2,6 +2,8 @@
 //!
 //! A partition's name holds its consumer and its period, so that it can still be found after it was detached. The lock
 //! on the consumer's record orders all changes except DETACH, which cannot run in a transaction.
+//!
+//! Citus cannot detach a distributed partition concurrently, so there a drop does block claims for a moment.
 
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
@@ -88,14 +90,18 @@ impl Partitioning for Postgres {
                 texts(quoted.iter().map(|name| Some(name.as_str())))
             );
             for (table, size) in tables.into_iter().zip(all_rows::<Self>(conn, sizes).await?) {
+                let local = (table.rows, size.integer(0)?);
+                let (rows, bytes) = size_of_shards(conn, statements, &table)
+                    .await?
+                    .unwrap_or(local);
                 let Range { start, end } = table.period;
                 all.push(Partition {
                     consumer: record.name.clone(),
                     name: table.name,
                     start,
                     end,
-                    rows: table.rows,
-                    bytes: size.integer(0)?,
+                    rows,
+                    bytes,
                     expires_at: record
                         .retention
                         .processed
@@ -156,6 +162,7 @@ impl Partitioning for Postgres {
             let name = qualified(names, &table.name);
             let detach = format!("ALTER TABLE {parent} DETACH PARTITION {name}");
             let detach = match table.state {
+                State::Attached if statements.distributed().is_some() => detach,
                 State::Attached => {
                     // The DETACH can have no lock timeout, so check first that it would get its lock.
                     let lock = format!("LOCK TABLE ONLY {parent} IN SHARE UPDATE EXCLUSIVE MODE");
@@ -164,6 +171,8 @@ impl Partitioning for Postgres {
                 }
                 State::Detaching => format!("SET LOCAL lock_timeout = '3s'; {detach} FINALIZE"),
                 State::Detached => {
+                    let shards = size_of_shards(&mut tx, statements, &table).await?;
+                    let rows = shards.map_or(table.rows, |(rows, _)| rows);
                     run::<Self>(&mut tx, move_needed_claims(names, consumer, &table)).await?;
                     run::<Self>(&mut tx, format!("DROP TABLE {name}")).await?;
                     ConsumerRows::<Self>::new(&mut tx, statements)
@@ -173,10 +182,10 @@ impl Partitioning for Postgres {
                     tracing::info!(
                         consumer,
                         partition = table.name,
-                        rows = table.rows,
+                        rows,
                         "dropped an expired partition"
                     );
-                    return Ok(Some(table.rows));
+                    return Ok(Some(rows));
                 }
             };
             tx.commit().await?;
@@ -187,7 +196,7 @@ impl Partitioning for Postgres {
                 );
                 return Ok(None);
             }
-            match run::<Self>(conn, detach).await {
+            match run_detach(conn, statements, detach).await {
                 Err(error)
                     if sqlstate(&error).is_some_and(|code| DETACHED_ELSEWHERE.contains(&code)) =>
                 {
@@ -198,6 +207,35 @@ impl Partitioning for Postgres {
             }
         }
     }
+}
+
+/// Runs a DETACH. On Citus, new claims queue behind it while it waits for its locks, so it gets a lock timeout.
+async fn run_detach(
+    conn: &mut PgConnection,
+    statements: &Statements,
+    detach: String,
+) -> sqlx::Result<()> {
+    let Some(citus) = statements.distributed() else {
+        return run::<Postgres>(conn, detach).await;
+    };
+    let mut tx = conn.begin_with(BEGIN).await?;
+    run::<Postgres>(&mut tx, citus.sql.spread_lock_timeout.text()).await?;
+    run::<Postgres>(&mut tx, detach).await?;
+    tx.commit().await
+}
+
+/// Returns the estimated rows and the bytes of a partition, if it is distributed.
+async fn size_of_shards(
+    conn: &mut PgConnection,
+    statements: &Statements,
+    table: &Table,
+) -> sqlx::Result<Option<(u64, u64)>> {
+    let Some(citus) = statements.distributed() else {
+        return Ok(None);
+    };
+    let select = citus.size_of(&qualified(&statements.tables, &table.name));
+    let row = one_row::<Postgres>(conn, select).await?;
+    Ok(Some((row.integer(0)?, row.integer(1)?)))
 }
 
 /// Returns `false` if a transaction keeps reading the partitioned table, as `pg_dump` does for hours.
@@ -281,13 +319,16 @@ async fn create(
     let name = qualified(names, &format!("{}{start}_{end}", prefix(names, consumer)));
     let [from, to] =
         bounds.map(|time| format!("{}, {}", text(consumer), time_literal::<Postgres>(time)));
-    let statements = format!(
-        "CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING CONSTRAINTS); \
-         ALTER TABLE {name} OWNER TO {owner}; \
-         ALTER TABLE {parent} ATTACH PARTITION {name} FOR VALUES FROM ({from}) TO ({to})",
-        parent = names.partitioned,
-    );
-    run::<Postgres>(conn, statements).await
+    let parent = &names.partitioned;
+    // Citus cannot forward DDL from a query with several statements.
+    for statement in [
+        format!("CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING CONSTRAINTS)"),
+        format!("ALTER TABLE {name} OWNER TO {owner}"),
+        format!("ALTER TABLE {parent} ATTACH PARTITION {name} FOR VALUES FROM ({from}) TO ({to})"),
+    ] {
+        run::<Postgres>(conn, statement).await?;
+    }
+    Ok(())
 }
 
 /// Returns the statement that copies the claims of dead letters and unfinished messages to the unpartitioned table.
@@ -307,18 +348,26 @@ fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> Stri
         "consumer_name = {} AND created_at >= {start} AND created_at < {end}",
         text(consumer)
     );
-    format!(
-        "INSERT INTO {processed} ({COLUMNS}, received_at) SELECT claim.* FROM ( \
-             SELECT message_id, created_at FROM {dead_letters} WHERE {is_inside} \
-             UNION SELECT message_id, created_at FROM {messages} WHERE {is_inside} \
-                 AND (status = 'pending' OR claimed_at IS NOT NULL \
-                     OR (ordering_key IS NOT NULL AND status >= 'pending')) \
-         ) AS needed, LATERAL ( \
-             SELECT {COLUMNS}, received_at FROM {partition} \
-             WHERE created_at = needed.created_at AND message_id = needed.message_id LIMIT 1 \
-         ) AS claim ON CONFLICT (message_id, consumer_name) DO NOTHING",
-        partition = qualified(names, &table.name),
-    )
+    let needed = format!(
+        "SELECT message_id, created_at FROM {dead_letters} WHERE {is_inside} \
+         UNION SELECT message_id, created_at FROM {messages} WHERE {is_inside} \
+             AND (status = 'pending' OR claimed_at IS NOT NULL OR (ordering_key IS NOT NULL AND status >= 'pending'))"
+    );
+    let partition = qualified(names, &table.name);
+    match &names.tenant {
+        None => format!(
+            "INSERT INTO {processed} ({COLUMNS}, received_at) SELECT claim.* FROM ({needed}) AS needed, LATERAL ( \
+                 SELECT {COLUMNS}, received_at FROM {partition} \
+                 WHERE created_at = needed.created_at AND message_id = needed.message_id LIMIT 1 \
+             ) AS claim ON CONFLICT (message_id, consumer_name) DO NOTHING"
+        ),
+        // Citus cannot run that lateral join.
+        Some(tenant) => format!(
+            "INSERT INTO {processed} (tenant, {COLUMNS}, received_at) \
+             SELECT {tenant}(message_id), {COLUMNS}, received_at FROM {partition} \
+             WHERE (message_id, created_at) IN ({needed}) ON CONFLICT DO NOTHING"
+        ),
+    }
 }
 
 /// Returns the start of the names of a consumer's partitions, which must never change. The hash makes it unique, and

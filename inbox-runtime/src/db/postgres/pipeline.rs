@@ -15,7 +15,8 @@ pub(crate) struct State {
     /// Whether a transaction may be open. The driver cannot tell, because it counts one from checkout to release.
     pub(super) is_open: bool,
     pub(super) sent_commit: bool,
-    /// The id of the transaction that made the last claims, or 0 if it won none.
+    /// The id of the transaction that made the last claims, or 0 if it won none. For distributed claims, it is the
+    /// start time instead.
     pub(super) transaction: i64,
     /// Whether that transaction looked up the history of its messages.
     pub(super) has_read_history: bool,
@@ -136,6 +137,19 @@ impl<'s> Pipeline<'s> {
         let position = self.execute(statement, arguments);
         self.extend(&self.statements.restore_plans);
         position
+    }
+
+    /// Like [`execute_by_index`](Self::execute_by_index), for a statement on the claims. If they are distributed, Citus
+    /// needs the arguments to choose a shard, and the worker node makes a new plan anyway.
+    pub(super) fn execute_on_claims(
+        &mut self,
+        statement: Prepared,
+        arguments: impl Display,
+    ) -> usize {
+        match self.statements.distributed() {
+            Some(_) => self.execute(statement, arguments),
+            None => self.execute_by_index(statement, arguments),
+        }
     }
 
     pub(super) fn into_text(self) -> String {

@@ -17,7 +17,7 @@ impl Purging for Postgres {
         statements: &Statements,
         batch: &PurgeBatch<'_>,
     ) -> sqlx::Result<Purged> {
-        let mut tx = conn.begin_with(AssertSqlSafe(begin())).await?;
+        let mut tx = conn.begin_with(AssertSqlSafe(begin(statements))).await?;
         // A session-level lock would leak behind a pooler.
         let lock = format!(
             "SELECT pg_try_advisory_xact_lock({})::int",
@@ -31,11 +31,13 @@ impl Purging for Postgres {
         let key = batch.expiry.rows.key();
         // The DELETE compares the time too, in case a row has changed. `IS TRUE` keeps that comparison from becoming a
         // join. With stale statistics, a join took 27 s instead of 20 ms to delete 1,000 of 50,000 rows.
+        // `old` is a subquery, because Citus cannot look up plain tables while it scans a distributed one.
         let row = Query::<Self>::new(format!(
             "WITH examined AS MATERIALIZED ( \
-                 SELECT {key}, {time} AS at, {is_needed} AS is_needed FROM {table} AS old \
-                 WHERE {is_in_scope} AND {time} >= $1::timestamptz AND {time} < to_timestamp($2 / 1e6) \
-                 ORDER BY {time} OFFSET $3 LIMIT $4), \
+                 SELECT {key}, {time} AS at, {is_needed} AS is_needed FROM ( \
+                     SELECT {key}, {time} FROM {table} \
+                     WHERE {is_in_scope} AND {time} >= $1::timestamptz AND {time} < to_timestamp($2 / 1e6) \
+                     ORDER BY {time} OFFSET $3 LIMIT $4) AS old), \
              removed AS ( \
                  DELETE FROM {table} WHERE {first} = ANY (ARRAY (SELECT {first} FROM examined)) \
                  AND (({key}, {time}) IN (SELECT {key}, at FROM examined WHERE NOT is_needed)) IS TRUE RETURNING 1) \
@@ -68,14 +70,18 @@ impl Purging for Postgres {
     }
 }
 
-/// The plan must not depend on statistics, which may be missing. Losing this commit in a crash only leaves old rows.
-fn begin() -> String {
+/// The plan must not depend on statistics, which may be missing. Losing this commit in a crash only leaves old rows,
+/// except on Citus, where the coordinator could lose the watermark for claims that the worker nodes have deleted.
+fn begin(statements: &Statements) -> String {
+    let asynchronous = statements
+        .distributed()
+        .map_or("SET LOCAL synchronous_commit = off;", |_| "");
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; \
          SET LOCAL lock_timeout = {wait}; SET LOCAL statement_timeout = {limit}; \
          SET LOCAL idle_in_transaction_session_timeout = {limit}; \
          SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; \
-         SET LOCAL synchronous_commit = off; SET LOCAL datestyle = 'ISO'",
+         {asynchronous} SET LOCAL datestyle = 'ISO'",
         wait = milliseconds(LOCK_TIMEOUT),
         limit = milliseconds(STATEMENT_TIMEOUT),
     )

@@ -5,7 +5,7 @@ use inbox_core::TableKind;
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
 
-use super::claim::{read_existing, select_timed};
+use super::claim::{read_existing, select_existing};
 use super::dialect::Statements;
 use super::literals::{text, texts};
 use super::pipeline::State;
@@ -30,12 +30,25 @@ impl Storing for Postgres {
         Query::new(statements.shared_sql.find_copies.fill(&[("ids", &ids)])).id(consumer)
     }
 
-    async fn find_timed_claims(
+    async fn find_other_claims(
         rows: &mut StoredRows<'_, Self>,
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<ExistingClaim>> {
-        let select = select_timed(rows.statements, keys);
-        read_existing(keys, &all_rows(rows.conn, select).await?)
+        let Some(select) = select_existing(rows.statements, keys) else {
+            return Ok(Vec::new());
+        };
+        let existing = read_existing(keys, &all_rows(rows.conn, select).await?)?;
+        if let Some(citus) = rows.statements.distributed() {
+            let found = keys
+                .iter()
+                .zip(&existing)
+                .filter(|(_, it)| **it != ExistingClaim::Absent);
+            let found = Vec::from_iter(found.map(|(key, _)| *key));
+            if !found.is_empty() {
+                run::<Self>(rows.conn, citus.barrier(&found)).await?;
+            }
+        }
+        Ok(existing)
     }
 
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {

@@ -1,6 +1,6 @@
 //! Reports each difference between a table's actual and required shape as one sentence.
 
-use inbox_core::Tables;
+use inbox_core::{TableKind, Tables};
 
 use super::actual::{Catalog, Column, Index, Table, bare};
 use super::expected::{Content, ExpectedTable, Filled, expected_tables};
@@ -12,6 +12,7 @@ pub(crate) async fn check_tables<Db: Catalog>(
     conn: &mut Db::Connection,
     tables: &Tables,
     schema: &str,
+    has_distributed_claims: bool,
 ) -> sqlx::Result<Vec<Finding>> {
     let (mut findings, mut missing) = (Vec::new(), Vec::new());
     for expected in expected_tables(tables) {
@@ -24,7 +25,14 @@ pub(crate) async fn check_tables<Db: Catalog>(
             Some(Err(kind)) => vec![format!(
                 "is {kind}, but the inbox needs a plain table; convert it, or choose another table with `.tables(..)`"
             )],
-            Some(Ok(table)) => {
+            Some(Ok(mut table)) => {
+                // That column follows from the message id, so it makes no difference to a key.
+                if has_distributed_claims && expected.name == tables.name(TableKind::Processed) {
+                    table.columns.retain(|column| column.name != "tenant");
+                    for index in &mut table.indexes {
+                        index.parts.retain(|part| part != "tenant");
+                    }
+                }
                 findings.extend(
                     slow_purge(&expected, &table)
                         .map(sentence)

@@ -37,6 +37,11 @@ impl Dialect for Sqlite {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', 'now')";
+    // SQLite cannot search from the end. Trimming every character except the separator removes the tenant.
+    const PLAIN_ID: &str = "iif(substr(message_id, -1) = char(31), \
+        rtrim(rtrim(rtrim(message_id, char(31)), replace(message_id, char(31), '')), char(31)), message_id)";
+    const TENANT_OF_ID: &str = "iif(substr(message_id, -1) = char(31), trim(substr(message_id, \
+        length(rtrim(rtrim(message_id, char(31)), replace(message_id, char(31), '')))), char(31)), NULL)";
     // BEGIN IMMEDIATE has locked the whole file.
     const FOR_UPDATE: &str = "";
     const SKIP_LOCKED: &str = "";
@@ -50,7 +55,7 @@ impl Dialect for Sqlite {
     }
 
     // SQLite keeps no estimate, so this reads the table.
-    fn size_of(table: &str) -> String {
+    fn size_of(_statements: &Self::Statements, table: &str) -> String {
         format!(
             "SELECT (SELECT count(*) FROM {table}), \
              sum((SELECT pgsize FROM dbstat($1, TRUE) WHERE dbstat.name = part.name)) \

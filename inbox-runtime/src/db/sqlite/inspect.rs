@@ -37,7 +37,7 @@ pub(super) async fn inspect(
              close; open a file, for example `sqlite://inbox.db?mode=rwc`",
             ));
     }
-    findings.extend(check_tables::<Sqlite>(conn, tables, "main").await?);
+    findings.extend(check_tables::<Sqlite>(conn, tables, "main", false).await?);
     let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous")
         .fetch_one(&mut *conn)
         .await?;

@@ -71,9 +71,9 @@ pub(crate) trait Storing: Dialect {
         ids.iter().copied().fold(query.id(consumer), Query::id)
     }
 
-    /// Looks up claims that may be in a partition, which `find_copies` does not read. The result is empty on a database
-    /// without partitions.
-    fn find_timed_claims(
+    /// Looks up claims that may be in a partition or on another node, which `find_copies` does not read. The result is
+    /// empty if there can be none.
+    fn find_other_claims(
         _rows: &mut StoredRows<'_, Self>,
         _keys: &[ClaimKey<'_>],
     ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send {
@@ -155,16 +155,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
                     .push((status, row.bytes(2)?)),
             }
         }
-        let keys = batch.iter().map(|one| one.message.key);
-        let timed = Vec::from_iter(keys.filter(ClaimKey::is_timed));
-        if !timed.is_empty() {
-            for (key, found) in timed.iter().zip(Db::find_timed_claims(self, &timed).await?) {
-                if let ExistingClaim::Claim { payload_hash, .. } = found {
-                    claims.insert(key.message_id.to_owned(), payload_hash);
-                }
+        let keys = Vec::from_iter(batch.iter().map(|one| one.message.key));
+        for (key, found) in keys.iter().zip(Db::find_other_claims(self, &keys).await?) {
+            if let ExistingClaim::Claim { payload_hash, .. } = found {
+                claims.insert(key.message_id.to_owned(), payload_hash);
             }
         }
-        let watermark = watermark::<Db>(self.conn, self.statements, timed.first().copied()).await?;
+        let timed = keys.into_iter().find(ClaimKey::is_timed);
+        let watermark = watermark::<Db>(self.conn, self.statements, timed).await?;
         let known = |received: &NewMessage<'_>| {
             let WaitingMessage { key, content, .. } = received.message;
             let by_claim = claims.get(key.message_id).map(|hash| StoredCopy {

@@ -1,0 +1,58 @@
+-- The statements that replace those of the same name in ../postgres when the claims are distributed.
+--
+-- {tenant}, {claim}, {set_timeout} and {two_phase} are functions from ../../migrations/citus. A statement that names
+-- one tenant goes to one shard. A successful first delivery writes nothing on the coordinator, and takes no transaction
+-- id there.
+
+-- name: claim
+PREPARE {name} (text, text, text, text, text, bigint) AS
+INSERT INTO {processed} (tenant, message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
+VALUES ({tenant}($1), $1, $2, $3, $4, decode($5, 'hex'), $6)
+ON CONFLICT (message_id, consumer_name, tenant) DO NOTHING
+RETURNING message_id;
+
+-- name: claim_many
+PREPARE {name} (text[], text, text[], text[], text[], bigint) AS
+SELECT {claim}($1, $2, $3, $4, $5, $6, NULL);
+
+-- name: claim_timed
+PREPARE {name} (text[], text, text[], text[], text[], bigint, bigint[]) AS
+SELECT {claim}($1, $2, $3, $4, $5, $6, $7);
+
+-- name: claimed
+-- Identifies the transaction by its start time. Another session can wait for its end by taking the same lock.
+-- If $1 is set, every node has that lock timeout already.
+PREPARE {name} (text) AS
+SELECT started, pg_backend_pid(), concat(
+    pg_advisory_xact_lock_shared(started),
+    CASE WHEN $1 IS NULL THEN {set_timeout}({lock_timeout}) END)
+FROM (SELECT (extract(epoch FROM now()) * 1000000)::bigint) AS transaction (started);
+
+-- name: fence
+-- A transaction id means that the handler has written to a table on the coordinator, which needs two-phase commit.
+PREPARE {name} (bigint) AS
+SELECT $1, concat(
+    1 / (extract(epoch FROM now()) * 1000000 = $1)::int,
+    set_config('role', {role}, false),
+    set_config('client_encoding', 'UTF8', false),
+    set_config('synchronous_commit', {synchronous_commit}, false),
+    set_config('default_transaction_read_only', 'on', false){citus_guard},
+    CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL THEN {two_phase}() END);
+
+-- name: response
+PREPARE {name} (text, text, text) AS
+UPDATE {processed} SET response = decode($3, 'hex')
+WHERE tenant = {tenant}($1) AND message_id = $1 AND consumer_name = $2;
+
+-- name: partitioned_response
+UPDATE {partitioned} SET response = decode('{response}', 'hex')
+WHERE tenant = {tenant}({id}) AND message_id = {id} AND consumer_name = {consumer} AND created_at = {created_at};
+
+-- name: find_copies
+-- Leaves the claims to `find_claims`.
+SELECT message_id, status, payload FROM {messages}
+WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
+UNION ALL
+SELECT message_id, 'dead', payload FROM {dead_letters}
+WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
+    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at');

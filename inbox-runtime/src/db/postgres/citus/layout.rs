@@ -1,0 +1,118 @@
+//! Finds out where the inbox's tables are in a cluster, and refuses every layout that is not exactly-once.
+
+use inbox_core::{TableKind, Tables};
+use sqlx::{PgConnection, Postgres};
+
+use super::objects::{name, written_tables};
+use crate::db::driver::{all_rows, one_row};
+use crate::db::inspect::Finding;
+use crate::db::postgres::literals::text;
+
+/// The state of an inbox's tables, and of the session, in a database with Citus.
+pub(in crate::db) struct Layout {
+    pub(in crate::db) is_coordinator: bool,
+    /// Whether the migration has distributed both tables of claims.
+    pub(in crate::db) is_distributed: bool,
+    /// Whether a write to any of the plain tables forces two-phase commit.
+    pub(in crate::db) forces_two_phase: bool,
+    /// The other inbox tables that Citus manages.
+    misplaced: Vec<String>,
+    propagates_settings: bool,
+    commits_asynchronously: bool,
+}
+
+impl Layout {
+    /// Returns `None` if the database does not have the extension. `tables` must name their schema.
+    pub(in crate::db) async fn read(
+        conn: &mut PgConnection,
+        tables: &Tables,
+    ) -> sqlx::Result<Option<Self>> {
+        let has_citus = "SELECT (to_regclass('pg_dist_partition') IS NOT NULL)::int";
+        if !one_row::<Postgres>(conn, has_citus).await?.flag(0)? {
+            return Ok(None);
+        }
+        let select = format!(
+            "SELECT (groupid = 0)::int, \
+                 EXISTS (SELECT FROM pg_dist_partition WHERE logicalrelid = to_regclass({two_phase}))::int, \
+                 (to_regproc({tenant}) IS NOT NULL)::int, \
+                 (current_setting('citus.propagate_set_commands', true) = 'local')::int, \
+                 (current_setting('synchronous_commit') = 'off')::int \
+             FROM pg_dist_local_group",
+            two_phase = text(&*name(tables, "two_phase")),
+            tenant = text(&*name(tables, "tenant")),
+        );
+        let node = one_row::<Postgres>(conn, select).await?;
+        let select = format!(
+            "SELECT relname::text, (logicalrelid IS NOT NULL)::int, \
+                 CASE partmethod WHEN 'h' THEN column_to_column_name(logicalrelid, partkey) = 'tenant' END::int, \
+                 EXISTS (SELECT FROM pg_trigger \
+                     WHERE tgrelid = class.oid AND tgname = 'inbox_two_phase' AND tgenabled = 'A')::int \
+             FROM unnest({}) AS name JOIN pg_class AS class ON class.oid = to_regclass(name) \
+                 LEFT JOIN pg_dist_partition ON logicalrelid = class.oid ORDER BY 1",
+            written_tables(tables)
+        );
+        let claims = [TableKind::Processed, TableKind::Partitioned].map(|kind| tables.name(kind));
+        let (mut forces_two_phase, mut misplaced, mut by_tenant) =
+            (node.flag(1)?, Vec::new(), Vec::new());
+        for row in all_rows::<Postgres>(conn, select).await? {
+            let (table, is_managed) = (row.text(0)?, row.flag(1)?);
+            if !is_managed {
+                forces_two_phase &= row.flag(3)?;
+            } else if row.flag(2)? && claims.contains(&&*table) {
+                by_tenant.push(table);
+            } else {
+                misplaced.push(table);
+            }
+        }
+        let is_distributed = node.flag(2)? && by_tenant.len() == claims.len();
+        if !is_distributed {
+            misplaced.append(&mut by_tenant);
+        }
+        Ok(Some(Self {
+            is_coordinator: node.flag(0)?,
+            is_distributed,
+            forces_two_phase,
+            misplaced,
+            propagates_settings: node.flag(3)?,
+            commits_asynchronously: node.flag(4)?,
+        }))
+    }
+
+    pub(in crate::db) fn problems(&self) -> Vec<Finding> {
+        if !self.is_coordinator {
+            return vec![Finding::problem(
+                "the server is a Citus worker node, but the inbox's tables belong on the coordinator; connect the \
+                 pool to the coordinator",
+            )];
+        }
+        let mut problems = Vec::new();
+        if !self.misplaced.is_empty() {
+            problems.push(Finding::problem(format!(
+                "Citus manages the tables {:?} in a way that the inbox cannot use; run `SELECT \
+                 undistribute_table('NAME')` for each, or `citus_schema_undistribute` for a distributed schema. To \
+                 distribute the claims, then run `inbox migrate --colocate-with TABLE`",
+                self.misplaced
+            )));
+        }
+        if !self.forces_two_phase {
+            problems.push(Finding::problem(
+                "the database has Citus, but the inbox's tables lack the triggers that force two-phase commit, so an \
+                 effect could commit without its claim; run `inbox migrate` or add `.migrate_on_start()`",
+            ));
+        }
+        if self.propagates_settings {
+            problems.push(Finding::problem(
+                "citus.propagate_set_commands = local: Citus would forward the inbox's whole queries to the worker \
+                 nodes; set it to none for this pool, and run `SET LOCAL citus.propagate_set_commands = 'local'` in \
+                 the handlers or middleware that need it",
+            ));
+        }
+        if self.commits_asynchronously {
+            problems.push(Finding::problem(
+                "synchronous_commit = off: on Citus, a crash of the coordinator could undo half of a transaction; \
+                 set it to on",
+            ));
+        }
+        problems
+    }
+}

@@ -1,0 +1,131 @@
+//! The statements in `sql/citus`.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use sqlx::Postgres;
+
+use crate::db::claim::ClaimKey;
+use crate::db::dialect::{list, time_literal};
+use crate::db::postgres::errors::sqlstate;
+use crate::db::postgres::literals::{text, texts};
+use crate::db::sql::{SqlFiles, templates};
+use crate::db::tables::TableNames;
+
+pub(in crate::db) const CLUSTER_SQL: &str = include_str!("../../../../sql/citus/cluster.sql");
+pub(in crate::db) const DISTRIBUTED_SQL: &str = include_str!("../../../../sql/citus/claim.sql");
+
+/// Extends the statements `fence` and `guard`. With this setting on, Citus would forward a whole pipeline for each SET.
+pub(in crate::db) const GUARD: &str = ", set_config('citus.propagate_set_commands', 'none', false)";
+
+/// How many failed commits are remembered. A message that was forgotten only fails once more.
+const MAX_UNEXPLAINED: usize = 256;
+
+templates! {
+    /// The statements that are specific to Citus.
+    CitusSql { spread_lock_timeout, force_two_phase, find_claims, barrier, lock_watermark, size }
+}
+
+#[derive(Debug)]
+pub(in crate::db) struct Citus {
+    pub(in crate::db) sql: CitusSql,
+    /// The ids of the latest messages whose commit failed on a worker node. After a one-phase commit, Citus reports the
+    /// same error for a lost connection as for a violated constraint, so their next commit has two phases.
+    unexplained: Mutex<VecDeque<String>>,
+}
+
+impl Citus {
+    pub(in crate::db) fn load(files: &SqlFiles<'_>) -> sqlx::Result<Self> {
+        Ok(Self {
+            sql: CitusSql::load(files)?,
+            unexplained: Mutex::default(),
+        })
+    }
+
+    /// Returns `true` if a worker node may have committed these claims although COMMIT returned `error`.
+    pub(in crate::db) fn note_failed_commit(
+        &self,
+        keys: &[ClaimKey<'_>],
+        error: &sqlx::Error,
+    ) -> bool {
+        // An internal error, a lost connection, or a cancel while the coordinator was waiting.
+        let class = sqlstate(error).and_then(|code| code.get(..2));
+        let is_in_doubt = matches!(class, Some("XX" | "08" | "57"));
+        if is_in_doubt {
+            let mut ids = self.unexplained();
+            keys.iter()
+                .for_each(|key| ids.push_front(key.message_id.to_owned()));
+            ids.truncate(MAX_UNEXPLAINED);
+        }
+        is_in_doubt
+    }
+
+    /// Returns the statement that forces two-phase commit, if this message has had an unexplained failure.
+    pub(in crate::db) fn explain_commit(&self, keys: &[ClaimKey<'_>]) -> Option<String> {
+        let [key] = keys else { return None };
+        let has_failed = self.unexplained().iter().any(|id| id == key.message_id);
+        has_failed.then(|| self.sql.force_two_phase.text())
+    }
+
+    fn unexplained(&self) -> MutexGuard<'_, VecDeque<String>> {
+        self.unexplained
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a SELECT of the existing claims under these keys of one consumer. It reads only their tenants' shards.
+    pub(in crate::db) fn find_claims(&self, tables: &TableNames, keys: &[ClaimKey<'_>]) -> String {
+        let tenant = tables.tenant.as_deref().unwrap_or_default();
+        let tenants = list(keys, |key| format!("{tenant}({})", text(key.message_id)));
+        let consumer = text(keys.first().map(|key| key.consumer)).to_string();
+        let select = |table: &str, condition: String| {
+            self.sql.find_claims.fill(&[
+                ("table", table),
+                ("tenants", &tenants),
+                ("consumer", &consumer),
+                ("condition", &condition),
+            ])
+        };
+        let unpartitioned = select(
+            &tables.processed,
+            format!("message_id = ANY ({})", ids(keys)),
+        );
+        if !keys.iter().any(ClaimKey::is_timed) {
+            return unpartitioned;
+        }
+        let pairs = list(keys, |key| {
+            format!(
+                "({}, {})",
+                time_literal::<Postgres>(key.created_at),
+                text(key.message_id)
+            )
+        });
+        // Each half may get its own snapshot, so read in the direction in which a dropped partition's claims move.
+        let partitioned = select(
+            &tables.partitioned,
+            format!("(created_at, message_id) IN ({pairs})"),
+        );
+        format!("{partitioned} UNION ALL {unpartitioned}")
+    }
+
+    pub(in crate::db) fn barrier(&self, keys: &[ClaimKey<'_>]) -> String {
+        self.sql.barrier.fill(&[("ids", &ids(keys))])
+    }
+
+    /// Returns the `lock_watermark` statement for the oldest message of a group.
+    pub(in crate::db) fn lock_watermark(&self, oldest: ClaimKey<'_>) -> String {
+        self.sql.lock_watermark.fill(&[
+            ("consumer", &text(oldest.consumer).to_string()),
+            ("first", &time_literal::<Postgres>(oldest.created_at)),
+        ])
+    }
+
+    /// Returns a SELECT of the estimated rows and the bytes of a distributed table, given its quoted name.
+    pub(in crate::db) fn size_of(&self, table: &str) -> String {
+        self.sql.size.fill(&[("table", &text(table).to_string())])
+    }
+}
+
+fn ids(keys: &[ClaimKey<'_>]) -> String {
+    texts(keys.iter().map(|key| Some(key.message_id))).to_string()
+}
