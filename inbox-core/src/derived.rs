@@ -2,7 +2,7 @@
 //!
 //! **These derivations must never change,** because other systems remember their results. The guide documents them.
 //!
-//! Each hashes a list of parts, and different lists never produce the same bytes. A new input, such as a tenant, must
+//! Each hashes a list of parts, and different lists never produce the same bytes. Like the tenant, a new input must
 //! be appended as a further part only when it is present, so that all other results stay the same.
 
 use sha2::{Digest as _, Sha256};
@@ -16,6 +16,7 @@ pub(crate) struct Origin<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) consumer: &'a str,
     pub(crate) message_id: &'a str,
+    pub(crate) tenant: Option<&'a str>,
 }
 
 impl Origin<'_> {
@@ -32,7 +33,7 @@ impl Origin<'_> {
     fn digest(self, purpose: &str, rest: &[&str]) -> [u8; 32] {
         let mut hash = Sha256::new();
         let origin = [purpose, self.namespace, self.consumer, self.message_id];
-        for part in origin.iter().chain(rest) {
+        for part in origin.iter().chain(rest).chain(&self.tenant) {
             hash.update((part.len() as u64).to_be_bytes());
             hash.update(part.as_bytes());
         }
@@ -48,6 +49,7 @@ mod tests {
         namespace: "shop",
         consumer: "billing",
         message_id: "m-1",
+        tenant: None,
     };
 
     /// These values were computed independently, from the guide's description. Never update them.
@@ -70,6 +72,14 @@ mod tests {
                 .outgoing_id("replay:ticket-7", "charges", 10)
                 .to_string(),
             "3a516216-a662-81ec-9c06-d4bebcc3ed37"
+        );
+        let origin = Origin {
+            tenant: Some("acme"),
+            ..ORIGIN
+        };
+        assert_eq!(
+            origin.idempotency_key("charge"),
+            "9512a2dcb6f081a0007d6d006d542e63a42750c80cd07094885a59b0296b9b47"
         );
     }
 

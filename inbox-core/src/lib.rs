@@ -36,8 +36,8 @@ mod tables;
 mod tx;
 
 pub use broker::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Peer,
-    PublishError, Publisher, Reply, Reservation, Settle, SettleError, SettleToken, Source,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Gap,
+    Peer, PublishError, Publisher, Reply, Reservation, Settle, SettleError, SettleToken, Source,
     SourceError,
 };
 pub use database::Database;
@@ -56,15 +56,15 @@ pub use interop::SqlxTx;
 pub use message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, CreatedAt, Envelope, Headers, IdFrom,
     IdProblem, InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId,
-    InvalidTime, MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, Place, Response,
-    UnreadablePayload, broker_side_identifier,
+    InvalidTenant, InvalidTime, MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, Place,
+    Response, Tenant, UnreadablePayload, broker_side_identifier,
 };
 #[cfg(all(
     feature = "sea-orm",
     any(feature = "postgres", feature = "sqlite", feature = "mysql")
 ))]
 pub use orm::SeaOrmTx;
-pub use outgoing::{CAUSATION_ID, CREATED_AT};
+pub use outgoing::{CAUSATION_ID, CREATED_AT, TENANT_ID};
 pub use publish::{MAX_DESTINATION_BYTES, Publish, Publishing};
 pub use tables::{InvalidTableNames, TableKind, Tables};
 pub use tx::{Savepoint, Tx};

@@ -24,6 +24,9 @@ pub const CAUSATION_ID: &str = "causation-id";
 /// A receiver reads it with `created_at = "header:created-at"`.
 pub const CREATED_AT: &str = "created-at";
 
+/// The header that holds the tenant of a published message, unless the inbox reads tenants from a header of its own.
+pub const TENANT_ID: &str = "tenant-id";
+
 /// The headers of W3C Trace Context.
 const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 
@@ -48,6 +51,8 @@ pub struct Target {
     pub max_payload: u64,
     /// The namespace of the inbox, or an empty string outside of one.
     pub namespace: String,
+    /// The header in which messages inherit their tenant, if it is not [`TENANT_ID`].
+    pub tenant_header: Option<String>,
 }
 
 impl Target {
@@ -61,6 +66,7 @@ impl Target {
             notifies: false,
             max_payload: u64::MAX,
             namespace: String::new(),
+            tenant_header: None,
         }
     }
 
@@ -220,7 +226,7 @@ impl Causes {
     /// If the id was derived, returns the sequence to [`advance`](Self::advance) once the message is written.
     pub(crate) fn apply(
         &self,
-        namespace: &str,
+        target: &Target,
         named: Option<&MessageId>,
         destination: &str,
         envelope: &mut Envelope,
@@ -228,9 +234,17 @@ impl Causes {
         let Some(consumer) = &self.consumer else {
             return Ok(None);
         };
+        // The messages of a call have the same tenant, so it is inherited even without a cause.
+        let tenant = self.messages.first().and_then(|cause| cause.id.tenant());
+        let header = target.tenant_header.as_deref().unwrap_or(TENANT_ID);
+        if let Some(tenant) = tenant
+            && envelope.headers.get(header).is_none()
+        {
+            envelope.headers.push(header, tenant.to_owned());
+        }
         let mut messages = self.messages.iter().enumerate();
         let found = match named {
-            Some(id) => messages.find(|(_, cause)| cause.id == *id),
+            Some(id) => messages.find(|(_, cause)| cause.id.as_str() == id.as_str()),
             None if self.is_batch => None,
             None => messages.next(),
         };
@@ -253,9 +267,10 @@ impl Causes {
         let sequence = (index, destination.to_owned());
         let position = self.next_positions.get(&sequence).copied().unwrap_or(0);
         let origin = Origin {
-            namespace,
+            namespace: &target.namespace,
             consumer: consumer.as_str(),
             message_id: cause.id.as_str(),
+            tenant,
         };
         envelope.id = Some(
             origin

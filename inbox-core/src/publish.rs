@@ -34,7 +34,7 @@ impl<Db: Database> Tx<Db> {
     /// Published messages inherit the correlation id, `traceparent` and `tracestate` of the message being handled. If
     /// that message has no correlation id, its id is used instead. Its id also becomes the
     /// [`causation-id`](crate::CAUSATION_ID) header. A batch handler names that message with
-    /// [`caused_by`](Publishing::caused_by).
+    /// [`caused_by`](Publishing::caused_by). Its tenant is inherited in [a header](crate::TENANT_ID).
     ///
     /// See [`Publishing`] for errors and cancel safety.
     ///
@@ -457,12 +457,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         let sequence = match &self.handler {
             Some(handler) => handler
                 .causes()
-                .apply(
-                    &handler.target.namespace,
-                    self.cause.as_ref(),
-                    destination,
-                    envelope,
-                )
+                .apply(&handler.target, self.cause.as_ref(), destination, envelope)
                 .map_err(invalid)?,
             None => None,
         };

@@ -59,6 +59,10 @@ pub mod failures {}
 pub mod middleware {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/tenants.md")]
+pub mod tenants {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/throughput.md")]
 pub mod throughput {}
 
@@ -117,6 +121,10 @@ pub mod retention {}
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/databases.md")]
 pub mod databases {}
+
+#[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/citus.md")]
+pub mod citus {}
 
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/tables.md")]

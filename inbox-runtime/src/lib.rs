@@ -167,7 +167,7 @@ pub use inbox_core::Protobuf;
 pub use inbox_core::{
     Attempt, Batch, BoxError, Envelope, ErrorAction, FailedMessage, Handled, HandlerCall,
     HandlerError, Headers, IdempotencyKey, InvalidTableNames, MessageId, Place, Publish, RawBytes,
-    Response, State, Steps, TableKind, Tables, Tx,
+    Response, State, Steps, TableKind, Tables, Tenant, Tx,
 };
 
 /// Traits and types for writing a broker adapter.
@@ -178,7 +178,7 @@ pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-        Peer, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
+        Gap, Peer, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
     };
 }
 
@@ -199,9 +199,9 @@ pub mod handler {
         DecodeError, ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture,
         HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks, IdFrom, IdProblem,
         Incoming, IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId,
-        InvalidTime, Isolation, Message, Messages, Middleware, Mode, NotBefore, OnDeadLetter,
-        OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage,
-        SqlxTx, StateMap, StateRequirement, StepsTx, UnreadablePayload,
+        InvalidTenant, InvalidTime, Isolation, Message, Messages, Middleware, Mode, NotBefore,
+        OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint, SharedState,
+        SingleMessage, SqlxTx, StateMap, StateRequirement, StepsTx, UnreadablePayload,
     };
 }
 

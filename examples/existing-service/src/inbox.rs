@@ -2,8 +2,8 @@
 
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::{
-    ErrorAction, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder, Protobuf, Tx,
-    inbox_handler,
+    ErrorAction, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder, Place, Protobuf, Tenant,
+    Tx, inbox_handler,
 };
 use sqlx::{PgPool, Postgres};
 
@@ -19,8 +19,8 @@ async fn charge(order: Protobuf<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(
 async fn with_tenant(
     mut call: HandlerCall<'_, Postgres>,
 ) -> Result<Handled<'_, Postgres>, HandlerError> {
-    let tenant = call.header("x-tenant")?;
-    repository::set_tenant(call.tx(), tenant).await?;
+    let tenant = call.extract::<Tenant>()?;
+    repository::set_tenant(call.tx(), tenant.as_str()).await?;
     call.run().await
 }
 
@@ -28,6 +28,7 @@ pub(crate) fn configure(pool: PgPool, config: Config) -> InboxBuilder<Postgres> 
     Inbox::builder(pool)
         .source("orders", RabbitMq::new(config.amqp_url).queue(config.queue))
         .register(charge::handler())
+        .tenant(Place::header("x-tenant"))
         .middleware(with_tenant)
         .classify(|error: &Error| match error {
             Error::UnknownAccount => ErrorAction::Reject,

@@ -39,7 +39,7 @@ async fn each_order_is_charged_once_and_only_to_its_own_tenant() {
     for message in [
         order("order-1", 100).header("x-tenant", "north"),
         order("order-1", 100).header("x-tenant", "north"),
-        order("order-2", 20).header("x-tenant", "south"),
+        order("order-1", 20).header("x-tenant", "south"),
         order("no-account", 3).header("x-tenant", "west"),
         order("no-tenant", 4),
     ] {
@@ -49,7 +49,9 @@ async fn each_order_is_charged_once_and_only_to_its_own_tenant() {
         sandbox.claims_total().await == 2 && sandbox.dead_letters().await.len() == 2
     })
     .await;
-    assert_eq!(sandbox.dead_letters().await, ["rejected"; 2]);
+    let mut reasons = sandbox.dead_letters().await;
+    reasons.sort();
+    assert_eq!(reasons, ["invalid_tenant", "rejected"]);
     assert_eq!(client.get(&account("north")).await.text(), "-100");
     assert_eq!(client.get(&account("south")).await.text(), "-20");
 }

@@ -21,7 +21,7 @@ pub use crate::fault::StatementFault;
 pub use crate::handler::{
     StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
 };
-pub use crate::message::broker_side_time;
+pub use crate::message::{broker_side_time, split_stored_id, stored_id};
 pub use crate::outgoing::{Cause, RunningCall, Target};
 pub use crate::publish::application_writes;
 pub use crate::tx::WorkerTx;

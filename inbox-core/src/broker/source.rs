@@ -98,6 +98,14 @@ pub trait Source: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the reason why `place` cannot hold the tenant of this source's messages. Defaults to `None`.
+    ///
+    /// The inbox calls this for each [part](Place::flatten) of the tenant's place, unless the source has a transform.
+    fn tenant_problem(&self, place: &Place) -> Option<String> {
+        let _ = place;
+        None
+    }
+
     /// Names the origin of [`Place::IdProperty`] if the source generates that id. Defaults to `None`.
     ///
     /// The name becomes part of each consumer's id rule. Include every setting that affects the id, so that `build()`

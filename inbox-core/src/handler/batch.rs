@@ -9,7 +9,7 @@ use super::extract::{FromDelivery, State};
 use super::incoming::Incoming;
 use super::outcome::{CallError, DecodeError, ExtractError};
 use super::state::{Requirements, SharedState};
-use crate::message::MessageId;
+use crate::message::{MessageId, Tenant};
 
 /// The messages that a batch handler processes in one transaction.
 ///
@@ -235,9 +235,24 @@ impl<T: SharedState> FromBatch for State<T> {
     }
 
     fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError> {
-        match incoming.first() {
-            Some(first) => Self::from_delivery(first),
-            None => Err(ExtractError::misconfigured("the batch is empty")),
-        }
+        from_first(incoming)
+    }
+}
+
+/// The messages of a batch all have the same tenant.
+impl FromBatch for Tenant {
+    fn requirements(requirements: &mut Requirements) {
+        requirements.tenant();
+    }
+
+    fn from_batch(incoming: &[Incoming<'_>]) -> Result<Self, ExtractError> {
+        from_first(incoming)
+    }
+}
+
+fn from_first<T: FromDelivery>(incoming: &[Incoming<'_>]) -> Result<T, ExtractError> {
+    match incoming.first() {
+        Some(first) => T::from_delivery(first),
+        None => Err(ExtractError::misconfigured("the batch is empty")),
     }
 }

@@ -6,7 +6,7 @@ use super::incoming::Incoming;
 use super::outcome::ExtractError;
 use super::state::{Requirements, SharedState};
 use crate::derived::Origin;
-use crate::message::{Envelope, Headers, MessageId};
+use crate::message::{Envelope, Headers, MessageId, Tenant};
 
 /// An extractor: a type that a handler can take as a parameter after the transaction.
 ///
@@ -17,13 +17,13 @@ use crate::message::{Envelope, Headers, MessageId};
 /// ```
 /// use inbox_core::{ExtractError, FromDelivery, Incoming};
 ///
-/// struct Tenant(String);
+/// struct Region(String);
 ///
-/// impl FromDelivery for Tenant {
+/// impl FromDelivery for Region {
 ///     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {
-///         let tenant = incoming.envelope().headers.get_str("x-tenant");
-///         let tenant = tenant.ok_or_else(|| ExtractError::reject("the header `x-tenant` is missing"))?;
-///         Ok(Tenant(tenant.to_owned()))
+///         let region = incoming.envelope().headers.get_str("x-region");
+///         let region = region.ok_or_else(|| ExtractError::reject("the header `x-region` is missing"))?;
+///         Ok(Region(region.to_owned()))
 ///     }
 /// }
 /// ```
@@ -97,6 +97,22 @@ impl FromDelivery for MessageId {
     }
 }
 
+impl FromDelivery for Tenant {
+    fn requirements(requirements: &mut Requirements) {
+        requirements.tenant();
+    }
+
+    fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {
+        match incoming.id().tenant() {
+            Some(name) => Ok(Self(name.into())),
+            None => Err(ExtractError::misconfigured(
+                "the message was received without a tenant; add `.tenant(place)` to the builder, or use \
+                 `MessageId::tenant` if some messages have none",
+            )),
+        }
+    }
+}
+
 impl FromDelivery for Headers {
     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {
         Ok(incoming.envelope().headers.clone())
@@ -138,8 +154,8 @@ impl FromDelivery for Attempt {
 ///
 /// An external call is not rolled back with the transaction, so a retry repeats it. If the service accepts an
 /// idempotency key, it can recognize the repeat. The key depends only on the inbox's namespace, the consumer, the
-/// message id and the step name. It stays the same across attempts, restarts and restores, and differs between
-/// installations.
+/// message id, the tenant and the step name. It stays the same across attempts, restarts and restores, and differs
+/// between installations.
 ///
 /// A replay also uses the same key, so a service that still remembers the key does not act again.
 ///
@@ -162,16 +178,18 @@ pub struct IdempotencyKey {
     namespace: String,
     consumer: String,
     message_id: String,
+    tenant: Option<String>,
 }
 
 impl IdempotencyKey {
-    /// Creates the key of a message, for example to call a handler in a unit test.
+    /// Creates the key of a message without a tenant, for example to call a handler in a unit test.
     #[must_use]
     pub fn new(namespace: &str, consumer: &str, message_id: &str) -> Self {
         Self {
             namespace: namespace.to_owned(),
             consumer: consumer.to_owned(),
             message_id: message_id.to_owned(),
+            tenant: None,
         }
     }
 
@@ -193,6 +211,7 @@ impl IdempotencyKey {
             namespace: &self.namespace,
             consumer: &self.consumer,
             message_id: &self.message_id,
+            tenant: self.tenant.as_deref(),
         };
         origin.idempotency_key(step)
     }
@@ -200,10 +219,16 @@ impl IdempotencyKey {
 
 impl FromDelivery for IdempotencyKey {
     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {
-        Ok(Self::new(
-            incoming.namespace(),
-            incoming.consumer().as_str(),
-            incoming.id().as_str(),
-        ))
+        Ok(incoming.into())
+    }
+}
+
+impl From<&Incoming<'_>> for IdempotencyKey {
+    fn from(incoming: &Incoming<'_>) -> Self {
+        let (consumer, id) = (incoming.consumer().as_str(), incoming.id());
+        Self {
+            tenant: id.tenant().map(str::to_owned),
+            ..Self::new(incoming.namespace(), consumer, id.as_str())
+        }
     }
 }

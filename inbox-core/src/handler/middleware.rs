@@ -28,8 +28,8 @@ const MIXED: &str = "the messages of the batch differ in a value that its middle
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// async fn with_tenant(mut call: HandlerCall<'_, Postgres>) -> Result<Handled<'_, Postgres>, HandlerError> {
-///     let tenant = call.header("x-tenant")?;
-///     sqlx::query("SELECT set_config('app.tenant', $1, true)").bind(tenant).execute(call.tx()).await?;
+///     let tenant = call.extract::<Tenant>()?;
+///     sqlx::query("SELECT set_config('app.tenant', $1, true)").bind(tenant.as_str()).execute(call.tx()).await?;
 ///     call.run().await
 /// }
 /// # let _: &dyn Middleware<Postgres> = &with_tenant;
@@ -156,7 +156,7 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
         self.messages.iter().copied()
     }
 
-    /// Runs an extractor that applies to all the messages, such as [`State`](crate::State).
+    /// Runs an extractor that applies to all the messages, such as [`State`](crate::State) or [`Tenant`](crate::Tenant).
     ///
     /// # Errors
     ///
@@ -166,9 +166,9 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
     ///
     /// ```
     /// # use inbox_core::*;
-    /// # #[derive(Clone)] struct Tenants;
+    /// # #[derive(Clone)] struct Rates;
     /// # fn example(call: HandlerCall<'_, sqlx::Postgres>) -> Result<(), HandlerError> {
-    /// let State(tenants) = call.extract::<State<Tenants>>()?;
+    /// let State(rates) = call.extract::<State<Rates>>()?;
     /// # Ok(()) }
     /// ```
     pub fn extract<T: FromBatch>(&self) -> Result<T, HandlerError> {

@@ -9,6 +9,7 @@ use std::fmt;
 pub struct Requirements {
     state: Vec<StateRequirement>,
     needs_client: bool,
+    needs_tenant: bool,
 }
 
 /// A type of state that a handler requires.
@@ -44,6 +45,17 @@ impl Requirements {
     #[must_use]
     pub const fn needs_client(&self) -> bool {
         self.needs_client
+    }
+
+    /// Requires the handler's messages to have a [tenant](crate::Tenant).
+    pub const fn tenant(&mut self) {
+        self.needs_tenant = true;
+    }
+
+    /// Returns `true` if [`tenant`](Self::tenant) was called.
+    #[must_use]
+    pub const fn needs_tenant(&self) -> bool {
+        self.needs_tenant
     }
 
     /// Returns the required types that are missing from `state`.

@@ -1,15 +1,26 @@
 //! The validated id of a message.
+//!
+//! The tables hold an id in its *stored form*: `{id}\x1F{tenant}\x1F`, or just the id if there is no tenant. No id ends
+//! with U+001F and no tenant contains it, so the form is unambiguous. The tenant comes last to keep ascending ids
+//! ascending in an index. Claims store this form, so it must not change.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
+
+use super::tenant::Tenant;
+
+const SEPARATOR: char = '\x1F';
 
 /// The maximum length of a message id, in bytes. It is the same on every database.
 pub const MAX_ID_BYTES: usize = 255;
 
 /// The id under which a message is claimed, and by which its duplicates are recognized.
 ///
-/// An id is a string of 1 to [`MAX_ID_BYTES`] bytes. It cannot be blank or contain U+0000, which PostgreSQL cannot
-/// store in text. Ids are compared byte for byte, and are never trimmed or truncated.
+/// An id is a string of 1 to [`MAX_ID_BYTES`] bytes. It cannot be blank, end with U+001F, or contain U+0000, which
+/// PostgreSQL cannot store in text. Ids are compared byte for byte, and are never trimmed or truncated.
+///
+/// If the message has a [tenant](Self::tenant), two ids are equal only if their tenants are equal too.
 ///
 /// A handler can take a `MessageId` as an extractor.
 ///
@@ -33,7 +44,7 @@ impl MessageId {
     ///
     /// # Errors
     ///
-    /// Returns an error if `id` is empty, blank or longer than [`MAX_ID_BYTES`], or contains U+0000.
+    /// Returns an error if `id` is empty, blank or longer than [`MAX_ID_BYTES`], contains U+0000, or ends with U+001F.
     ///
     /// # Examples
     ///
@@ -51,33 +62,110 @@ impl MessageId {
             Err(InvalidMessageId::TooLong { bytes: id.len() })
         } else if id.contains('\0') {
             Err(InvalidMessageId::Nul)
+        } else if id.ends_with(SEPARATOR) {
+            Err(InvalidMessageId::TrailingSeparator)
         } else {
             Ok(Self(id.into()))
         }
     }
 
-    /// Returns the id as a string slice.
+    /// Returns the same id within `tenant`, for example to unit test an extractor.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the id and the tenant together are longer than 253 bytes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let id = MessageId::new("order-17")?.with_tenant(&Tenant::new("acme")?)?;
+    /// assert_eq!((id.as_str(), id.tenant()), ("order-17", Some("acme")));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn with_tenant(&self, tenant: &Tenant) -> Result<Self, InvalidMessageId> {
+        self.within(tenant.as_str())
+    }
+
+    fn within(&self, tenant: &str) -> Result<Self, InvalidMessageId> {
+        let stored = stored_id(self.as_str(), Some(tenant));
+        if stored.len() > MAX_ID_BYTES {
+            let bytes = self.as_str().len() + tenant.len();
+            return Err(InvalidMessageId::TooLongWithTenant { bytes });
+        }
+        Ok(Self(stored.into()))
+    }
+
+    /// Returns the id as a string slice, without the tenant.
     #[must_use]
     pub fn as_str(&self) -> &str {
+        split_stored_id(&self.0).0
+    }
+
+    /// Returns the message's [tenant](Tenant), or `None` if it has none.
+    #[must_use]
+    pub fn tenant(&self) -> Option<&str> {
+        split_stored_id(&self.0).1
+    }
+
+    /// Returns the stored form.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored(&self) -> &str {
         &self.0
+    }
+
+    /// Parses the stored form.
+    #[doc(hidden)]
+    pub fn from_stored(stored: &str) -> Result<Self, InvalidMessageId> {
+        match split_stored_id(stored) {
+            (id, None) => Self::new(id),
+            (id, Some(tenant)) => Self::new(id)?.within(tenant),
+        }
+    }
+}
+
+/// Returns the stored form of an id and a tenant, without validating them.
+#[must_use]
+pub fn stored_id<'a>(id: &'a str, tenant: Option<&str>) -> Cow<'a, str> {
+    match tenant {
+        Some(tenant) => format!("{id}{SEPARATOR}{tenant}{SEPARATOR}").into(),
+        None => id.into(),
+    }
+}
+
+/// Returns the number of bytes that a tenant adds to the stored form.
+pub(super) fn added_by(tenant: &Tenant) -> usize {
+    tenant.as_str().len() + 2 * SEPARATOR.len_utf8()
+}
+
+/// Splits the stored form into the id and the tenant.
+#[must_use]
+pub fn split_stored_id(stored: &str) -> (&str, Option<&str>) {
+    let joined = stored.strip_suffix(SEPARATOR);
+    match joined.and_then(|joined| joined.rsplit_once(SEPARATOR)) {
+        Some((id, tenant)) => (id, Some(tenant)),
+        None => (stored, None),
     }
 }
 
 impl fmt::Debug for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&*self.0, f)
+        fmt::Debug::fmt(self.as_str(), f)?;
+        self.tenant()
+            .map_or(Ok(()), |tenant| write!(f, " of tenant {tenant:?}"))
     }
 }
 
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(self.as_str())
     }
 }
 
 impl AsRef<str> for MessageId {
     fn as_ref(&self) -> &str {
-        &self.0
+        self.as_str()
     }
 }
 
@@ -100,6 +188,15 @@ pub enum InvalidMessageId {
     /// The id contains U+0000, which PostgreSQL cannot store in text.
     #[error("the message id contains the character U+0000")]
     Nul,
+    /// The id ends with U+001F, which marks the end of a tenant in the inbox's tables.
+    #[error("the message id ends with the character U+001F")]
+    TrailingSeparator,
+    /// The id and the tenant together are too long.
+    #[error("the message id and the tenant have {bytes} bytes together, at most {} are allowed", MAX_ID_BYTES - 2)]
+    TooLongWithTenant {
+        /// The length of both, in bytes.
+        bytes: usize,
+    },
 }
 
 #[cfg(test)]
@@ -120,5 +217,23 @@ mod tests {
             Ok(" a ".to_owned())
         );
         assert!(MessageId::new(&"a".repeat(MAX_ID_BYTES)).is_ok());
+    }
+
+    #[test]
+    fn no_id_or_tenant_can_imitate_the_stored_form_of_another() {
+        let acme = Tenant::new("acme").unwrap();
+        let of_acme = |id: &str| MessageId::new(id)?.with_tenant(&acme);
+        assert_eq!(of_acme("1").unwrap().stored(), "1\x1Facme\x1F");
+        assert!(MessageId::new("1\x1Facme\x1F").is_err());
+        assert!(Tenant::new("b\x1Facme").is_err());
+        for text in ["1\x1Fb", "\x1F1", &"a".repeat(249)] {
+            let id = MessageId::from_stored(of_acme(text).unwrap().stored()).unwrap();
+            assert_eq!((id.as_str(), id.tenant()), (text, Some("acme")));
+            assert_eq!(split_stored_id(text), (text, None));
+        }
+        assert_eq!(
+            of_acme(&"a".repeat(250)),
+            Err(InvalidMessageId::TooLongWithTenant { bytes: 254 })
+        );
     }
 }

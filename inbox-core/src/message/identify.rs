@@ -1,4 +1,4 @@
-//! Reads the id, the type and the ordering key from an envelope.
+//! Reads the id, the tenant, the type and the ordering key from an envelope.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,10 +6,11 @@ use std::fmt;
 use sha2::{Digest as _, Sha256};
 
 use super::envelope::{Envelope, UnreadablePayload};
-use super::id::{InvalidMessageId, MAX_ID_BYTES, MessageId};
+use super::id::{InvalidMessageId, MAX_ID_BYTES, MessageId, added_by};
 use super::payload_hash::hex;
 use super::place::{IdFrom, OrderBy, Place};
 use super::pointer::{self, Found};
+use super::tenant::{InvalidTenant, Tenant};
 use super::{cloud_event, encoding};
 
 /// The error returned when a message has no usable id.
@@ -63,7 +64,7 @@ impl Envelope {
     /// Returns the id under which a consumer claims this message.
     ///
     /// `from` selects where to read the id. For [`IdFrom::MessageId`], the source's `places` are searched in order. If
-    /// the source has a `scope`, the result is `{scope}/{id}`.
+    /// the source has a `scope`, the result is `{scope}/{id}`. It belongs to `tenant`, if there is one.
     ///
     /// # Errors
     ///
@@ -73,10 +74,12 @@ impl Envelope {
         from: IdFrom,
         places: &[Place],
         scope: Option<&str>,
+        tenant: Option<&Tenant>,
     ) -> Result<MessageId, IdProblem> {
+        let added_bytes = scope.map_or(0, |scope| scope.len() + 1) + tenant.map_or(0, added_by);
         let (place, found) = match from {
-            IdFrom::MessageId => self.look_at(places, scope)?,
-            IdFrom::CloudEvents => self.look_at(&[Place::CloudEventId], scope)?,
+            IdFrom::MessageId => self.look_at(places, added_bytes)?,
+            IdFrom::CloudEvents => self.look_at(&[Place::CloudEventId], added_bytes)?,
             IdFrom::Header(name) => {
                 let place = Location::Header(name);
                 (
@@ -90,12 +93,44 @@ impl Envelope {
             }
         };
         match scope {
-            None => check(place, &found),
+            None => check(place, &found, tenant),
             Some(scope) => {
-                check(place, &found)?;
-                check(place, &format!("{scope}/{found}"))
+                check(place, &found, None)?;
+                check(place, &format!("{scope}/{found}"), tenant)
             }
         }
+    }
+
+    /// Returns the tenant in `place`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error that names the place if the tenant is missing, invalid, ambiguous or unreadable.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// let envelope = Envelope::new(r#"{"shop":17}"#);
+    /// assert_eq!(envelope.tenant_in(&Place::payload("/shop"))?.as_str(), "17");
+    /// # Ok::<(), InvalidTenant>(())
+    /// ```
+    pub fn tenant_in(&self, place: &Place) -> Result<Tenant, InvalidTenant> {
+        let problem = match self
+            .read(place)
+            .map(|found| found.as_deref().map(Tenant::new))
+        {
+            Ok(Some(Ok(tenant))) => return Ok(tenant),
+            Ok(Some(Err(InvalidTenant(problem)))) | Err(IdProblem::Unreadable { problem, .. }) => {
+                problem
+            }
+            Ok(None) => "it is missing".to_owned(),
+            Err(other) => other.to_string(),
+        };
+        let place = Location::of(place);
+        Err(InvalidTenant(format!(
+            "the tenant cannot be read from {place}: {problem}"
+        )))
     }
 
     /// Returns the message's ordering key, if it has one that is a string or an integer.
@@ -179,14 +214,14 @@ impl Envelope {
     fn look_at<'a>(
         &'a self,
         places: &'a [Place],
-        scope: Option<&str>,
+        added_bytes: usize,
     ) -> Result<(Location<'a>, Cow<'a, str>), IdProblem> {
         for place in places {
             self.check_id_place(place)?;
             if let Some(mut found) = self.read(place)? {
                 // No producer controls the length of a joined id.
                 if matches!(place, Place::CloudEventId | Place::Parts(_))
-                    && scope.map_or(0, |scope| scope.len() + 1) + found.len() > MAX_ID_BYTES
+                    && added_bytes + found.len() > MAX_ID_BYTES
                 {
                     found = Cow::Owned(hashed(found.as_bytes()));
                 }
@@ -354,8 +389,12 @@ fn hashed(bytes: &[u8]) -> String {
     format!("sha256:{}", hex(&Sha256::digest(bytes)))
 }
 
-fn check(place: Location<'_>, text: &str) -> Result<MessageId, IdProblem> {
-    MessageId::new(text).map_err(|problem| IdProblem::Invalid {
+fn check(place: Location<'_>, text: &str, tenant: Option<&Tenant>) -> Result<MessageId, IdProblem> {
+    let id = match tenant {
+        None => MessageId::new(text),
+        Some(tenant) => MessageId::new(text).and_then(|id| id.with_tenant(tenant)),
+    };
+    id.map_err(|problem| IdProblem::Invalid {
         place: place.to_string(),
         problem,
         found: text.to_owned(),

@@ -17,6 +17,7 @@ mod payload_hash;
 mod place;
 mod pointer;
 mod response;
+mod tenant;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +29,7 @@ pub use due::InvalidTime;
 pub use encoding::CONTENT_ENCODING;
 pub use envelope::{Envelope, UnreadablePayload};
 pub use headers::Headers;
-pub use id::{InvalidMessageId, MAX_ID_BYTES, MessageId};
+pub use id::{InvalidMessageId, MAX_ID_BYTES, MessageId, split_stored_id, stored_id};
 pub use identify::IdProblem;
 pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;
@@ -37,3 +38,4 @@ pub use place::{
     CreatedAt, IdFrom, NotBefore, OrderBy, Place, broker_side_identifier, broker_side_time,
 };
 pub use response::Response;
+pub use tenant::{InvalidTenant, Tenant};

@@ -130,7 +130,7 @@ impl fmt::Display for NotBefore {
     }
 }
 
-/// A place in a message that holds its id, its type or its key.
+/// A place in a message that holds its id, its type, its key or its tenant.
 ///
 /// # Examples
 ///

@@ -50,7 +50,7 @@ fn id(envelope: &Envelope, from: IdFrom, scope: Option<&str>) -> Result<String, 
         Place::IdProperty,
         Place::Header("x-id".to_owned()),
     ];
-    match envelope.identify(from, &places, scope) {
+    match envelope.identify(from, &places, scope, None) {
         Ok(id) => Ok(id.to_string()),
         Err(problem) => Err(problem.to_string()),
     }
@@ -73,7 +73,8 @@ fn only_a_form_with_the_single_field_payload_is_unwrapped() {
 
 #[test]
 fn the_id_from_a_payload_hash_has_a_fixed_form() {
-    let id = Envelope::new("abc").identify(IdFrom::MessageId, &[Place::PayloadHash], Some("eu"));
+    let id =
+        Envelope::new("abc").identify(IdFrom::MessageId, &[Place::PayloadHash], Some("eu"), None);
     assert_eq!(
         id.unwrap().as_str(),
         "eu/sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
@@ -376,7 +377,7 @@ fn a_decoding_error_says_what_was_expected_and_not_what_was_found() {
 #[test]
 fn parts_are_joined_unambiguously_and_none_may_be_missing() {
     let places = [Place::parts(["a", "b"].map(Place::header))];
-    let id = |headers| with(headers).identify(IdFrom::MessageId, &places, None);
+    let id = |headers| with(headers).identify(IdFrom::MessageId, &places, None, None);
     assert_eq!(id(&[("a", "x|y"), ("b", "z")]).unwrap().as_str(), r"x\|y|z");
     assert_eq!(
         id(&[("a", r"x\"), ("b", "y|z")]).unwrap().as_str(),
@@ -384,4 +385,15 @@ fn parts_are_joined_unambiguously_and_none_may_be_missing() {
     );
     assert!(id(&[("a", "x")]).is_err());
     assert!(id(&[("a", "x"), ("b", " ")]).is_err());
+}
+
+#[test]
+fn a_joined_id_is_hashed_if_it_leaves_no_room_for_the_tenant() {
+    let tenant = super::Tenant::new("acme").unwrap();
+    let places = [Place::parts([Place::IdProperty, Place::KeyProperty])];
+    for (bytes, is_hashed) in [(247, false), (248, true)] {
+        let envelope = Envelope::new("").id("a".repeat(bytes)).key("k");
+        let id = envelope.identify(IdFrom::MessageId, &places, None, Some(&tenant));
+        assert_eq!(id.unwrap().as_str().starts_with("sha256:"), is_hashed);
+    }
 }

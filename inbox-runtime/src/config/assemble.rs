@@ -70,6 +70,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         format: Format::new(),
         id_places: Vec::new(),
         id_scope: None,
+        tenant: config.tenant.clone(),
         subscribers: handlers.collect::<Option<_>>()?,
         owners: Owners::default(),
         ignored: Arc::new(config.ignored.clone()),
@@ -83,6 +84,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             id_places: format.id_places(source),
             format,
             id_scope: config.scope_of(name, source),
+            tenant: config.tenant_of(name),
             owners: owners_of(name),
             ..any_source.clone()
         };
@@ -174,8 +176,9 @@ pub(super) fn assemble<Db: InboxDatabase>(
         to_store,
         backlog,
     ));
+    let all_routes = routes.iter().chain([&any_source]).cloned().collect();
     Some(Inbox {
-        poller: Some(Poller::new(Arc::clone(&dispatcher))),
+        poller: Some(Poller::new(Arc::clone(&dispatcher), all_routes)),
         processor: processor(&cx, &any_source, &routes, owners_of(DIRECT)),
         dispatcher,
         cx,

@@ -78,6 +78,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             tracing::info!("namespace: {namespace}");
             let session_config = SessionConfig::new(inspection.statements).publishing(
                 namespace,
+                config.tenant_header(),
                 config.publishers.first().cloned(),
                 inspection.max_payload.0,
                 config.settings.listen_notify,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::{
-    ErrorAction, HandlerOn, Middleware, Publisher, Requirements, SharedState, Source, Tables,
+    ErrorAction, HandlerOn, Middleware, Place, Publisher, Requirements, SharedState, Source, Tables,
 };
 use sqlx::Pool;
 
@@ -112,6 +112,29 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ```
     pub fn format(mut self, source: impl Into<String>, format: Format) -> Self {
         self.config.formats.push((source.into(), format));
+        self
+    }
+
+    /// Reads each message's [tenant](crate::guide::tenants) from `place`. By default, messages have no tenant.
+    ///
+    /// Message ids, ordering keys and idempotency keys then apply within a tenant, and no handler's transaction mixes
+    /// tenants. Handlers can take a [`Tenant`](crate::Tenant), and published messages inherit it. A message without a
+    /// valid tenant is dead-lettered.
+    ///
+    /// The place is read after the source's transform. [`Format::tenant`] overrides it for one source.
+    ///
+    /// **The tenant is part of the stored id,** so `build()` rejects a change until [an operator accepts
+    /// it](crate::guide::operating#consumer-records).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.tenant(inbox_runtime::Place::header("x-tenant"));
+    /// # }
+    /// ```
+    pub fn tenant(mut self, place: Place) -> Self {
+        self.config.tenant = Some(place);
         self
     }
 
@@ -254,13 +277,13 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Copies these headers from the message being handled to every message that its handler publishes.
     ///
     /// Names are case-insensitive. A header that the handler sets is kept. A batch handler must name the cause of each
-    /// message with `caused_by`. The correlation id and the trace context are always propagated.
+    /// message with `caused_by`. The correlation id, the trace context and the tenant are always propagated.
     ///
     /// # Examples
     ///
     /// ```
     /// # fn example(builder: inbox_runtime::InboxBuilder<sqlx::Postgres>) {
-    /// let builder = builder.propagate_headers(["x-tenant", "x-user"]);
+    /// let builder = builder.propagate_headers(["x-locale", "x-user"]);
     /// # }
     /// ```
     pub fn propagate_headers<S: Into<String>>(

@@ -22,13 +22,14 @@ impl<Db: InboxDatabase> Config<Db> {
         for (name, source) in self.all_sources() {
             // `process` cannot feed a stored handler.
             if listens_to(spec, name) && (source.is_some() || !spec.is_stored()) {
-                let scope = self.scope_of(name, source);
-                let rule = IdRule::of_source(spec, source, &self.format_of(name), scope);
+                let (scope, tenant) = (self.scope_of(name, source), self.tenant_of(name));
+                let rule =
+                    IdRule::of_source(spec, source, &self.format_of(name), scope, tenant.as_ref());
                 sources.push((Some(name.to_owned()), Some(rule)));
             }
         }
         if sources.is_empty() {
-            let rule = (!spec.is_stored()).then(|| IdRule::new(spec));
+            let rule = (!spec.is_stored()).then(|| IdRule::new(spec, self.tenant.as_ref()));
             sources.extend(names_or_any(spec.from).map(|name| (name, rule.clone())));
         }
         let mut entries = Vec::new();

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use inbox_core::__private::StatementFault;
 use inbox_core::{
-    HandlerOn, HandlerSpec, Hooks, Middleware, Peer, Publisher, Requirements, Source, StateMap,
-    Tables,
+    HandlerOn, HandlerSpec, Hooks, Middleware, Peer, Place, Publisher, Requirements, Source,
+    StateMap, Tables,
 };
 use sqlx::Pool;
 
@@ -29,6 +29,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) pool: Pool<Db>,
     pub(super) sources: Vec<(String, Box<dyn Source>)>,
     pub(super) formats: Vec<(String, Format)>,
+    pub(super) tenant: Option<Place>,
     pub(super) id_scopes: Vec<(String, String)>,
     pub(super) shared_id_spaces: Vec<BTreeSet<String>>,
     pub(super) handlers: Vec<Candidate<Db>>,
@@ -74,6 +75,7 @@ impl<Db: InboxDatabase> Config<Db> {
             pool,
             sources: Vec::new(),
             formats: Vec::new(),
+            tenant: None,
             id_scopes: Vec::new(),
             shared_id_spaces: Vec::new(),
             handlers: Vec::new(),
@@ -121,6 +123,20 @@ impl<Db: InboxDatabase> Config<Db> {
     pub(super) fn format_of(&self, name: &str) -> Format {
         let found = self.formats.iter().find(|(of, _)| of == name);
         found.map(|(_, format)| format.clone()).unwrap_or_default()
+    }
+
+    /// Returns the place of a source's tenants, if it has any.
+    pub(super) fn tenant_of(&self, name: &str) -> Option<Place> {
+        let own = self.format_of(name).tenant;
+        own.unwrap_or_else(|| self.tenant.clone())
+    }
+
+    /// Returns the header that tenants are read from, in which published messages inherit theirs.
+    pub(super) fn tenant_header(&self) -> Option<String> {
+        match &self.tenant {
+            Some(Place::Header(name)) => Some(name.clone()),
+            _ => None,
+        }
     }
 
     pub(super) fn source_names(&self) -> impl Iterator<Item = &str> {

@@ -54,6 +54,7 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
     pub(crate) fn publishing(
         mut self,
         namespace: String,
+        tenant_header: Option<String>,
         publisher: Option<Arc<dyn Publisher>>,
         max_payload: u64,
         notifies: bool,
@@ -63,6 +64,7 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
             notifies,
             max_payload,
             namespace,
+            tenant_header,
             ..Target::clone(&self.target)
         });
         self

@@ -119,7 +119,7 @@ impl ProcessRequest {
     ///
     /// By default, a message reaches only handlers without `from`. Its id is read as the inbox's sources would read
     /// it, or from a CloudEvent if the inbox has no source. If that finds no id, [`Envelope::id`] is used. You must
-    /// name the source if one has a scope, or if they look for ids in different places.
+    /// name the source if one has a scope, or if they look for ids or tenants in different places.
     ///
     /// The name can also be that of a [format](crate::InboxBuilder::format). A source whose format sets a type, a key
     /// or a transform is the default if it is the only one, and must be named otherwise.
@@ -400,6 +400,7 @@ impl<Db: InboxDatabase> Shared<Db> {
             let has_own_rule = |source: &&Route<Db>| {
                 let differs = |first: &Route<Db>| first.id_places != source.id_places;
                 source.id_scope.is_some()
+                    || source.tenant != route.tenant
                     || (spec.id == IdFrom::MessageId && self.sources.first().is_some_and(differs))
             };
             if std::ptr::eq(route, &self.direct)
@@ -517,8 +518,8 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             Err((_, invalid)) => {
                 let from = handler.map_or(IdFrom::MessageId, |handler| handler.spec.id);
                 let id = route.id_of(content.envelope, from).ok();
-                let id = id.as_ref().map(MessageId::as_str);
-                dead_letter_invalid(conn, &message, id, invalid, &route.owners).await
+                let tenant = route.tenant_of(content.envelope).ok().flatten();
+                dead_letter_invalid(conn, &message, id, tenant, invalid, &route.owners).await
             }
         };
         route.message(content, handler, history).report(id, outcome);

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::dispatcher::{Dispatcher, Identity};
 use super::job::{Job, Status, Unrouted};
-use super::queue::{InFlightGuard, Taken};
+use super::queue::{InFlightGuard, Ordered as _, Taken};
 use super::route::Subscriber;
 use crate::db::InboxDatabase;
 use crate::process::{Invalid, Permit};
@@ -21,7 +21,7 @@ pub(super) enum Work<Db: InboxDatabase> {
     Settle(Taken<Job<Db>>),
 }
 
-/// The jobs of one handler that will share a transaction.
+/// The jobs of one handler and one tenant that will share a transaction.
 pub(super) struct JobGroup<Db: InboxDatabase> {
     pub(super) subscriber: Arc<Subscriber<Db>>,
     /// At least one, in order of arrival.
@@ -117,9 +117,13 @@ fn enter<Db: InboxDatabase>(
 }
 
 impl<Db: InboxDatabase> JobGroup<Db> {
+    fn tenant(&self) -> Option<&str> {
+        self.entries[0].id.tenant()
+    }
+
     fn fill(&mut self, dispatcher: &Dispatcher<Db>, worker: usize) {
         while self.entries.len() < self.limit
-            && let Some(job) = dispatcher.queue.try_take_more(worker)
+            && let Some(job) = dispatcher.queue.try_take_more(worker, self.tenant())
         {
             self.offer(dispatcher, job);
         }
@@ -133,6 +137,7 @@ impl<Db: InboxDatabase> JobGroup<Db> {
             && job.status == Status::Ready
             && matches!(&job.subscriber, Ok(own) if Arc::ptr_eq(own, &self.subscriber))
             && (job.ordering_key.is_some() == first.ordering_key.is_some() || spec.batch.is_some())
+            && job.tenant() == self.tenant()
             && !job.is_to_be_stored()
             && !job.is_revoked();
         if fits && let Ok(id) = job.id() {
@@ -149,7 +154,8 @@ impl<Db: InboxDatabase> JobGroup<Db> {
     /// Waits for a batch to fill up, for as long as its handler allows. Nothing is claimed meanwhile.
     pub(super) async fn linger(&mut self, dispatcher: &Dispatcher<Db>, worker: usize) {
         while let Some(until) = self.lingers_until() {
-            let taking = tokio::time::timeout_at(until.into(), dispatcher.queue.take_more(worker));
+            let more = dispatcher.queue.take_more(worker, self.tenant());
+            let taking = tokio::time::timeout_at(until.into(), more);
             match dispatcher.cx.unless_stopped(taking).await {
                 Some(Ok(Some(job))) => self.offer(dispatcher, job),
                 // A job under one of this worker's ordering keys may have woken another worker instead.
@@ -170,7 +176,7 @@ impl<Db: InboxDatabase> JobGroup<Db> {
         self.entries.into_iter().map(|entry| entry.job).collect()
     }
 
-    /// Returns the jobs to the front of the queue, in their order.
+    /// Returns the jobs to their positions in the queue.
     pub(super) fn put_back(self, dispatcher: &Dispatcher<Db>) {
         for job in self.into_jobs().into_iter().rev() {
             dispatcher.queue.put_back(job);

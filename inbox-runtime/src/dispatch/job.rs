@@ -102,12 +102,12 @@ impl<Db: InboxDatabase> Job<Db> {
                 Err(Unrouted::Ignored) => Status::Finished,
                 _ => Status::Ready,
             },
-            id,
-            created_at,
             ordering_key: subscriber.as_ref().ok().and_then(|subscriber| {
-                let key = route.ordering_key(received.envelope(), subscriber)?;
+                let key = route.ordering_key(received.envelope(), id.as_ref().ok(), subscriber)?;
                 Some(OrderingKey::of(&key))
             }),
+            id,
+            created_at,
             group_limit: runs_alone.then_some(1),
             received,
             route,
@@ -424,5 +424,9 @@ impl<Db: InboxDatabase> Ordered for Job<Db> {
 
     fn ordering_key(&self) -> Option<OrderingKey> {
         self.ordering_key
+    }
+
+    fn tenant(&self) -> Option<&str> {
+        self.id.as_ref().ok()?.tenant()
     }
 }

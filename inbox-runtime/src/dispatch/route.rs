@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Once};
 use std::time::SystemTime;
 
+use inbox_core::__private::stored_id;
 use inbox_core::{
-    Capabilities, Envelope, HandlerSpec, IdFrom, IdProblem, MessageId, OrderBy, Place,
+    Capabilities, Envelope, HandlerSpec, IdFrom, InvalidTenant, MessageId, OrderBy, Place, Tenant,
 };
 
 use super::breaker::Breaker;
@@ -36,6 +37,7 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) format: Format,
     pub(crate) id_places: Vec<Place>,
     pub(crate) id_scope: Option<String>,
+    pub(crate) tenant: Option<Place>,
     pub(crate) subscribers: Vec<Arc<Subscriber<Db>>>,
     /// The owners of the messages that no handler takes.
     pub(crate) owners: Owners,
@@ -62,6 +64,7 @@ impl<Db: InboxDatabase> Route<Db> {
             format: self.format.clone(),
             id_places: self.id_places.clone(),
             id_scope: self.id_scope.clone(),
+            tenant: self.tenant.clone(),
             subscribers: self.subscribers.clone(),
             owners: self.owners.clone(),
             ignored: Arc::clone(&self.ignored),
@@ -74,6 +77,16 @@ impl<Db: InboxDatabase> Route<Db> {
         self.subscribers.iter().map(|it| &it.handler)
     }
 
+    /// Closes the breakers of a consumer's handlers, and that of this source if the consumer listens to it.
+    pub(crate) fn close_breakers(&self, consumer: &str) {
+        let subscribers = self.subscribers.iter();
+        for it in subscribers.filter(|it| it.handler.spec.consumer == consumer) {
+            if it.breaker.close() | it.store_breaker.close() | self.breaker.close() {
+                tracing::info!(consumer, "an operator has closed the circuit breaker");
+            }
+        }
+    }
+
     /// Returns the subscribers that take a message of this type.
     pub(crate) fn subscribers_of<'r>(
         &'r self,
@@ -84,9 +97,11 @@ impl<Db: InboxDatabase> Route<Db> {
         })
     }
 
+    /// Returns the message's ordering key, which is joined with its tenant like an id.
     pub(crate) fn ordering_key<'e>(
         &self,
         envelope: &'e Envelope,
+        id: Option<&MessageId>,
         subscriber: &Subscriber<Db>,
     ) -> Option<Cow<'e, str>> {
         let spec = &subscriber.handler.spec;
@@ -102,7 +117,10 @@ impl<Db: InboxDatabase> Route<Db> {
                 );
             });
         }
-        key
+        match id.and_then(MessageId::tenant) {
+            None => key,
+            tenant => Some(stored_id(&key?, tenant).into_owned().into()),
+        }
     }
 
     /// Describes a first delivery from this source.
@@ -126,12 +144,22 @@ impl<Db: InboxDatabase> Route<Db> {
         envelope: &Envelope,
         spec: &HandlerSpec,
     ) -> Result<(MessageId, Option<SystemTime>), Invalid> {
-        let id = self.id_of(envelope, spec.id).map_err(Invalid::NoId)?;
+        let id = self.id_of(envelope, spec.id)?;
         let created_at = spec.created_at.map(|from| envelope.created_at(from, &id));
         Ok((id, created_at.transpose().map_err(Invalid::NoCreatedAt)?))
     }
 
-    pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, IdProblem> {
-        envelope.identify(from, &self.id_places, self.id_scope.as_deref())
+    pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, Invalid> {
+        let tenant = self.tenant_of(envelope).map_err(Invalid::NoTenant)?;
+        let scope = self.id_scope.as_deref();
+        envelope
+            .identify(from, &self.id_places, scope, tenant.as_ref())
+            .map_err(Invalid::NoId)
+    }
+
+    /// Returns the message's tenant, or `None` if this source has no tenants.
+    pub(super) fn tenant_of(&self, envelope: &Envelope) -> Result<Option<Tenant>, InvalidTenant> {
+        let place = self.tenant.as_ref();
+        place.map(|place| envelope.tenant_in(place)).transpose()
     }
 }

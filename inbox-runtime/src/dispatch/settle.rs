@@ -194,6 +194,9 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 }
                 return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
             }
+            Invalid::NoTenant(problem) if peer == Peer::Client => {
+                return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
+            }
             Invalid::NoCreatedAt(problem) if peer == Peer::Client => {
                 return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
             }
@@ -217,9 +220,17 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             return Err(Retry::ProbeFailed { retry_after: None });
         }
         let id = job.any_id();
-        let id = id.as_ref().map(MessageId::as_str);
+        let tenant = job.route.tenant_of(job.received.envelope()).ok().flatten();
         let route = Arc::clone(&job.route);
-        dead_letter_invalid(&mut self.conn, &job.message(), id, invalid, &route.owners).await
+        dead_letter_invalid(
+            &mut self.conn,
+            &job.message(),
+            id,
+            tenant,
+            invalid,
+            &route.owners,
+        )
+        .await
     }
 
     /// Leaves a stored message in the database for a day if this process has no handler for it.

@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn fields_of_a_later_version_are_preserved() {
-        let later = r#"[{"consumer":"billing","source":"eu","id":"a","tenant":"header:t"}]"#;
+        let later = r#"[{"consumer":"billing","source":"eu","id":"a","region":"header:t"}]"#;
         let mut row = row(later.to_owned());
         row.add_id_rules(&rules("eu * a, us * a us"));
         assert!(row.id_rules.contains("header:t") && row.id_rules.contains(r#""us""#));

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use inbox_core::{Envelope, Headers};
+use inbox_core::{Envelope, Headers, MessageId};
 use tracing::Span;
 use tracing::field::Empty;
 
@@ -95,7 +95,7 @@ impl Traces {
         system: &str,
         source: &str,
         consumer: &str,
-        id: &str,
+        id: &MessageId,
         headers: &Headers,
     ) -> Span {
         let span = messaging_span!(
@@ -105,7 +105,8 @@ impl Traces {
             "process",
             Some(source),
             "messaging.system" = system,
-            "messaging.message.id" = id,
+            "messaging.message.id" = id.as_str(),
+            "tenant" = id.tenant(),
             "messaging.consumer.group.name" = consumer,
         );
         if let Some(propagator) = &self.0 {
@@ -120,6 +121,7 @@ impl Traces {
         system: &str,
         source: Option<&str>,
         consumer: &str,
+        tenant: Option<&str>,
         messages: impl Iterator<Item = &'h Headers> + Clone,
     ) -> Span {
         let span = messaging_span!(
@@ -130,6 +132,7 @@ impl Traces {
             source,
             "messaging.system" = system,
             "messaging.consumer.group.name" = consumer,
+            "tenant" = tenant,
             // `tracing-opentelemetry` exports unsigned numbers as text.
             "messaging.batch.message_count" = messages.clone().count().cast_signed(),
         );

@@ -4,6 +4,7 @@ use std::iter::once;
 use std::sync::Arc;
 use std::time::Instant;
 
+use inbox_core::__private::stored_id;
 use inbox_core::{Envelope, Incoming, MessageId};
 
 use super::connection::Connection;
@@ -31,6 +32,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     };
     // The fence needs a claim. A random id avoids touching the real claim or blocking a worker.
     let random = format!("dry-run:{:032x}", fastrand::u128(..));
+    let random = stored_id(&random, id.tenant());
     let key = ClaimKey::new(handler.consumer.as_str(), &random);
     let claims = Claims {
         begin: &handler.begin,
@@ -71,7 +73,7 @@ fn identify<'a, Db: InboxDatabase>(
     source: &str,
     envelope: &Envelope,
 ) -> Result<(&'a Registered<Db>, MessageId), FailureText> {
-    let id = MessageId::new(&row.message_id).map_err(FailureText::new)?;
+    let id = MessageId::from_stored(&row.message_id).map_err(FailureText::new)?;
     let type_name = envelope.type_name();
     let handler = handler_of_row(
         handlers,
@@ -91,7 +93,7 @@ async fn recall_steps<Db: InboxDatabase>(
     session: &mut Session<Db>,
     message: Incoming<'_>,
 ) -> sqlx::Result<Box<Suspended<Db>>> {
-    let key = ClaimKey::new(handler.consumer.as_str(), message.id().as_str());
+    let key = ClaimKey::new(handler.consumer.as_str(), message.id().stored());
     let mut suspended = Suspended::new(cx, handler, message).await;
     while let Some(request) = suspended.run(cx, Instant::now() + STATEMENT_LIMIT).await {
         let Request::Start(step, reply) = request else {

@@ -263,14 +263,14 @@ impl<'a> Member<'a> {
             message.system,
             message.source,
             handler.consumer.as_str(),
-            self.id.as_str(),
+            self.id,
             &message.content.envelope.headers,
         )
     }
 }
 
 impl<'a, Db: InboxDatabase> Group<'a, Db> {
-    /// Groups one or more messages with distinct ids. Requests, probes and redeliveries must be alone.
+    /// Groups one or more messages of one tenant with distinct ids. Requests, probes and redeliveries must be alone.
     ///
     /// Without a `permit`, the claim stage acquires one.
     pub(crate) fn new(
@@ -328,7 +328,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].
     pub(super) fn note_claims(&mut self, results: Vec<ClaimOutcome>) {
         let mut members: SmallVec<[_; 4]> = self.members.iter_mut().collect();
-        members.sort_unstable_by_key(|member| member.id.as_str());
+        members.sort_unstable_by_key(|member| member.id.stored());
         for (member, result) in members.into_iter().zip(results) {
             member.note_claim(result);
         }
@@ -337,7 +337,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     /// Calls the test hook for each claimed member.
     pub(super) fn reach(&self, cx: &Context<Db>, point: FailPoint) {
         for member in self.claimed() {
-            cx.hook.reach(point, member.id.as_str());
+            cx.hook.reach(point, member.id.stored());
         }
     }
 
@@ -360,6 +360,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
             system,
             has_one_source.then_some(source),
             self.handler.consumer.as_str(),
+            self.members[0].id.tenant(),
             headers,
         )
     }

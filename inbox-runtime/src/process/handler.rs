@@ -40,7 +40,7 @@ impl<Db: InboxDatabase> Registered<Db> {
     ) -> ClaimKey<'a> {
         ClaimKey {
             consumer: self.consumer.as_str(),
-            message_id: id.as_str(),
+            message_id: id.stored(),
             created_at,
         }
     }

@@ -136,6 +136,14 @@ impl<'a> Message<'a> {
             Err(Retry::Failed { .. }) => ("retry", None),
             Err(Retry::ProbeFailed { .. }) => ("probe_failed", None),
             Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
+            Err(Retry::Postponed {
+                fault: Fault::Conflict,
+                ..
+            }) => {
+                // A handler that never gets past its conflicts must still raise an alert.
+                self.counters.note_failed_run();
+                ("undecided", Some(Event::Conflict))
+            }
             Err(Retry::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
             Err(Retry::Refused) => ("refused", None),
             Err(Retry::Postponed {
@@ -154,6 +162,7 @@ impl<'a> Message<'a> {
         tracing::debug!(
             consumer = self.spec.map(|spec| spec.consumer),
             message_id = id.map_or("", MessageId::as_str),
+            tenant = id.and_then(MessageId::tenant),
             source = self.source,
             outcome = name,
             why = outcome.err().map(tracing::field::debug),

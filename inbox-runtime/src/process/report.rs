@@ -1,5 +1,7 @@
 //! Runs the inbox's own statements with a time limit, and reports their errors.
 
+use inbox_core::__private::split_stored_id;
+
 use super::context::Context;
 use super::message::Message;
 use super::outcome::Retry;
@@ -81,9 +83,11 @@ pub(super) fn report_collision<Db: InboxDatabase>(
     if cx.varying_sources.contains(message.source) {
         return;
     }
+    let (message_id, tenant) = split_stored_id(key.message_id);
     tracing::error!(
         consumer = key.consumer,
-        message_id = key.message_id,
+        message_id,
+        tenant,
         "a different payload arrived under an id that {state_of_the_first}, and is treated as a duplicate; either \
          the id is not unique, or the producer changed the message when resending it"
     );

@@ -47,12 +47,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
         handler: &Registered<Db>,
         message: Incoming<'_>,
     ) -> Box<Self> {
-        let key = IdempotencyKey::new(
-            message.namespace(),
-            handler.consumer.as_str(),
-            message.id().as_str(),
-        );
-        let (steps, requests) = worker_steps(key);
+        let (steps, requests) = worker_steps(IdempotencyKey::from(&message));
         let time_left = handler.spec.timeout;
         let decoding =
             async { State::Running(handler.function.call_with_steps(&[message], steps)) };

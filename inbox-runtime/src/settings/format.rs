@@ -29,6 +29,8 @@ pub struct Format {
     pub(crate) id: Option<Vec<Place>>,
     pub(crate) message_type: Option<Vec<Place>>,
     pub(crate) key: Option<Vec<Place>>,
+    /// Overrides the builder's place. `Some(None)` means that the source has no tenants.
+    pub(crate) tenant: Option<Option<Place>>,
     /// The checks reject more than one.
     pub(crate) transforms: Vec<Arc<Transform>>,
     pub(crate) timeout: Duration,
@@ -43,6 +45,7 @@ impl Format {
             id: None,
             message_type: None,
             key: None,
+            tenant: None,
             transforms: Vec::new(),
             timeout: Duration::from_secs(10),
             max_hold: Some(Duration::from_mins(15)),
@@ -92,10 +95,26 @@ impl Format {
     ///
     /// ```
     /// # use inbox_runtime::{Format, Place};
-    /// let format = Format::new().key([Place::parts([Place::header("x-tenant"), Place::payload("/account")])]);
+    /// let format = Format::new().key([Place::parts([Place::header("x-region"), Place::payload("/account")])]);
     /// ```
     pub fn key(mut self, places: impl IntoIterator<Item = Place>) -> Self {
         self.key = Some(places.into_iter().collect());
+        self
+    }
+
+    /// Reads this source's tenants from another place than [the builder's](crate::InboxBuilder::tenant).
+    ///
+    /// Pass `None` if its messages belong to no tenant, like the ticks of a schedule.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::{Format, Place};
+    /// let stripe = Format::new().tenant(Place::payload("/account"));
+    /// let nightly = Format::new().tenant(None);
+    /// ```
+    pub fn tenant(mut self, place: impl Into<Option<Place>>) -> Self {
+        self.tenant = Some(place.into());
         self
     }
 
@@ -198,6 +217,7 @@ impl fmt::Debug for Format {
             .field("id", &self.id)
             .field("message_type", &self.message_type)
             .field("key", &self.key)
+            .field("tenant", &self.tenant)
             .field("has_transform", &self.has_transform())
             .finish_non_exhaustive()
     }

@@ -58,17 +58,21 @@ pub(crate) struct IdRule {
     /// Whether the id is read from the result of a transform.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     transform: bool,
+    /// The place of the tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
 }
 
 impl IdRule {
     /// Returns the rule for messages that have no source. The format of the text must not change.
-    pub(crate) fn new(spec: &HandlerSpec) -> Self {
+    pub(crate) fn new(spec: &HandlerSpec, tenant: Option<&Place>) -> Self {
         Self {
             id: spec.id.to_string(),
             scope: None,
             option: spec.id.to_string(),
             created_at: spec.created_at.map(|from| from.to_string()),
             transform: false,
+            tenant: tenant.map(Place::to_string),
         }
     }
 
@@ -78,11 +82,12 @@ impl IdRule {
         source: Option<&dyn Source>,
         format: &Format,
         scope: Option<String>,
+        tenant: Option<&Place>,
     ) -> Self {
         let mut rule = Self {
             scope,
             transform: format.has_transform(),
-            ..Self::new(spec)
+            ..Self::new(spec, tenant)
         };
         if spec.id == IdFrom::MessageId {
             let origin = source.and_then(Source::id_origin);
@@ -167,6 +172,7 @@ impl fmt::Display for RoutingEntry {
             scope,
             created_at,
             transform,
+            tenant,
             ..
         }) = &self.id_rule
         {
@@ -176,6 +182,9 @@ impl fmt::Display for RoutingEntry {
             }
             if let Some(scope) = scope {
                 write!(f, " scope={}", Value(scope))?;
+            }
+            if let Some(place) = tenant {
+                write!(f, " tenant={}", Value(place))?;
             }
             if let Some(from) = created_at {
                 write!(f, " created_at={}", Value(from))?;

@@ -26,7 +26,7 @@ impl<Db: InboxDatabase> Placement<Db> {
     pub(super) fn key(&self) -> ClaimKey<'_> {
         ClaimKey {
             consumer: self.subscriber.handler.consumer.as_str(),
-            message_id: self.id.as_str(),
+            message_id: self.id.stored(),
             created_at: self.created_at,
         }
     }
@@ -35,7 +35,9 @@ impl<Db: InboxDatabase> Placement<Db> {
         let subscriber = job.subscriber.clone()?;
         let handler = &subscriber.handler;
         let id = job.id()?;
-        let key = job.route.ordering_key(job.received.envelope(), &subscriber);
+        let key = job
+            .route
+            .ordering_key(job.received.envelope(), Some(&id), &subscriber);
         if let (Some(by), None) = (handler.spec.order_by, &key) {
             let text = format!(
                 "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \

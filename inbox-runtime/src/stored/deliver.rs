@@ -5,6 +5,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::__private::split_stored_id;
 use inbox_core::{Capabilities, Delivery, Envelope, MessageId, Peer};
 
 use super::leases::Leases;
@@ -61,7 +62,9 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         let (received, unreadable) = match message.received {
             Ok(received) => (received, None),
             Err(error) => (
-                Received::new(Envelope::new(message.payload).id(&message.message_id)),
+                Received::new(
+                    Envelope::new(message.payload).id(split_stored_id(&message.message_id).0),
+                ),
                 Some(format!("{error}; row {}", message.lease.row)),
             ),
         };
@@ -70,7 +73,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         let row = Arc::new(LeasedRow {
             consumer: consumer.map(ToString::to_string),
             only_for: only_for.filter(|_| consumer.is_none()),
-            id: consumer.and(MessageId::new(&message.message_id).ok()),
+            id: consumer.and(MessageId::from_stored(&message.message_id).ok()),
             created_at: message.created_at,
             lease: message.lease,
             // During a rolling update, the row and the handler can have different modes.

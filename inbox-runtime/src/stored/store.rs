@@ -135,7 +135,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 dispatcher
                     .cx
                     .hook
-                    .reach(FailPoint::AfterStore, arrival.placement.id.as_str());
+                    .reach(FailPoint::AfterStore, arrival.placement.id.stored());
                 if arrival.placement.not_before.is_some() {
                     dispatcher.backlog.scheduled.notify_one();
                 }
@@ -238,7 +238,7 @@ async fn insert<Db: InboxDatabase>(
     }
     for arrival in batch {
         cx.hook
-            .reach(FailPoint::BeforeStore, arrival.placement.id.as_str());
+            .reach(FailPoint::BeforeStore, arrival.placement.id.stored());
     }
     Ok(results)
 }

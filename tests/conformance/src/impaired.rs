@@ -91,7 +91,7 @@ impl Deliveries for LosesAckDeliveries {
             && !self.lost.happened.load(Ordering::SeqCst)
             && delivery
                 .envelope
-                .identify(IdFrom::MessageId, &self.id_places, None)
+                .identify(IdFrom::MessageId, &self.id_places, None, None)
                 .is_ok_and(|id| id.as_str() == self.message)
         {
             let _ = self.token.set(delivery.token.number());

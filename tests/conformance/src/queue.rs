@@ -176,7 +176,7 @@ impl Opened {
     fn named(&self, delivery: Delivery) -> Taken {
         let id = delivery
             .envelope
-            .identify(IdFrom::MessageId, &self.id_places, None);
+            .identify(IdFrom::MessageId, &self.id_places, None, None);
         Taken {
             id: id.map(|id| id.to_string()).unwrap_or_default(),
             delivery,

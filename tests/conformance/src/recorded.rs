@@ -257,7 +257,7 @@ impl Deliveries for RecordedDeliveries {
         if let Some(delivery) = &next {
             let id = delivery
                 .envelope
-                .identify(IdFrom::MessageId, &self.id_places, None);
+                .identify(IdFrom::MessageId, &self.id_places, None, None);
             let id = id.map(|id| id.to_string()).unwrap_or_default();
             self.names
                 .lock()

@@ -4,12 +4,14 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, Place, Source, SourceError};
+use inbox_core::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Source, SourceError,
+};
 use jiff::Timestamp;
 
 use super::assignment;
 use super::cursor::Cursor;
-use super::message::MAX_NAME_BYTES;
+use super::message::{MAX_NAME_BYTES, envelope};
 use super::schedule::Schedule;
 
 const MIN_CATCH_UP: Duration = Duration::from_secs(1);
@@ -111,6 +113,19 @@ impl Cron {
         self
     }
 
+    /// Describes the ticks that are too old to send. Only the claims show whether they ran.
+    fn gap(&self) -> Option<Gap> {
+        let horizon = Timestamp::now().checked_sub(self.catch_up).ok()?;
+        let last = self.schedule().ok()?.before(horizon)?;
+        let mut gap = Gap::new(format!(
+            "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
+             start once with a longer `catch_up`",
+            self.catch_up
+        ));
+        gap.last = Some(envelope(&self.name, last));
+        Some(gap)
+    }
+
     fn schedule(&self) -> Result<Schedule, Vec<String>> {
         Schedule::new(&self.expression, &self.time_zone)
     }
@@ -136,6 +151,10 @@ impl Source for Cron {
         vec![Place::IdProperty]
     }
 
+    fn tenant_problem(&self, _: &Place) -> Option<String> {
+        Some("a tick has none; give this source the format `Format::new().tenant(None)`".to_owned())
+    }
+
     fn id_origin(&self) -> Option<String> {
         Some(format!("tick:{}", self.name))
     }
@@ -155,6 +174,12 @@ impl Source for Cron {
             ));
         }
         problems
+    }
+
+    async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        let mut info = BrokerInfo::new(self.capabilities());
+        info.gap = self.gap();
+        Ok(info)
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -390,6 +390,13 @@ impl Source for KafkaSource {
         )
     }
 
+    fn tenant_problem(&self, place: &Place) -> Option<String> {
+        let problem =
+            "with `ordered_by_partition`, the key is the partition; use the header `kafka-key`";
+        (*place == Place::KeyProperty && self.ordered_by == OrderedBy::Partition)
+            .then(|| problem.to_owned())
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let cluster = &self.cluster.locator;
         let (_, group) = self.setting(&["group.id"]).unwrap_or_default();

@@ -397,6 +397,11 @@ impl Source for RabbitMqSource {
         Vec::from_iter(has_key.then(|| problem.to_owned()))
     }
 
+    fn tenant_problem(&self, place: &Place) -> Option<String> {
+        let problem = "the routing key changes when a message is republished; use a header or a field of the payload";
+        (*place == Place::KeyProperty).then(|| problem.to_owned())
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let queue = format!("the RabbitMQ queue `{}`", self.queue);
         vec![sole_reader(&self.broker.locator, &queue)]

@@ -136,6 +136,21 @@ impl Settings {
         problems
     }
 
+    /// The tenant is part of the message's identity, so it must be signed if the id is.
+    pub(super) fn tenant_problem(&self, place: &Place) -> Option<String> {
+        let Place::Header(name) = place else {
+            return None;
+        };
+        let identity = [std::slice::from_ref(place), &self.id_places[..]].concat();
+        if self.unsigned_rival(&identity).is_some() {
+            let problem = "the sender does not sign that header, so a captured request could be resent for another \
+                           tenant; read it from the payload with `Format::tenant`";
+            return Some(problem.to_owned());
+        }
+        let is_dropped = !self.has_header(&name.to_ascii_lowercase());
+        is_dropped.then(|| format!("the endpoint drops that header; add `.keep_header({name:?})`"))
+    }
+
     /// Keeps only known or requested headers, because envelopes are stored and any header could hold a credential.
     pub(super) fn keeps(&self, name: &str) -> bool {
         match name {

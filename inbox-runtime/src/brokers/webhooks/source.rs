@@ -327,6 +327,10 @@ impl Source for Webhook {
         self.settings.place_problems(id, others)
     }
 
+    fn tenant_problem(&self, place: &Place) -> Option<String> {
+        self.settings.tenant_problem(place)
+    }
+
     fn id_origin(&self) -> Option<String> {
         match &self.settings.access {
             Access::Sender(scheme) => scheme.id_origin(),

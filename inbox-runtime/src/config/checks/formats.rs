@@ -80,7 +80,7 @@ pub(super) fn problems<Db: InboxDatabase>(
     problems
 }
 
-fn syntax_problem(place: &Place) -> Option<String> {
+pub(super) fn syntax_problem(place: &Place) -> Option<String> {
     match place {
         Place::Header(name) if name.is_empty() => {
             Some("`Place::header` needs the name of a header".to_owned())

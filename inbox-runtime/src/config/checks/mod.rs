@@ -4,6 +4,7 @@ mod formats;
 mod handlers;
 mod limits;
 mod sources;
+mod tenants;
 #[cfg(all(test, feature = "sqlite"))]
 mod tests;
 
@@ -14,6 +15,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let mut problems = Vec::new();
     handlers::check(config, &mut problems);
     sources::check(config, &mut problems);
+    tenants::check(config, &mut problems);
     limits::check(config, &mut problems);
     problems
 }

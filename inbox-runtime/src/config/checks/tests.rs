@@ -12,6 +12,8 @@ use sqlx::Sqlite;
 use sqlx::pool::PoolOptions;
 
 use crate::brokers::MemoryBroker;
+#[cfg(feature = "webhooks")]
+use crate::brokers::webhooks::{Stripe, Webhook};
 use crate::config::InboxBuilder;
 use crate::inbox::Inbox;
 use crate::settings::Format;
@@ -57,6 +59,13 @@ fn one_source(specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
 
 fn two_sources(specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
     builder(&["eu", "us"], specs)
+}
+
+#[cfg(any(feature = "cron", feature = "webhooks"))]
+fn with_tenants(source: impl inbox_core::Source) -> InboxBuilder<Sqlite> {
+    builder(&[], &[spec()])
+        .source("a", source)
+        .tenant(Place::header("x-tenant"))
 }
 
 fn retrying(delays: RetryDelays) -> InboxBuilder<Sqlite> {
@@ -131,12 +140,29 @@ async fn each_mistake_is_one_problem() {
         #[cfg(feature = "webhooks")]
         (
             builder(&[], &[spec()])
-                .source(
-                    "api",
-                    crate::brokers::webhooks::Webhook::idempotent("/", |_| None),
-                )
+                .source("api", Webhook::idempotent("/", |_| None))
                 .format("api", Format::new().id([Place::payload("/id")])),
             "another caller's response",
+        ),
+        (plain().tenant(Place::payload("shop")), "JSON pointer"),
+        (plain().tenant(header("x-death")), "header:x-death"),
+        (
+            formatted(Format::new().key([header("a")])).tenant(Place::KeyProperty),
+            "`Format::tenant`",
+        ),
+        #[cfg(feature = "cron")]
+        (
+            with_tenants(crate::brokers::Cron::new("a", "@daily")),
+            "tenant(None)",
+        ),
+        #[cfg(feature = "webhooks")]
+        (with_tenants(Webhook::unverified("/")), "keep_header"),
+        #[cfg(feature = "webhooks")]
+        (
+            with_tenants(
+                Webhook::new("/", Stripe::new("whsec_0123456789abcdef")).keep_header("x-tenant"),
+            ),
+            "another tenant",
         ),
         (ids_from(&[header("x-death")]), "`x-death`"),
         (two_sources(&[spec(), stock]), "`billing`, `stock`"),

@@ -45,6 +45,8 @@ pub enum DeadLetterReason {
     /// The message was created before the consumer's [watermark](crate::guide::retention), so it may be a duplicate
     /// whose claim was purged. Only a forced replay runs it.
     Late,
+    /// An operator [dead-lettered](crate::admin::Messages::dead_letter) the message while it was waiting.
+    Canceled,
 }
 
 impl DeadLetterReason {
@@ -63,6 +65,7 @@ impl DeadLetterReason {
         Self::InvalidTime,
         Self::InvalidCreatedAt,
         Self::Late,
+        Self::Canceled,
     ];
 
     /// Returns the string that is stored in the `reason` column.
@@ -82,6 +85,7 @@ impl DeadLetterReason {
             Self::InvalidTime => "invalid_time",
             Self::InvalidCreatedAt => "invalid_created_at",
             Self::Late => "late",
+            Self::Canceled => "canceled",
         }
     }
 

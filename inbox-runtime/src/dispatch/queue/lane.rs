@@ -21,6 +21,9 @@ pub(crate) trait Ordered {
 
     /// Items of one lane with the same key stay in order.
     fn ordering_key(&self) -> Option<OrderingKey>;
+
+    /// Items of different tenants may overtake each other.
+    fn tenant(&self) -> Option<&str>;
 }
 
 pub(super) struct Lane<T> {
@@ -46,14 +49,16 @@ struct Keyed<T> {
 
 #[derive(Clone, Copy)]
 pub(super) enum End {
-    Front,
+    /// Behind this many others, which the item had overtaken.
+    Front(usize),
     Back,
 }
 
 impl End {
     fn put<T>(self, items: &mut VecDeque<T>, item: T) {
         match self {
-            Self::Front => items.push_front(item),
+            Self::Front(0) => items.push_front(item),
+            Self::Front(overtaken) => items.insert(overtaken.min(items.len()), item),
             Self::Back => items.push_back(item),
         }
     }
@@ -107,7 +112,10 @@ impl<T: Ordered> Lane<T> {
             owner: None,
         });
         let is_listed = !keyed.waiting.is_empty();
-        end.put(&mut keyed.waiting, item);
+        match end {
+            End::Front(_) => keyed.waiting.push_front(item),
+            End::Back => keyed.waiting.push_back(item),
+        }
         match keyed.owner {
             _ if is_listed => {}
             None => end.put(&mut self.ready, Ready::Key(key)),
@@ -124,6 +132,35 @@ impl<T: Ordered> Lane<T> {
         };
         self.len -= 1;
         Some(item)
+    }
+
+    /// Takes the next item of one tenant, and returns how many entries of the ready list it has overtaken.
+    ///
+    /// The search is linear, but the prefetch bounds it. Only the first item of a key is considered.
+    pub(super) fn take_of(&mut self, worker: usize, tenant: &str) -> Option<(T, usize)> {
+        let matches = |item: &T| item.tenant() == Some(tenant);
+        let key_matches = |key: &OrderingKey| {
+            let first = self.by_key.get(key).and_then(|keyed| keyed.waiting.front());
+            first.is_some_and(matches)
+        };
+        let position = self.ready.iter().position(|ready| match ready {
+            Ready::Item(item) => matches(item),
+            Ready::Key(key) => key_matches(key),
+        });
+        let (next, overtaken) = match position {
+            Some(position) => (self.ready.remove(position)?, position),
+            None => {
+                let owned = &mut self.owned[worker];
+                let key = owned.remove(owned.iter().position(key_matches)?)?;
+                (Ready::Key(key), self.ready.len())
+            }
+        };
+        let item = match next {
+            Ready::Item(item) => item,
+            Ready::Key(key) => self.take_keyed(worker, key)?,
+        };
+        self.len -= 1;
+        Some((item, overtaken))
     }
 
     fn take_owned(&mut self, worker: usize) -> Option<T> {

@@ -70,12 +70,12 @@ impl<T: Ordered> Queue<T> {
         self.work_available.notify_last();
     }
 
-    /// Returns an item to the front. To keep the order of several, put the last one back first.
+    /// Returns an item to its position. To keep the order of several, put the last one back first.
     pub(crate) fn put_back(&self, taken: Taken<T>) {
         // While the key is still owned, so that no other worker gets the item behind it.
-        self.lock().put(taken.item, End::Front);
+        self.lock().put(taken.item, End::Front(taken.overtaken));
         if let Some(mut ownership) = taken.ownership {
-            ownership.then = End::Front;
+            ownership.then = End::Front(taken.overtaken);
         }
         self.work_available.notify_last();
     }
@@ -84,21 +84,29 @@ impl<T: Ordered> Queue<T> {
     pub(crate) fn try_take(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         let mut state = self.lock();
         state.assign(worker);
-        self.take_from_lane(state, worker)
+        self.take_from_lane(state, worker, None)
     }
 
-    /// Takes another item from the lane that the worker is serving.
-    pub(crate) fn try_take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
-        self.take_from_lane(self.lock(), worker)
+    /// Takes another item from the lane that the worker is serving. With a `tenant`, skips those of others.
+    pub(crate) fn try_take_more(
+        self: &Arc<Self>,
+        worker: usize,
+        tenant: Option<&str>,
+    ) -> Option<Taken<T>> {
+        self.take_from_lane(self.lock(), worker, tenant)
     }
 
     fn take_from_lane(
         self: &Arc<Self>,
         mut state: MutexGuard<'_, State<T>>,
         worker: usize,
+        tenant: Option<&str>,
     ) -> Option<Taken<T>> {
         let lane = state.serves[worker]?;
-        let item = state.lanes[lane].take(worker);
+        let (item, overtaken) = match tenant {
+            None => (state.lanes[lane].take(worker), None),
+            Some(tenant) => state.lanes[lane].take_of(worker, tenant).unzip(),
+        };
         let has_more = state.needs_worker();
         drop(state);
         if has_more {
@@ -112,7 +120,11 @@ impl<T: Ordered> Queue<T> {
             key,
             then: End::Back,
         });
-        Some(Taken { item, ownership })
+        Some(Taken {
+            item,
+            ownership,
+            overtaken: overtaken.unwrap_or(0),
+        })
     }
 
     /// Waits for the next item. Cancel safe.
@@ -125,12 +137,16 @@ impl<T: Ordered> Queue<T> {
         }
     }
 
-    /// Waits for another item from the worker's lane. Returns `None` as soon as another lane needs a worker.
-    pub(crate) async fn take_more(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
+    /// Waits for another item from the worker's lane. Returns `None` as soon as other work needs a worker.
+    pub(crate) async fn take_more(
+        self: &Arc<Self>,
+        worker: usize,
+        tenant: Option<&str>,
+    ) -> Option<Taken<T>> {
         loop {
             let more_available = self.more_available.notified();
             let is_needed = self.lock().needs_worker();
-            let taken = self.try_take_more(worker);
+            let taken = self.try_take_more(worker, tenant);
             if taken.is_some() || is_needed {
                 return taken;
             }
@@ -208,6 +224,8 @@ impl<T: Ordered> State<T> {
 pub(crate) struct Taken<T: Ordered> {
     item: T,
     ownership: Option<Ownership<T>>,
+    /// If it were put back ahead of the entries that it overtook, its tenant could starve the others.
+    overtaken: usize,
 }
 
 impl<T: Ordered> Taken<T> {
@@ -216,6 +234,7 @@ impl<T: Ordered> Taken<T> {
         Self {
             item,
             ownership: None,
+            overtaken: 0,
         }
     }
 
@@ -262,7 +281,7 @@ mod tests {
 
     use super::*;
 
-    /// The letter is the ordering key; capitals have a lane of their own.
+    /// The letter is the ordering key; capitals have a lane of their own. A tenant follows an `@`.
     impl Ordered for &str {
         fn lane(&self) -> usize {
             usize::from(self.starts_with(char::is_uppercase))
@@ -271,6 +290,28 @@ mod tests {
         fn ordering_key(&self) -> Option<OrderingKey> {
             Some(OrderingKey::of(&self[..1]))
         }
+
+        fn tenant(&self) -> Option<&str> {
+            Some(self.split_once('@')?.1)
+        }
+    }
+
+    #[test]
+    fn a_tenant_overtakes_others_only_with_the_items_that_it_keeps() {
+        let queue = Queue::new(1, [1]);
+        for item in ["a1@x", "b1@y", "c1@x", "a2@x", "c2@x"] {
+            queue.push(item);
+        }
+        let _first = queue.try_take(0);
+        let [c1, a2, c2] = [0; 3].map(|worker| queue.try_take_more(worker, Some("x")).unwrap());
+        assert_eq!([*c1, *a2, *c2], ["c1@x", "a2@x", "c2@x"]);
+        assert!(queue.try_take_more(0, Some("x")).is_none());
+        queue.put_back(c2);
+        queue.put_back(c1);
+        assert_eq!(
+            [0; 3].map(|worker| *queue.try_take(worker).unwrap()),
+            ["b1@y", "c1@x", "c2@x"]
+        );
     }
 
     #[test]
@@ -290,7 +331,7 @@ mod tests {
         queue.push("a");
         let _first = queue.try_take(0);
         let (mut more_available, mut idle) =
-            (Box::pin(queue.take_more(0)), Box::pin(queue.take(1)));
+            (Box::pin(queue.take_more(0, None)), Box::pin(queue.take(1)));
         assert!(
             more_available.as_mut().now_or_never().is_none()
                 && idle.as_mut().now_or_never().is_none()

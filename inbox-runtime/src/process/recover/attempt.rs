@@ -39,6 +39,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     tracing::warn!(
         consumer = %handler.consumer,
         message_id = %member.id,
+        tenant = member.id.tenant(),
         handler = handler.spec.name,
         attempt = attempts,
         max_attempts = handler.spec.max_attempts,
@@ -50,6 +51,7 @@ pub(super) async fn count<Db: InboxDatabase>(
         tracing::error!(
             consumer = %handler.consumer,
             message_id = %member.id,
+            tenant = member.id.tenant(),
             minutes = since_first.as_secs() / 60,
             failure = failure.as_str(),
             "a message has been failing for minutes; others may be failing too"

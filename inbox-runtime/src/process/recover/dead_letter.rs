@@ -1,6 +1,7 @@
 //! Writes dead letters. Writing one twice is harmless, so any error simply leads to a retry.
 
-use inbox_core::{IdProblem, InvalidCreatedAt, MessageId};
+use inbox_core::__private::split_stored_id;
+use inbox_core::{IdProblem, InvalidCreatedAt, InvalidTenant, MessageId, Tenant};
 
 use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
@@ -38,28 +39,36 @@ const LATE: &str = "the message was created before the consumer's retention bega
 pub(crate) enum Invalid {
     NoHandler(String),
     Untransformed(TransformError),
+    NoTenant(InvalidTenant),
     NoId(IdProblem),
     NoCreatedAt(InvalidCreatedAt),
     /// The message lacks a value that its stored handler needs to schedule it.
     Incomplete(DeadLetterReason, String),
 }
 
-/// Dead-letters a message that cannot be given to a handler. `id` is its id, if it has a valid one.
+/// Dead-letters a message that cannot be given to a handler. `id` and `tenant` are set if they are valid.
 ///
 /// If the message has no consumer, its dead letter belongs to `owners`.
 pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     message: &Message<'_>,
-    id: Option<&str>,
+    id: Option<MessageId>,
+    tenant: Option<Tenant>,
     invalid: &Invalid,
     owners: &Owners,
 ) -> Outcome {
+    let tenant = match &id {
+        Some(id) => id.tenant(),
+        None => tenant.as_ref().map(Tenant::as_str),
+    };
+    let id = id.as_ref().map(MessageId::stored);
     let (reason, text) = match invalid {
         Invalid::NoHandler(text) => (DeadLetterReason::UnknownType, FailureText::new(text)),
         Invalid::Untransformed(error) => {
             (DeadLetterReason::Rejected, FailureText::new(error.text()))
         }
         Invalid::Incomplete(reason, text) => (*reason, FailureText::new(text)),
+        Invalid::NoTenant(problem) => (DeadLetterReason::InvalidTenant, FailureText::new(problem)),
         Invalid::NoCreatedAt(problem) => {
             let text = FailureText::new(problem);
             let letter = letter_of(message, id, DeadLetterReason::InvalidCreatedAt, &text);
@@ -69,12 +78,16 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
             let is_missing = matches!(problem, IdProblem::Missing { .. });
             let remedy = if is_missing { WHERE_THE_ID_IS } else { "" };
             let text = FailureText::new(format!("{problem}{remedy}"));
-            let letter = letter_of(message, problem.found(), DeadLetterReason::InvalidId, &text);
+            // A value that imitates the stored id of another tenant's message would block that message.
+            let found = problem.found().filter(|found| !found.contains('\x1F'));
+            let mut letter = letter_of(message, found, DeadLetterReason::InvalidId, &text);
+            letter.tenant = tenant;
             return store(conn, message, &letter).await;
         }
     };
     let owners = owners.column();
     let mut letter = letter_of(message, id, reason, &text);
+    letter.tenant = tenant;
     letter.owners = owners.as_deref().filter(|_| letter.consumer.is_none());
     let (Some(consumer), Some(message_id)) = (letter.consumer, id) else {
         return store(conn, message, &letter).await;
@@ -294,6 +307,7 @@ fn letter_of<'a>(
         .or(message.stored_for());
     letter.handler = message.spec.map(|spec| spec.name);
     letter.id = id;
+    letter.tenant = id.and_then(|id| split_stored_id(id).1);
     letter.created_at = message.created_at;
     letter
 }
@@ -303,7 +317,7 @@ fn letter<'a>(
     reason: DeadLetterReason,
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
-    let mut letter = letter_of(&member.message, Some(member.id.as_str()), reason, text);
+    let mut letter = letter_of(&member.message, Some(member.id.stored()), reason, text);
     if !reason.keeps_claim() {
         letter.attempts = member.earlier().all();
     }
@@ -390,7 +404,8 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
     }
     tracing::error!(
         consumer = letter.consumer,
-        message_id = letter.id,
+        message_id = letter.id.map(|id| split_stored_id(id).0),
+        tenant = letter.tenant,
         source = letter.source,
         reason = letter.reason.as_str(),
         failure = letter.text.as_str(),

@@ -39,7 +39,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             .map_err(Abort::Failed)?;
         conn.cx
             .hook
-            .reach(FailPoint::AfterHandler, member.id.as_str());
+            .reach(FailPoint::AfterHandler, member.id.stored());
         called.and_then(|result| {
             response::note(&mut member.message, result).map_err(Unhandled::Failed)
         })
@@ -146,7 +146,7 @@ async fn call_with_each<Db: InboxDatabase>(
             .instrument(span.clone())
             .await;
         record_error(&span, error_type::of_call(&called));
-        cx.hook.reach(FailPoint::AfterHandler, member.id.as_str());
+        cx.hook.reach(FailPoint::AfterHandler, member.id.stored());
         match called {
             // Alone, the statement would have waited and succeeded, so the handler's fallback must not be committed.
             Ok(_) if !is_single && session.met_conflict() => {

@@ -75,7 +75,8 @@ fn compare<Db: InboxDatabase>(
         let Some(ExistingClaim::Claim { payload_hash, age }) = existing.next() else {
             tracing::warn!(
                 consumer = key.consumer,
-                message_id = key.message_id,
+                message_id = member.id.as_str(),
+                tenant = member.id.tenant(),
                 "the claim was not inserted, but does not exist either; a purge or a trigger on the table may have \
                  removed it. Trying again"
             );

@@ -927,7 +927,12 @@ async fn published_records_arrive_and_publish_failures_are_reported() {
         .unwrap()
         .envelope;
     assert_eq!(event.type_name().as_deref(), Some("OrderPlaced"));
-    let id = event.identify(inbox_core::IdFrom::MessageId, &source.id_places(), None);
+    let id = event.identify(
+        inbox_core::IdFrom::MessageId,
+        &source.id_places(),
+        None,
+        None,
+    );
     assert_eq!(id.unwrap().as_str(), "5:/shop:e-1");
 }
 

@@ -475,6 +475,7 @@ async fn an_id_header_without_a_value_is_a_missing_id() {
         inbox_runtime::handler::IdFrom::MessageId,
         &source.id_places(),
         None,
+        None,
     );
     assert!(
         matches!(&problem, Err(IdProblem::Missing { searched }) if searched.contains("x-message-id")),
@@ -507,6 +508,7 @@ async fn no_message_is_too_odd_to_be_delivered() {
     let problem = odd.envelope.identify(
         inbox_runtime::handler::IdFrom::MessageId,
         &source.id_places(),
+        None,
         None,
     );
     assert!(

@@ -28,6 +28,10 @@ mod responses;
 #[cfg(feature = "servers")]
 mod shared_transactions;
 #[cfg(feature = "servers")]
+mod tenant_recipes;
+#[cfg(feature = "servers")]
+mod tenants;
+#[cfg(feature = "servers")]
 mod ticks;
 
 #[cfg(feature = "servers")]

@@ -115,7 +115,7 @@ async fn no_header_changes_the_id_or_the_body_of_a_signed_cloud_event() {
                 unsigned,
             ];
             let envelope = receive(&hook, post(&headers, body.clone())).await.unwrap();
-            let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None);
+            let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None, None);
             assert_eq!(id.unwrap().as_str(), "5:/shop:1", "{unsigned:?}");
             assert_eq!(&*envelope.body().unwrap(), b"7");
             assert_eq!(envelope.payload, body);

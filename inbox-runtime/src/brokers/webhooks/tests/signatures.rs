@@ -106,7 +106,7 @@ async fn gets_in(hook: &Webhook, headers: &Headers, body: &str) -> bool {
         assert_eq!(received, Err(401), "{headers:?}");
         return false;
     };
-    let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None);
+    let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None, None);
     assert_eq!(id.unwrap().as_str(), "e-1");
     assert_eq!(envelope.type_name().as_deref(), Some("paid"));
     assert!(!envelope.to_document().contains(headers.last().unwrap().1));
@@ -183,7 +183,7 @@ async fn a_sender_that_signs_its_ids_cannot_be_given_a_cloud_event_id() {
         let envelope = receive(hook, post(&headers, BODY)).await.unwrap();
         let id = |from| {
             envelope
-                .identify(from, &hook.id_places(), None)
+                .identify(from, &hook.id_places(), None, None)
                 .ok()
                 .map(|id| id.to_string())
         };

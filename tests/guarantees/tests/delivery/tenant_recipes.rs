@@ -1,0 +1,124 @@
+//! The guide's recipes for a schema per tenant and a database per tenant.
+
+use std::collections::HashMap;
+
+use inbox_guarantees::{OrderPlaced, Running, TestDatabase, all_acked, order};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{
+    BoxError, Envelope, Handled, HandlerCall, HandlerError, Inbox, MessageId, Outcome, Place,
+    Processor, ShutdownReport, Tenant, Tx, inbox_handler,
+};
+use sqlx::{PgPool, Postgres};
+use tokio::task::JoinSet;
+
+async fn in_schema(
+    mut call: HandlerCall<'_, Postgres>,
+) -> Result<Handled<'_, Postgres>, HandlerError> {
+    let schema = format!("tenant_{}", call.extract::<Tenant>()?);
+    let select = sqlx::query(
+        "SELECT set_config('search_path', quote_ident(nspname), true) FROM pg_namespace WHERE nspname = $1",
+    );
+    match select.bind(&schema).fetch_optional(call.tx()).await? {
+        Some(_) => call.run().await,
+        None => Err(HandlerError::reject(format!("no schema {schema:?}"))),
+    }
+}
+
+type Inboxes = HashMap<Tenant, Processor<Postgres>>;
+
+async fn start(
+    pools: Vec<(Tenant, PgPool)>,
+    shutdown: impl Future<Output = ()> + Clone + Send + 'static,
+) -> Result<(Inboxes, JoinSet<ShutdownReport>), BoxError> {
+    let (mut inboxes, mut running) = (Inboxes::new(), JoinSet::new());
+    for (tenant, pool) in pools {
+        let builder = Inbox::builder(pool).tenant(Place::header("x-tenant"));
+        let inbox = builder.register(charge::handler()).build().await?;
+        inboxes.insert(tenant, inbox.processor());
+        running.spawn(inbox.run_until(shutdown.clone()));
+    }
+    Ok((inboxes, running))
+}
+
+async fn route(inboxes: &Inboxes, message: Envelope) -> Result<Outcome, BoxError> {
+    let tenant = message.tenant_in(&Place::header("x-tenant"))?;
+    let inbox = inboxes.get(&tenant).ok_or("the tenant has no database")?;
+    Ok(inbox.process(message).await?)
+}
+
+#[test]
+fn the_guide_has_these_recipes() {
+    let guide = include_str!("../../../../inbox-runtime/docs/guide/tenants.md");
+    let items = include_str!("tenant_recipes.rs").split("\n\n");
+    let recipes = Vec::from_iter(items.filter(|item| item.starts_with("async fn")));
+    assert_eq!(recipes.len(), 3);
+    for recipe in recipes {
+        assert!(guide.contains(recipe), "the guide differs from:\n{recipe}");
+    }
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn charge(_: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+    let insert =
+        sqlx::query("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 1, $1)");
+    insert.bind(id.as_str()).execute(&mut *tx).await?;
+    tx.publish("charges", &1).await.map(drop)
+}
+
+/// A tenant whose schema name needs quotes.
+const ODD: &str = "B\", public";
+
+fn messages() -> [Envelope; 5] {
+    [
+        ("a", "1"),
+        (ODD, "1"),
+        ("a", "1"),
+        ("a", "2"),
+        ("unknown", "1"),
+    ]
+    .map(|(tenant, id)| order(id).header("x-tenant", tenant))
+}
+
+#[tokio::test]
+async fn each_tenant_writes_once_to_its_own_schema() {
+    let (sandbox, broker) = (Postgres::fresh(5).await, MemoryBroker::new());
+    let schemas = [("tenant_a", "1 2"), (r#""tenant_B"", public""#, "1")];
+    for (schema, _) in schemas {
+        let create = format!(
+            "CREATE SCHEMA {schema}; CREATE TABLE {schema}.ledger (LIKE ledger INCLUDING ALL)"
+        );
+        Postgres::run(&sandbox.pool, &create).await;
+    }
+    for message in messages() {
+        broker.publish("orders", message);
+    }
+    let inbox = Inbox::builder(sandbox.pool.clone())
+        .source("orders", broker.queue("orders"))
+        .tenant(Place::header("x-tenant"))
+        .middleware(in_schema)
+        .register(charge::handler())
+        .concurrency(1);
+    let running = Running::start(inbox.build().await.unwrap());
+    all_acked(&broker).await;
+    running.stop().await;
+    for (schema, ids) in schemas {
+        let select = format!("SELECT msg_id FROM {schema}.ledger ORDER BY 1");
+        assert_eq!(Postgres::texts(&sandbox.pool, &select).await.join(" "), ids);
+    }
+    assert_eq!(sandbox.ledger_total().await, 0);
+    assert_eq!(sandbox.dead_letters().await, ["rejected"]);
+}
+
+#[tokio::test]
+async fn each_tenant_writes_once_to_its_own_database() {
+    let (a, b) = (Postgres::fresh(5).await, Postgres::fresh(5).await);
+    let pools =
+        [("a", &a), (ODD, &b)].map(|(name, it)| (Tenant::new(name).unwrap(), it.pool.clone()));
+    let (inboxes, _running) = start(pools.into(), std::future::pending()).await.unwrap();
+    let [known @ .., unknown] = messages();
+    for message in known {
+        assert!(route(&inboxes, message).await.unwrap() <= Outcome::Processed);
+    }
+    assert!(route(&inboxes, unknown).await.is_err());
+    assert_eq!((a.ledger_total().await, b.ledger_total().await), (2, 1));
+}
