@@ -156,7 +156,7 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
         self.messages.iter().copied()
     }
 
-    /// Runs an extractor that applies to all the messages, such as [`State`](crate::State) or [`Tenant`](crate::Tenant).
+    /// Runs an extractor that applies to all messages, such as [`State`](crate::State) or [`Tenant`](crate::Tenant).
     ///
     /// # Errors
     ///

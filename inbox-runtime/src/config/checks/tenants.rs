@@ -40,9 +40,11 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
         let (with, without): (Vec<_>, Vec<_>) =
             sources.partition(|name| config.tenant_of(name).is_some());
         if config.tenant.is_none() && with.is_empty() {
-            problems.push(format!("{handler}: it needs a `Tenant`, but messages have none; add `.tenant(place)` to the builder"));
+            problems.push(format!(
+                "{handler}: it needs a `Tenant`, but messages have none; add `.tenant(place)`"
+            ));
         } else if !without.is_empty() {
-            problems.push(format!("{handler}: it needs a `Tenant`, but the messages of {} have none; list its other sources in `from`", list(without.into_iter())));
+            problems.push(format!("{handler}: it needs a `Tenant`, but messages from {} have none; list other sources in `from`", list(without.into_iter())));
         }
     }
 }
