@@ -2,6 +2,7 @@
 
 mod capabilities;
 mod delivery;
+mod gap;
 mod publisher;
 mod reply;
 mod reservation;
@@ -10,6 +11,7 @@ mod source;
 
 pub use capabilities::{BrokerInfo, Capabilities, ConsumerLimits};
 pub use delivery::Delivery;
+pub use gap::Gap;
 pub use publisher::{PublishError, Publisher};
 pub use reply::{Peer, Reply};
 pub use reservation::Reservation;

@@ -22,6 +22,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
+-- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
@@ -36,6 +37,7 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     handler         TEXT,
     reason          VARCHAR(255) NOT NULL,
     failure         TEXT NOT NULL,
+    cause           VARBINARY(32),
     attempts        INT NOT NULL,
     headers         LONGTEXT NOT NULL,
     payload         LONGBLOB NOT NULL,
@@ -73,6 +75,7 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 --   done        processed, and kept for replays
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
+-- `delayed_since` is when the row was first released with a delay. Only alerts read it.
 CREATE TABLE IF NOT EXISTS inbox_messages (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     consumer_name   VARBINARY(255) NOT NULL,
@@ -93,6 +96,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     received_at     DATETIME(6),
     not_before      DATETIME(6),
     done_at         DATETIME(6),
+    delayed_since   DATETIME(6),
     lost_leases     INT NOT NULL DEFAULT 0,
     created_at      DATETIME(6),
     rerun           TEXT,
@@ -134,9 +138,12 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
 --   waiting  for a retry, or behind an earlier row with the same held_key
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
+--
+-- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE IF NOT EXISTS inbox_outbox (
     id               BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     message_id       VARBINARY(255) NOT NULL,
+    caused_by        VARBINARY(510),
     destination      TEXT NOT NULL,
     ordering_key     VARBINARY(255),
     headers          LONGTEXT NOT NULL,
@@ -189,6 +196,7 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Only PostgreSQL uses `partitioned_from` and `partition_secs`.
+-- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE IF NOT EXISTS inbox_consumers (
     consumer_name            VARBINARY(255) NOT NULL PRIMARY KEY,
     id_rules                 LONGTEXT NOT NULL,
@@ -200,6 +208,7 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
     partitioned_from         DATETIME(6),
     partition_secs           BIGINT,
     brokers                  TEXT,
+    breaker_closed_at        DATETIME(6),
     paused_at                DATETIME(6),
     paused_by                TEXT
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

@@ -40,6 +40,7 @@ CREATE TABLE inbox_partitioned_claims (
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
+-- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE inbox_dead_letters (
@@ -54,6 +55,7 @@ CREATE TABLE inbox_dead_letters (
     handler         text,
     reason          text NOT NULL,
     failure         text NOT NULL,
+    cause           text COLLATE "C",
     attempts        integer NOT NULL,
     headers         text NOT NULL,
     payload         bytea NOT NULL,
@@ -96,6 +98,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --
 -- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
 -- Autovacuum runs early, because polls scan the dead index entries that leases leave.
+-- `delayed_since` is when the row was first released with a delay. Only alerts read it.
 CREATE TABLE inbox_messages (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     consumer_name   text COLLATE "C" NOT NULL,
@@ -115,6 +118,7 @@ CREATE TABLE inbox_messages (
     received_at     timestamptz,
     not_before      timestamptz,
     done_at         timestamptz,
+    delayed_since   timestamptz,
     lost_leases     integer NOT NULL DEFAULT 0,
     created_at      timestamptz,
     rerun           text,
@@ -159,9 +163,12 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 --   waiting  for a retry, or behind an earlier row with the same held_key
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
+--
+-- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE inbox_outbox (
     id               bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     message_id       text COLLATE "C" NOT NULL,
+    caused_by        text COLLATE "C",
     destination      text NOT NULL,
     ordering_key     text COLLATE "C",
     headers          text NOT NULL,
@@ -214,6 +221,7 @@ CREATE TABLE inbox_reports (
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Messages that were created at or after `partitioned_from` are claimed in partitions of `partition_secs` each.
+-- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE inbox_consumers (
     consumer_name            text COLLATE "C" NOT NULL PRIMARY KEY,
     id_rules                 text NOT NULL,
@@ -225,6 +233,7 @@ CREATE TABLE inbox_consumers (
     partitioned_from         timestamptz,
     partition_secs           bigint,
     brokers                  text,
+    breaker_closed_at        timestamptz,
     paused_at                timestamptz,
     paused_by                text
 );

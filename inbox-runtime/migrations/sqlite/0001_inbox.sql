@@ -20,6 +20,7 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
+-- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
 CREATE TABLE inbox_dead_letters (
@@ -34,6 +35,7 @@ CREATE TABLE inbox_dead_letters (
     handler         TEXT,
     reason          TEXT NOT NULL,
     failure         TEXT NOT NULL,
+    cause           TEXT,
     attempts        INTEGER NOT NULL,
     headers         TEXT NOT NULL,
     payload         BLOB NOT NULL,
@@ -72,6 +74,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   done        processed, and kept for replays
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
+-- `delayed_since` is when the row was first released with a delay. Only alerts read it.
 CREATE TABLE inbox_messages (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
     consumer_name   TEXT NOT NULL,
@@ -92,6 +95,7 @@ CREATE TABLE inbox_messages (
     received_at     TEXT,
     not_before      TEXT,
     done_at         TEXT,
+    delayed_since   TEXT,
     lost_leases     INTEGER NOT NULL DEFAULT 0,
     created_at      TEXT,
     rerun           TEXT,
@@ -136,9 +140,12 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 --   waiting  for a retry, or behind an earlier row with the same held_key
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
+--
+-- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE inbox_outbox (
     id               INTEGER PRIMARY KEY AUTOINCREMENT,
     message_id       TEXT NOT NULL,
+    caused_by        TEXT,
     destination      TEXT NOT NULL,
     ordering_key     TEXT,
     headers          TEXT NOT NULL,
@@ -191,6 +198,7 @@ CREATE TABLE inbox_reports (
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Only PostgreSQL uses `partitioned_from` and `partition_secs`.
+-- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE inbox_consumers (
     consumer_name            TEXT NOT NULL PRIMARY KEY,
     id_rules                 TEXT NOT NULL,
@@ -202,6 +210,7 @@ CREATE TABLE inbox_consumers (
     partitioned_from         TEXT,
     partition_secs           INTEGER,
     brokers                  TEXT,
+    breaker_closed_at        TEXT,
     paused_at                TEXT,
     paused_by                TEXT
 );

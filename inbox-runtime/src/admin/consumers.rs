@@ -79,7 +79,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// use up attempts, and raises an alert. Returns `false` if the consumer was already paused.
     ///
     /// A paused stored consumer keeps storing messages. A paused inline consumer closes its sources, **which also stops
-    /// the other consumers of those sources**. [`Inbox::process`](crate::Inbox::process) is not affected.
+    /// the other consumers of those sources**. [`stopped_by_pausing`](Self::stopped_by_pausing) names them.
+    /// [`Inbox::process`](crate::Inbox::process) is not affected.
     ///
     /// `by` is the operator's name for the audit log.
     ///
@@ -126,6 +127,37 @@ impl<Db: InboxDatabase> Admin<Db> {
         };
         let action = format!("resume consumer `{consumer}`");
         self.audited(by, action, work, summary).await
+    }
+
+    /// Closes the [circuit breakers](crate::CircuitBreaker) of a consumer and of its sources, in all processes.
+    ///
+    /// Each process does so within its [poll interval](crate::InboxBuilder::poll_interval). If messages still fail,
+    /// they are dead-lettered until the breaker opens again.
+    ///
+    /// `by` is the operator's name for the audit log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// admin.close_breaker("billing", "ada").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn close_breaker(&self, consumer: &str, by: &str) -> Result<(), AdminError> {
+        let work = async {
+            self.check_consumer(consumer).await?;
+            self.write("the consumer", |session, _| {
+                Box::pin(async move { session.consumers().close_breaker(consumer).await })
+            })
+            .await
+        };
+        let action = format!("close the circuit breaker of consumer `{consumer}`");
+        self.audited(by, action, work, |()| "done".to_owned()).await
     }
 
     /// Lets a consumer start with changed [id rules](crate::guide::operating#consumer-records).

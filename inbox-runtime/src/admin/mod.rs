@@ -3,10 +3,13 @@
 //! [`Admin`] is the entry point. The CLI and the dashboard are built on its public methods, so your own tools can do
 //! everything that they do. Lists and bulk actions take a [`Filter`].
 
+mod alerts;
 mod consumers;
 mod dead_letters;
 mod dry_run;
+mod erase;
 mod error;
+mod find;
 mod handle;
 mod messages;
 mod outbox;
@@ -31,9 +34,10 @@ pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]
 pub use crate::db::{
-    AuditEntry, BlockedKey, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter,
-    OutboxEntry, OutboxSize, OutboxState, Partition, ReplayRecord, ReplayRequest, StoredDeadLetter,
-    StoredEntry, Unfinished, UnknownReason, WaitingEntry,
+    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, DeadLetterState,
+    Filter, MessageRecord, OutboxEntry, OutboxSize, OutboxState, Partition, RecordKind,
+    ReplayRecord, ReplayRequest, StoredDeadLetter, StoredEntry, StoredMessage, Unfinished,
+    UnknownReason, WaitingEntry, WaitingState,
 };
 pub use crate::maintenance::reports::MessageCounts;
 pub use crate::settings::Subscription;

@@ -1,8 +1,9 @@
 //! The status of all processes, built from their reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::alerts::{missing_consumers, stopped_with};
 use super::{Admin, AdminError, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
@@ -18,7 +19,6 @@ const MAX_AGE: Duration = Duration::from_mins(10);
 /// A longer lag raises an alert.
 const MAX_OUTBOX_LAG: Duration = Duration::from_mins(1);
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
-const MAX_ROUTING_LAG: Duration = Duration::from_mins(5);
 
 /// The state of every inbox that uses these tables. Returned by [`Admin::status`].
 ///
@@ -173,24 +173,46 @@ impl<Db: InboxDatabase> Admin<Db> {
             processes: Vec::new(),
             tables: self.recent_table_stats(now).await?,
         };
-        status.add_reports(self.reports(u32::MAX).await?, now);
-        status.alerts = status.find_alerts();
-        let absent = self.read_messages(|rows, _| Box::pin(rows.absent_owner(MAX_ROUTING_LAG)));
-        if let Some(owner) = absent.await? {
-            status.alerts.push(format!(
-                "messages are waiting for a process with the consumer and source `{owner}`; if one of them was \
-                 renamed, run `inbox waiting reassign {owner} --consumer NAME --source NAME`"
-            ));
-        }
-        for consumer in self.consumers().await? {
-            if consumer.paused_at.is_some() {
-                let (name, by) = (consumer.name, consumer.paused_by.unwrap_or_default());
-                status.alerts.push(format!(
-                    "the consumer `{name}` was paused by {by:?}; run `inbox consumers resume {name}` to resume it"
-                ));
-            }
-        }
+        let reports = self.reports(u32::MAX).await?;
+        let running = running_reports(&reports, now);
+        let (missing, paused) = (
+            missing_consumers(&running),
+            self.pause_alerts(&running).await?,
+        );
+        status.add_reports(reports, now);
+        status.alerts = [
+            status.find_alerts(),
+            missing,
+            paused,
+            self.waiting_alerts().await?,
+        ]
+        .concat();
         Ok(status)
+    }
+
+    /// Returns the other consumers that [pausing](Self::pause) `consumer` stops, because they share a source with one
+    /// of its inline handlers.
+    ///
+    /// The result covers the processes that are running and have [reported](crate::InboxBuilder::report_interval).
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// if admin.stopped_by_pausing("billing").await?.is_empty() {
+    ///     admin.pause("billing", "ada").await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn stopped_by_pausing(&self, consumer: &str) -> Result<Vec<String>, AdminError> {
+        let (now, reports) = (self.now().await?, self.reports(u32::MAX).await?);
+        let others = stopped_with(consumer, &running_reports(&reports, now));
+        Ok(others.into_iter().map(str::to_owned).collect())
     }
 
     /// Measures and returns the current size of each table.
@@ -247,6 +269,29 @@ fn table_stats(report: &TablesReport) -> Vec<TableStats> {
     stats.collect()
 }
 
+fn state_of(latest: &ProcessReport, age: Duration) -> ProcessState {
+    match latest.next_in {
+        None => ProcessState::Stopped,
+        Some(next) if age > next.saturating_mul(3).max(Duration::from_secs(30)) => {
+            ProcessState::Silent
+        }
+        Some(_) => ProcessState::Running,
+    }
+}
+
+/// Returns the latest report of each running process. `reports` must be sorted newest first.
+fn running_reports(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> Vec<&ProcessReport> {
+    let mut seen = BTreeSet::new();
+    let running = reports
+        .iter()
+        .filter_map(|Timestamped { report, written_at }| {
+            let age = now.duration_since(*written_at).unwrap_or_default();
+            let is_latest = seen.insert(&report.process);
+            (is_latest && state_of(report, age) == ProcessState::Running).then_some(report)
+        });
+    running.collect()
+}
+
 impl Status {
     /// Adds up `reports`, which must be sorted newest first.
     fn add_reports(&mut self, reports: Vec<Timestamped<ProcessReport>>, now: SystemTime) {
@@ -261,13 +306,7 @@ impl Status {
             let is_latest = !states.contains_key(&report.process);
             let state = *states
                 .entry(report.process.clone())
-                .or_insert(match report.next_in {
-                    None => ProcessState::Stopped,
-                    Some(next) if age > next.saturating_mul(3).max(Duration::from_secs(30)) => {
-                        ProcessState::Silent
-                    }
-                    Some(_) => ProcessState::Running,
-                });
+                .or_insert(state_of(&report, age));
             let is_running = state == ProcessState::Running;
             for (name, counts) in &report.consumers {
                 let consumer = self

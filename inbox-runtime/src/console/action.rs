@@ -5,9 +5,10 @@ use std::time::{Duration, SystemTime};
 use super::format;
 use crate::admin::{
     Admin, AdminError, BulkReport, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
-    ReplayOutcome, ReplayRequest,
+    ReplayOutcome, ReplayRequest, WaitingState,
 };
 use crate::db::InboxDatabase;
+use crate::wording::list;
 
 #[derive(Debug)]
 pub(super) enum Action {
@@ -22,8 +23,10 @@ pub(super) enum Action {
     DiscardAll(Filter),
     RetryNow {
         filter: Filter,
-        is_bulk: bool,
+        /// The only message to retry, or `None` for a bulk action.
+        id: Option<i64>,
     },
+    DeadLetter(i64),
     Reassign {
         owner: String,
         consumer: String,
@@ -46,6 +49,7 @@ pub(super) enum Action {
     AcceptBroker(String),
     PauseConsumer(String),
     ResumeConsumer(String),
+    CloseBreaker(String),
     AcceptIds {
         consumer: String,
         fingerprint: String,
@@ -54,6 +58,7 @@ pub(super) enum Action {
     ResetOutboxRetention,
     StartPartitioning(String),
     CreatePartitions(Duration),
+    Erase(Filter),
     Purge,
 }
 
@@ -75,10 +80,7 @@ impl Action {
     /// Retries one waiting message, or all that match the filter.
     pub(super) fn retry_now(filter: Filter, id: Option<i64>) -> Self {
         let filter = id.into_iter().fold(filter, Filter::id);
-        Self::RetryNow {
-            filter,
-            is_bulk: id.is_none(),
-        }
+        Self::RetryNow { filter, id }
     }
 
     /// Excludes messages that fail or are processed after `time`, for example while the operator reads the prompt.
@@ -101,12 +103,15 @@ impl Action {
         let counted = |noun| format!("{count} {noun}{}", plural(count));
         let text = match self {
             Self::Replay(_)
-            | Self::RetryNow { is_bulk: false, .. }
             | Self::Resume(_)
-            | Self::PauseConsumer(_)
+            | Self::CloseBreaker(_)
             | Self::ResumeConsumer(_)
             | Self::CreatePartitions(_)
             | Self::RetryOutbox(_) => return Ok(None),
+            Self::PauseConsumer(name) => match pause_effect(admin, name).await? {
+                Some(effect) => format!("pause consumer `{name}`{effect}"),
+                None => return Ok(None),
+            },
             Self::ForceReplay { id, .. } => format!(
                 "replay dead letter {id} although its message may have been processed, which may apply it twice"
             ),
@@ -115,6 +120,16 @@ impl Action {
             Self::DiscardAll(filter) => {
                 format!("permanently delete {} ({filter})", counted("dead letter"))
             }
+            Self::RetryNow { id: Some(id), .. } => match admin.messages().get(*id).await?.entry {
+                entry if entry.state == WaitingState::Scheduled => {
+                    let due = format::timestamp(entry.next_attempt_at);
+                    format!("run message {id} now, although it is scheduled for {due}")
+                }
+                _ => return Ok(None),
+            },
+            Self::DeadLetter(id) => format!(
+                "dead-letter message {id}, and run any later messages of its ordering key without it"
+            ),
             Self::RetryNow { filter, .. } => {
                 format!("retry {} now ({filter})", counted("waiting message"))
             }
@@ -159,6 +174,14 @@ impl Action {
                 "permanently partition the claims of `{name}`, which applies messages twice if an instance without \
                  `created_at` is still running"
             ),
+            Self::Erase(filter) => {
+                let has_tenant = filter.conditions().any(|(name, _)| name == "tenant");
+                let scope = if has_tenant { "" } else { ", in any tenant" };
+                format!(
+                    "permanently erase the content of {} ({filter}{scope})",
+                    counted("row")
+                )
+            }
             Self::Purge => return purge_confirmation(admin).await.map(Some),
         };
         Ok(Some(Confirmation { text, count }))
@@ -174,6 +197,7 @@ impl Action {
             Self::ReplayProcessed { filter, .. } => admin.messages().count_processed(filter).await,
             Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
             Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
+            Self::Erase(filter) => admin.count_erasable(filter).await,
             _ => Ok(1),
         }
     }
@@ -211,6 +235,10 @@ impl Action {
                 messages.reassign(owner, consumer, source, by).await?,
                 "reassigned",
             ),
+            Self::DeadLetter(id) => messages
+                .dead_letter(*id, by)
+                .await
+                .map(|()| total(1, "dead-lettered"))?,
             Self::Resume(head) => messages.resume(*head, by).await?.into(),
             Self::Skip(head) => messages
                 .skip(*head, by)
@@ -233,7 +261,20 @@ impl Action {
             Self::AcceptBroker(name) => {
                 total(outbox.accept_broker(name, by).await?.into(), "accepted")
             }
-            Self::PauseConsumer(name) => total(admin.pause(name, by).await?.into(), "paused"),
+            Self::PauseConsumer(name) => {
+                let effect = pause_effect(admin, name).await?.unwrap_or_default();
+                total(
+                    admin.pause(name, by).await?.into(),
+                    &format!("paused{effect}"),
+                )
+            }
+            Self::CloseBreaker(name) => {
+                admin.close_breaker(name, by).await?;
+                Outcome::new(
+                    1,
+                    "each process closes the breaker at its next poll".to_owned(),
+                )
+            }
             Self::ResumeConsumer(name) => total(admin.resume(name, by).await?.into(), "resumed"),
             Self::AcceptIds {
                 consumer,
@@ -260,6 +301,7 @@ impl Action {
             Self::CreatePartitions(ahead) => {
                 total(admin.create_partitions(*ahead, by).await?, "created")
             }
+            Self::Erase(filter) => total(admin.erase(filter, by).await?, "erased"),
             Self::Purge => total(admin.purge(by, progress).await?, "deleted"),
         })
     }
@@ -269,6 +311,16 @@ impl Action {
 pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
     let reason = entry.reason.parse::<DeadLetterReason>();
     reason.is_ok_and(|reason| reason.keeps_claim() || reason == DeadLetterReason::Late)
+}
+
+/// Returns a clause that names the other consumers that a pause stops, if there are any.
+async fn pause_effect<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    consumer: &str,
+) -> Result<Option<String>, AdminError> {
+    let others = admin.stopped_by_pausing(consumer).await?;
+    let names = list(others.iter().map(String::as_str));
+    Ok((!others.is_empty()).then(|| format!(", which also stops {names}")))
 }
 
 async fn purge_confirmation<Db: InboxDatabase>(

@@ -8,8 +8,9 @@ use super::format;
 use super::table::Cell::{self, Bytes, Count, Empty, Id, Number, Rate, Span, State, Time};
 use super::table::Table;
 use crate::admin::{
-    AuditEntry, BlockedKey, DeadLetterEntry, DeadLetterReason, OutboxEntry, OutboxState, Partition,
-    ProcessState, Status, StoredEntry, TableStats, Unfinished, WaitingEntry,
+    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, OutboxEntry,
+    OutboxState, Partition, ProcessState, Status, StoredEntry, StoredMessage, TableStats,
+    Unfinished, WaitingEntry, WaitingState,
 };
 
 /// The minimum age of a table's oldest row for a growth estimate.
@@ -62,7 +63,6 @@ pub(super) fn consumers(status: &Status) -> Table {
     )
 }
 
-#[cfg(feature = "cli")]
 pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Table {
     let rows = records.iter().map(|record| {
         [
@@ -215,10 +215,26 @@ pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
     Table::new("Dead letters", "No dead letters.", rows).without_empty("tenant")
 }
 
+pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
+    let rows = causes.iter().map(|cause| {
+        [
+            ("cause", Cell::text(&cause.id)),
+            ("count", Number(cause.count)),
+            ("first failed", Time(cause.first_failed_at)),
+            ("last failed", Time(cause.last_failed_at)),
+            ("consumer", cause.consumer.as_ref().into()),
+            ("reason", Cell::text(&cause.reason)),
+            ("failure", Cell::text(&cause.pattern)),
+        ]
+    });
+    Table::new("Dead letters by cause", "No dead letters.", rows)
+}
+
 pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -> Table {
     let state = match (entry.is_open(), is_processed) {
         (true, _) if entry.replays > 0 => State("open (failed again after a replay)", false),
         (true, _) => State("open", false),
+        (false, _) if entry.is_erased => Cell::text("replayed and erased"),
         (false, Some(true)) => State("replayed and processed", true),
         (false, Some(false)) => Cell::text("replayed (not finished, or its claim has expired)"),
         (false, None) if entry.message_id.is_none() => {
@@ -282,6 +298,7 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
             "Fix the handler's `created_at` option and replay the message, or resend it with a valid time and discard \
              this dead letter. A forced replay runs it without a time, so a corrected copy may be applied as well."
         }
+        Ok(R::Canceled) => "Replay the message to run it now, or discard it.",
         _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",
     }
 }
@@ -310,6 +327,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
     let rows = entries.iter().map(|entry| {
         [
             ("id", Id(entry.id)),
+            ("state", waiting_state(entry)),
             ("consumer", Cell::text(&entry.consumer)),
             ("tenant", entry.tenant.as_ref().into()),
             ("message id", Cell::text(&entry.message_id)),
@@ -320,6 +338,48 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
         ]
     });
     Table::new("Waiting messages", "No messages are waiting.", rows).without_empty("tenant")
+}
+
+pub(super) fn waiting_message(message: &StoredMessage) -> Table {
+    let entry = &message.entry;
+    let row = [
+        ("id", Id(entry.id)),
+        ("state", waiting_state(entry)),
+        ("consumer", Cell::text(&entry.consumer)),
+        ("source", Cell::text(&message.source)),
+        ("tenant", entry.tenant.as_ref().into()),
+        ("message id", Cell::text(&entry.message_id)),
+        ("type", message.message_type.as_ref().into()),
+        ("ordering key", entry.ordering_key.as_ref().into()),
+        ("attempts", Number(entry.attempts.into())),
+        ("due", Time(entry.next_attempt_at)),
+    ];
+    Table::new("Waiting message", "", [row]).without_empty("tenant")
+}
+
+fn waiting_state(entry: &WaitingEntry) -> Cell {
+    Cell::text(match entry.state {
+        WaitingState::Due => "due",
+        WaitingState::Delayed => "delayed",
+        WaitingState::Scheduled => "scheduled",
+        WaitingState::Behind => "behind",
+    })
+}
+
+pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
+    match entry.state {
+        WaitingState::Due => {
+            "No process has taken this message yet. Check that its consumer is running and not paused."
+        }
+        WaitingState::Delayed if entry.consumer.is_empty() => {
+            "This message could not be transformed or routed yet. The service's log has the error."
+        }
+        WaitingState::Delayed => "This message is waiting for its next attempt.",
+        WaitingState::Scheduled => "This message is waiting for its `not_before` time.",
+        WaitingState::Behind => {
+            "This message runs after the earlier messages of its ordering key. Resolve the first of them."
+        }
+    }
 }
 
 pub(super) fn blocked(keys: &[BlockedKey]) -> Table {

@@ -233,6 +233,16 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         update.text(&*json).execute(self.conn).await.map(drop)
     }
 
+    /// Asks every process to close a consumer's circuit breakers.
+    pub(crate) async fn close_breaker(&mut self, name: &str) -> sqlx::Result<()> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET breaker_closed_at = {} WHERE consumer_name = $1",
+            self.table,
+            Db::CURRENT_TIME,
+        ));
+        update.id(name).execute(self.conn).await.map(drop)
+    }
+
     /// Pauses a consumer. Returns `false` if it is already paused or does not exist.
     pub(crate) async fn pause(&mut self, name: &str, by: &str) -> sqlx::Result<bool> {
         let update = Query::<Db>::new(format!(

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use inbox_core::TableKind;
 
-use super::claim::{self, ClaimKey};
-use super::dialect::{Dialect, age, count_up_to};
+use super::claim::{self, BY_KEY, ClaimKey};
+use super::dialect::{Dialect, age, count_up_to, time_literal};
 use super::driver::{Query, one_row};
 use super::outbox::{OutboxRows, OutboxSize};
 use super::partitions::Partitioning;
@@ -233,6 +233,34 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
         let select = Query::<Db>::new(format!("SELECT {}", count_up_to(limit, &rows)));
         let select = select.id(&*expiry.owner).uncached();
         select.one(self.conn).await?.integer(0)
+    }
+
+    /// Returns `true` if no table has a message that was sent at `time`, although its consumer has an older claim.
+    ///
+    /// That claim shows that the consumer already existed, and that the purge has not reached `time`.
+    pub(crate) async fn is_missed(
+        &mut self,
+        key: ClaimKey<'_>,
+        time: SystemTime,
+    ) -> sqlx::Result<bool> {
+        let TableNames {
+            messages,
+            dead_letters,
+            processed,
+            ..
+        } = self.tables;
+        for table in [messages, dead_letters] {
+            let select = key.query::<Db>(format!("SELECT 1 FROM {table} WHERE {BY_KEY} LIMIT 1"));
+            if select.uncached().optional(self.conn).await?.is_some() {
+                return Ok(false);
+            }
+        }
+        let older = Query::<Db>::new(format!(
+            "SELECT 1 FROM {processed} WHERE consumer_name = $1 AND received_at < {} ORDER BY received_at LIMIT 1",
+            time_literal::<Db>(time),
+        ));
+        let older = older.id(key.consumer).uncached();
+        Ok(!self.is_processed(key).await? && older.optional(self.conn).await?.is_some())
     }
 
     /// Returns `true` if the message has a claim.

@@ -99,9 +99,11 @@ impl Breaker {
     /// Returns `true` if this success closed the breaker.
     pub(super) fn on_success(&self, now: Instant) -> bool {
         self.last_success.store(self.nanoseconds(now), Relaxed);
-        if self.failures.load(Relaxed) == 0 {
-            return false;
-        }
+        self.failures.load(Relaxed) > 0 && self.close()
+    }
+
+    /// Forgets the failures so far. Returns `true` if the breaker was open.
+    pub(super) fn close(&self) -> bool {
         let mut open = self.lock();
         self.failures.store(0, Relaxed);
         let closes = open.take().is_some();

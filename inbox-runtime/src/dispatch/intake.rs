@@ -121,7 +121,7 @@ async fn transform<Db: InboxDatabase>(
         route.format.run_transform(cx, original).await
     };
     let mut running = FuturesOrdered::new();
-    // When the first delivery began to hold up the others, and its last delay.
+    // When the first delivery began to hold up the others, its last delay, and its alert.
     let mut held = None;
     loop {
         let mut result = tokio::select! {
@@ -144,10 +144,12 @@ async fn transform<Db: InboxDatabase>(
             let (since, delay) = match held_before {
                 // This result may date from an outage that is over.
                 None => (Instant::now(), Some(Duration::ZERO)),
-                Some((since, waited)) => (since, error.postpone(cx, &route.source, Some(waited))),
+                Some((since, waited, _)) => {
+                    (since, error.postpone(cx, &route.source, Some(waited)))
+                }
             };
             if let (Some(delay), Some(left)) = (delay, limit.checked_sub(since.elapsed())) {
-                held = Some((since, delay));
+                held = Some((since, delay, route.unrouted.hold()));
                 running.push_front(start(received.original.clone(), delay.min(left)));
                 waiting.push_front((received, receipt));
                 continue;

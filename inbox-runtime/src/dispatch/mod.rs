@@ -16,6 +16,7 @@ mod backlog;
 mod breaker;
 mod direct;
 mod dispatcher;
+mod gap;
 mod gather;
 mod intake;
 mod job;

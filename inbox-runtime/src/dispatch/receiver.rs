@@ -8,6 +8,7 @@ use futures_util::FutureExt as _;
 use inbox_core::{Assignment, Disposition, Peer, Reply, Source, SourceError};
 
 use super::dispatcher::Dispatcher;
+use super::gap;
 use super::intake::Intake;
 use super::prefetch::Prefetch;
 use super::receipt::Receipt;
@@ -83,7 +84,16 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let assignment = self.source.open(dispatcher.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
             self.tracker.health.record_up();
-            Ok((assignment, Arc::new(self.route.with(info.capabilities))))
+            let route = Arc::new(self.route.with(info.capabilities));
+            if let Some(gap) = info.gap {
+                // Spawned, so that the source does not wait for the database.
+                tokio::spawn(gap::report(
+                    Arc::clone(&dispatcher.cx),
+                    Arc::clone(&route),
+                    gap,
+                ));
+            }
+            Ok((assignment, route))
         };
         let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;
         opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))

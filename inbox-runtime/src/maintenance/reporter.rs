@@ -47,12 +47,19 @@ impl<Db: InboxDatabase> Reporter<Db> {
         interval: Duration,
         handlers: Vec<Arc<Registered<Db>>>,
     ) -> Self {
+        let inline = handlers
+            .iter()
+            .filter(|one| !one.spec.is_stored())
+            .flat_map(|one| &one.subscriptions)
+            .map(|one| one.subscription.clone())
+            .collect();
         Self {
             cx,
             interval,
             handlers,
             report: ProcessReport {
                 process: process_name(),
+                inline,
                 ..ProcessReport::default()
             },
             counts: BTreeMap::new(),

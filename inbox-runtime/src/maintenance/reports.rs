@@ -1,6 +1,6 @@
 //! The documents in `inbox_reports`. Other versions read them too, so fields are only added.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,18 @@ pub(crate) struct ProcessReport {
     pub(crate) rates: BTreeMap<String, f64>,
     /// The number of deliveries for each subscription since the process started.
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
+    /// The subscriptions of inline handlers.
+    pub(crate) inline: BTreeSet<Subscription>,
+}
+
+impl ProcessReport {
+    /// Returns the consumers of a source. There are none unless the process receives from that source.
+    pub(crate) fn consumers_of(&self, source: &str) -> BTreeSet<&str> {
+        let all = self.subscriptions.iter().map(|(it, _)| it);
+        all.filter(|it| it.source.as_deref() == Some(source) && self.sources.contains_key(source))
+            .map(|it| it.consumer.as_str())
+            .collect()
+    }
 }
 
 impl Report for ProcessReport {

@@ -96,8 +96,18 @@ pub(crate) struct Counters {
     /// The time of the last dead letter, and the length of the current series.
     series: Mutex<Option<(Instant, u32)>>,
     pub(crate) open_breakers: AtomicU32,
+    holds: AtomicU32,
     /// Limits how often a long-failing message is logged as an error.
     pub(crate) alarm: Throttle,
+}
+
+/// A delivery that holds up its source.
+pub(crate) struct Hold<'c>(&'c AtomicU32);
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
 }
 
 impl Counters {
@@ -109,6 +119,7 @@ impl Counters {
             unknown_in_a_row: AtomicU32::new(0),
             series: Mutex::default(),
             open_breakers: AtomicU32::new(0),
+            holds: AtomicU32::new(0),
             alarm: Throttle::new(Duration::from_mins(1)),
         }
     }
@@ -123,9 +134,7 @@ impl Counters {
         }
         match event {
             Event::Processed | Event::DeadLetter => self.failed_in_a_row.store(0, Relaxed),
-            Event::Failure | Event::Infrastructure => {
-                _ = self.failed_in_a_row.fetch_add(1, Relaxed)
-            }
+            Event::Failure | Event::Infrastructure => self.note_failed_run(),
             _ => {}
         }
         match event {
@@ -137,6 +146,20 @@ impl Counters {
             | Event::Parked => self.unknown_in_a_row.store(0, Relaxed),
             _ => {}
         }
+    }
+
+    pub(crate) fn note_failed_run(&self) {
+        self.failed_in_a_row.fetch_add(1, Relaxed);
+    }
+
+    /// Reports the source as held until the guard is dropped.
+    pub(crate) fn hold(&self) -> Hold<'_> {
+        self.holds.fetch_add(1, Relaxed);
+        Hold(&self.holds)
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.holds.load(Relaxed) > 0
     }
 
     pub(super) fn has_only_unknown_commits(&self) -> bool {

@@ -34,6 +34,10 @@ pub struct Health {
     /// The sources whose [circuit breaker](crate::CircuitBreaker) is open because their messages match no handler,
     /// or because their transform keeps failing.
     pub sources_with_open_breaker: Vec<String>,
+    /// The ordered sources that are [held](crate::Format::max_hold) by a message whose transform keeps failing.
+    pub held_sources: Vec<String>,
+    /// A description of each [gap](crate::adapter::Gap) that a source reported in the last hour.
+    pub gaps: Vec<String>,
     /// The consumers with a handler whose [circuit breaker](crate::CircuitBreaker) is open.
     pub consumers_with_open_breaker: Vec<String>,
     /// The consumers that an operator has [paused](crate::Admin::pause).
@@ -74,8 +78,8 @@ impl Health {
 
     /// Returns `true` if there are any [alerts](Self::alerts). Starting up and shutting down do not raise alerts.
     ///
-    /// No messages are lost while an alert is active, and many problems resolve themselves. Wait a few minutes before
-    /// you notify an operator.
+    /// Only a [gap](Self::gaps) means that messages were lost, and many problems resolve themselves. Wait a few minutes
+    /// before you notify an operator.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
         !self.alerts().is_empty()
@@ -87,6 +91,7 @@ impl Health {
     ///
     /// - The database or a source is down.
     /// - A circuit breaker is open.
+    /// - A source is [held](Self::held_sources), or has a [gap](Self::gaps).
     /// - A consumer is paused or [failing](Self::failing_consumers).
     /// - There are at least ten [recent dead letters](Self::recent_dead_letters).
     /// - The outbox is [stuck](Self::is_outbox_stuck).
@@ -115,6 +120,11 @@ impl Health {
                 "consumer",
                 &self.consumers_with_open_breaker,
                 "has an open circuit breaker: every recent message failed permanently",
+            ),
+            (
+                "source",
+                &self.held_sources,
+                "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`",
             ),
             ("consumer", &self.paused_consumers, "is paused"),
             (
@@ -148,6 +158,7 @@ impl Health {
                     .to_owned(),
             );
         }
+        alerts.extend(self.gaps.iter().cloned());
         alerts.extend(self.standby_problem.clone());
         alerts.extend(self.fault.clone());
         alerts

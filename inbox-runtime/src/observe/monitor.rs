@@ -1,6 +1,6 @@
 //! The handle to an inbox's counters and health.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,6 +16,9 @@ use super::relay::{RelayStatus, RelayTracker};
 
 /// How long a fault stays in the health status. A persistent fault recurs within this time.
 const FAULT_DISPLAY_TIME: Duration = Duration::from_secs(60);
+
+/// How long a gap stays in the health status.
+const GAP_DISPLAY_TIME: Duration = Duration::from_hours(1);
 
 /// The lag at which the outbox counts as stuck.
 const MAX_OUTBOX_LAG: Duration = Duration::from_secs(60);
@@ -57,6 +60,8 @@ struct State {
     sources: Named<SourceTracker>,
     relay: Option<Arc<RelayTracker>>,
     fault: Mutex<Option<(Instant, String)>>,
+    /// The latest gap of each source.
+    gaps: Mutex<BTreeMap<String, (Instant, String)>>,
     paused: Mutex<Vec<String>>,
     are_commits_stalled: AtomicBool,
     standby_problem: Mutex<Option<String>>,
@@ -78,6 +83,7 @@ impl Monitor {
             sources,
             relay,
             fault: Mutex::default(),
+            gaps: Mutex::default(),
             paused: Mutex::default(),
             are_commits_stalled: AtomicBool::new(false),
             standby_problem: Mutex::default(),
@@ -126,6 +132,12 @@ impl Monitor {
                 .collect(),
             sources_with_open_breaker: names(&state.unrouted, Counters::has_open_breaker),
             consumers_with_open_breaker: names(&state.consumers, Counters::has_open_breaker),
+            held_sources: names(&state.unrouted, Counters::is_held),
+            gaps: lock(&state.gaps)
+                .values()
+                .filter(|(at, _)| at.elapsed() < GAP_DISPLAY_TIME)
+                .map(|(_, text)| text.clone())
+                .collect(),
             paused_consumers: lock(&state.paused).clone(),
             failing_consumers: names(&state.consumers, Counters::is_failing),
             are_commits_stalled: state.are_commits_stalled.load(Relaxed)
@@ -199,6 +211,17 @@ impl Monitor {
     pub(crate) fn report_fault(&self, what: &str, error: &str) {
         tracing::error!(error, "{what}; the message will be retried");
         self.set_fault(format!("{what}: {error}"));
+    }
+
+    /// Logs a gap and adds it to [`Health::gaps`], unless the source has reported it before.
+    pub(crate) fn report_gap(&self, source: &str, description: &str) {
+        let text = format!("the source `{source}` has missed messages: {description}");
+        let mut gaps = lock(&self.0.gaps);
+        if gaps.get(source).is_none_or(|(_, known)| *known != text) {
+            gaps.insert(source.to_owned(), (Instant::now(), text.clone()));
+            drop(gaps);
+            tracing::error!("{text}");
+        }
     }
 
     /// Sets [`Health::fault`].

@@ -17,7 +17,8 @@ use crate::wording::out_of_range;
 ///
 /// A message fails permanently if it has no handler or id, cannot be decoded, or runs out of attempts. In inline mode,
 /// repeated schema errors also count. [Rejections](crate::HandlerError::reject) never count. The breaker applies only
-/// to messages from brokers and from the database, and its state is local to the process.
+/// to messages from brokers and from the database, and its state is local to the process. An operator can
+/// [close it](crate::Admin::close_breaker) in all processes.
 ///
 /// # Examples
 ///

@@ -1,7 +1,8 @@
 //! Polls the database for due messages and its clock. When idle, that is one statement that takes no locks.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::__private::ErrorClass;
 use inbox_core::ConsumerName;
@@ -9,7 +10,7 @@ use inbox_core::ConsumerName;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{FullPolls, InboxDatabase, Position, StoredRows};
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Dispatcher, Route};
 
 /// The shortest pause between two polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -21,10 +22,13 @@ pub(crate) struct Poller<Db: InboxDatabase> {
     full_polls: FullPolls,
     /// Where the next poll starts, unless it is a full poll.
     position: Position,
+    routes: Vec<Route<Db>>,
+    /// The requests to close a breaker that the last poll found.
+    breaker_closings: BTreeSet<(String, SystemTime)>,
 }
 
 impl<Db: InboxDatabase> Poller<Db> {
-    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>, routes: Vec<Route<Db>>) -> Self {
         Self {
             consumers: dispatcher
                 .backlog
@@ -34,6 +38,8 @@ impl<Db: InboxDatabase> Poller<Db> {
                 .collect(),
             full_polls: FullPolls::new(Duration::ZERO),
             position: Position::START,
+            routes,
+            breaker_closings: BTreeSet::new(),
             dispatcher,
         }
     }
@@ -104,6 +110,12 @@ impl<Db: InboxDatabase> Poller<Db> {
         dispatcher.backlog.note_horizon(found.horizon);
         dispatcher.cx.clock.note(found.now);
         dispatcher.set_paused(found.paused);
+        for (consumer, _) in found.breaker_closings.difference(&self.breaker_closings) {
+            for route in &self.routes {
+                route.close_breakers(consumer);
+            }
+        }
+        self.breaker_closings = found.breaker_closings;
         for (lane, first_due) in lanes.iter().zip(found.first_due) {
             if let Some(position) = first_due {
                 lane.cursor.rewind(position);

@@ -2,11 +2,14 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error must fail the test.
 
+mod alerts;
 mod browser;
 mod cli;
 mod dashboard;
+mod find;
 mod partitions;
 mod scene;
+mod tenants;
 
 mod slow {
     mod tls;

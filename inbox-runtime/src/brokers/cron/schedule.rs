@@ -23,6 +23,13 @@ impl Schedule {
         }
     }
 
+    /// Returns the last tick before `time`.
+    pub(super) fn before(&self, time: Timestamp) -> Option<Timestamp> {
+        let local = time.to_zoned_datetime(self.zone.clone());
+        let previous = self.expression.find_previous_occurrence(&local, false);
+        Some(previous.ok()?.timestamp())
+    }
+
     /// Returns the first tick after `time`. Ticks fall on whole seconds.
     pub(super) fn after(&self, time: Timestamp) -> Option<Timestamp> {
         let local = time.to_zoned_datetime(self.zone.clone());

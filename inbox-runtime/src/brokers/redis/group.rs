@@ -35,6 +35,24 @@ const DELETE_IDLE_CONSUMERS: &str = "
         end
     end";
 
+/// Counts the entries that have left the stream, beyond those that the group has read. This is a script because both
+/// numbers must be from the same moment. Redis does not always know `entries-read`.
+const COUNT_LOST: &str = "
+    local function named(fields)
+        local all = {}
+        for n = 1, #fields, 2 do all[fields[n]] = fields[n + 1] end
+        return all
+    end
+    local stream = named(redis.call('XINFO', 'STREAM', KEYS[1]))
+    for _, fields in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
+        local group = named(fields)
+        local read = group['entries-read'] or (group['last-delivered-id'] == '0-0' and 0)
+        if group.name == ARGV[1] and read then
+            return math.max(0, stream['entries-added'] - stream.length - read)
+        end
+    end
+    return 0";
+
 /// A consumer group, and this instance's name in it.
 #[derive(Debug, Clone)]
 pub(super) struct Group {
@@ -69,6 +87,11 @@ impl Group {
         let range = (&self.stream, "-", "+", "COUNT", 1);
         let mut entries: Vec<Entry> = cmd("XRANGE").arg(range).query_async(conn).await?;
         Ok(entries.pop())
+    }
+
+    /// Returns a lower bound for the number of entries that were trimmed before the group read them.
+    pub(super) async fn count_lost(&self, conn: &mut Connection) -> RedisResult<u64> {
+        self.script(COUNT_LOST).query_async(conn).await
     }
 
     /// Creates the stream and group if they are missing, and deletes idle consumers.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Reservation, Source,
+    SourceError,
 };
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
@@ -65,7 +66,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
 /// [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window). The source logs an error if pending
-/// entries are trimmed, but it cannot detect entries that are trimmed before they are read. See also
+/// entries are trimmed. Whenever it opens, it raises an alert if entries were trimmed before they were read. See also
 /// [Durability](Redis#durability).
 ///
 /// # Permissions
@@ -177,6 +178,14 @@ impl RedisSource {
         let mut broker_info = BrokerInfo::new(self.capabilities())
             .problems(info.problem())
             .warnings(info.warning());
+        // This fails if the stream does not exist yet, and an alert must never keep the source closed.
+        if let Ok(lost @ 1..) = self.group.count_lost(conn).await {
+            broker_info.gap = Some(Gap::new(format!(
+                "entries were trimmed before {} read them (at least {lost}); publish them again, and trim only \
+                 entries that every group has acked",
+                self.group
+            )));
+        }
         if !self.group.exists(conn).await?
             && let Some(oldest) = self.group.oldest(conn).await?
         {

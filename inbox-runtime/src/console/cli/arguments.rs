@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand};
 use inbox_core::Tables;
 
 use crate::admin::{DeadLetterReason, Filter};
+use crate::console::format::parse_time;
 
 /// Inspects and repairs an inbox through its database. Start with `inbox status`.
 #[derive(Debug, Parser)]
@@ -80,13 +81,22 @@ impl Options {
 pub(super) enum CliCommand {
     /// Show alerts, the backlog, and the state of each consumer and process
     Status,
-    /// List, pause and resume consumers, accept changed id rules, and reset retention
+    /// Show what happened to a message in each consumer
+    Find {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Permanently erase the payloads of a finished message, or of all messages of a tenant. Claims are kept
+    Erase(Selection),
+    /// List, pause and resume consumers, close circuit breakers, accept changed id rules, and reset retention
     #[command(subcommand)]
     Consumers(Consumers),
     /// Inspect, replay and discard messages that failed permanently
     #[command(subcommand)]
     DeadLetters(DeadLetters),
-    /// List and retry messages that are waiting for their next attempt
+    /// Inspect, retry and dead-letter messages that are waiting in the database
     #[command(subcommand)]
     Waiting(Waiting),
     /// List and unblock ordering keys that are blocked by a dead letter
@@ -146,6 +156,8 @@ pub(super) enum Consumers {
     Pause { consumer: String },
     /// Resume a paused consumer
     Resume { consumer: String },
+    /// Close the circuit breakers of a consumer and of its sources, in all processes
+    CloseBreaker { consumer: String },
     /// Let a consumer start with changed id rules. Messages processed under the old rules are no longer recognized
     AcceptIds {
         consumer: String,
@@ -180,6 +192,13 @@ pub(super) enum DeadLetters {
         /// Continue the list after this id
         #[arg(long, value_name = "ID")]
         after: Option<i64>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Group open dead letters by consumer, reason and error, largest group first
+    Causes {
+        #[command(flatten)]
+        filter: DeadLetterFilter,
         #[command(flatten)]
         limit: Limit,
     },
@@ -226,7 +245,17 @@ pub(super) enum Waiting {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Retry waiting messages now, without waiting for their retry delay
+    /// Show a waiting message's state, last error, headers and payload
+    Show {
+        /// The id of the entry, as shown by `list`
+        id: i64,
+    },
+    /// Dead-letter a waiting message. Later messages with its ordering key run without it
+    DeadLetter {
+        /// The id of the entry, as shown by `list`
+        id: i64,
+    },
+    /// Run waiting messages now. `--all` leaves out those that are scheduled with `not_before`
     Retry {
         #[command(flatten)]
         target: OneOrAll,
@@ -323,6 +352,26 @@ pub(super) struct Limit {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct Selection {
+    /// The message id. Without --tenant, it matches in every tenant
+    #[arg(required_unless_present = "tenant")]
+    message_id: Option<String>,
+    /// Select only the messages of this tenant
+    #[arg(long)]
+    tenant: Option<String>,
+}
+
+impl Selection {
+    pub(super) fn build(&self) -> Filter {
+        let filter = self.tenant.iter().fold(Filter::new(), Filter::tenant);
+        match &self.message_id {
+            Some(id) => filter.message_ids([id]),
+            None => filter,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
 pub(super) struct WaitingFilter {
     /// Filter by consumer
     #[arg(long)]
@@ -349,6 +398,15 @@ pub(super) struct DeadLetterFilter {
     /// Filter by reason, such as `attempts_exhausted`
     #[arg(long)]
     reason: Option<DeadLetterReason>,
+    /// Filter by cause, as shown by `causes`
+    #[arg(long)]
+    cause: Option<String>,
+    /// Select messages that last failed at or after this time, such as 2026-12-24T02:00Z
+    #[arg(long, value_parser = parse_time)]
+    since: Option<SystemTime>,
+    /// Select messages that last failed before this time
+    #[arg(long, value_parser = parse_time)]
+    until: Option<SystemTime>,
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
@@ -372,10 +430,10 @@ pub(super) struct StoredFilter {
     #[arg(long)]
     message_id: Vec<String>,
     /// Select messages received at or after this time, such as 2026-12-24T02:00Z
-    #[arg(long, value_parser = time)]
+    #[arg(long, value_parser = parse_time)]
     since: Option<SystemTime>,
     /// Select messages received before this time
-    #[arg(long, value_parser = time)]
+    #[arg(long, value_parser = parse_time)]
     until: Option<SystemTime>,
 }
 
@@ -394,6 +452,9 @@ impl DeadLetterFilter {
             self.message_id,
         );
         let filter = self.source.into_iter().fold(filter, Filter::source);
+        let filter = self.cause.into_iter().fold(filter, Filter::cause);
+        let filter = self.since.into_iter().fold(filter, Filter::since);
+        let filter = self.until.into_iter().fold(filter, Filter::until);
         self.reason.into_iter().fold(filter, Filter::reason)
     }
 }
@@ -425,15 +486,6 @@ fn message_filter(
     } else {
         filter.message_ids(ids)
     }
-}
-
-fn time(text: &str) -> Result<SystemTime, &'static str> {
-    let time = text
-        .parse::<jiff::Timestamp>()
-        .and_then(SystemTime::try_from);
-    time.or(Err(
-        "expected a timestamp with a time zone, such as 2026-12-24T02:00Z or 2026-12-24T03:00+01:00",
-    ))
 }
 
 fn days_or_hours(text: &str) -> Result<Duration, &'static str> {

@@ -15,11 +15,11 @@ use super::arguments::{
     Blocked, CliCommand, Consumers, DeadLetters, Options, Outbox, Partitions, Stored, Waiting,
 };
 use super::output::{Output, confirm, print_error, write};
-use crate::admin::{Admin, DeadLetterState, Filter, Progress};
+use crate::admin::{Admin, AdminError, DeadLetterState, Filter, Progress};
 use crate::console::action::{Action, needs_force};
 use crate::console::dashboard::Dashboard;
 use crate::console::table::Cell;
-use crate::console::{format, tables};
+use crate::console::{format, found, tables};
 use crate::db::InboxDatabase;
 use crate::maintenance::{migrate_tables, migration_sql};
 use crate::signal::shutdown_signal;
@@ -135,6 +135,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let (admin, output) = (&self.admin, &mut *self.output);
         let action = match command {
             CliCommand::Status => return self.status().await,
+            CliCommand::Find { selection, limit } => {
+                return self.find(selection.build(), limit.limit).await;
+            }
+            CliCommand::Erase(selection) => return self.erase(selection.build()).await,
             CliCommand::Dashboard {
                 port,
                 allow_changes,
@@ -169,12 +173,30 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 }
                 return Ok(true);
             }
+            CliCommand::DeadLetters(DeadLetters::Causes { filter, limit }) => {
+                let filter = filter.build().limit(limit.limit);
+                let causes = admin.dead_letters().causes(&filter).await?;
+                output.list("causes", &tables::causes(&causes));
+                if !causes.is_empty() {
+                    output.print(
+                        "Pass `--cause CAUSE` to `list`, `replay --all` or `discard --all`.",
+                    );
+                }
+                return Ok(true);
+            }
+            CliCommand::Waiting(Waiting::Show { id }) => {
+                let message = admin.messages().get(id).await?;
+                output.record("message", &tables::waiting_message(&message));
+                print_content(output, &message.envelope, message.entry.failure.as_deref());
+                output.print(tables::why_waiting(&message.entry));
+                return Ok(true);
+            }
             CliCommand::Waiting(Waiting::List { filter, limit }) => {
                 let filter = filter.build().limit(limit.limit);
                 let waiting = admin.messages().waiting(&filter).await?;
                 output.list("waiting", &tables::waiting(&waiting));
                 if !waiting.is_empty() {
-                    output.print("To retry now, run `inbox waiting retry ID` (or `--all`).");
+                    output.print("Pass an ID to `inbox waiting show`, `retry` or `dead-letter`.");
                 }
                 return Ok(true);
             }
@@ -231,6 +253,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Waiting(Waiting::Retry { target, filter }) => {
                 Action::retry_now(filter.build(), target.id)
             }
+            CliCommand::Waiting(Waiting::DeadLetter { id }) => Action::DeadLetter(id),
             CliCommand::Waiting(Waiting::Reassign {
                 owner,
                 consumer,
@@ -259,6 +282,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
             CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),
+            CliCommand::Consumers(Consumers::CloseBreaker { consumer }) => {
+                Action::CloseBreaker(consumer)
+            }
             CliCommand::Consumers(Consumers::Resume { consumer }) => {
                 Action::ResumeConsumer(consumer)
             }
@@ -324,6 +350,32 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         Ok(alerts.is_empty())
     }
 
+    async fn find(&mut self, filter: Filter, limit: u32) -> CommandResult {
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let records = admin.find(&filter.limit(limit)).await?;
+        output.list("records", &found::records("Records", &records));
+        if let Some(warning) = found::truncation(&records, limit) {
+            output.print(&warning);
+        }
+        if records.is_empty() {
+            output.list("retention", &found::retention(&admin.consumers().await?));
+        }
+        Ok(!records.is_empty())
+    }
+
+    async fn erase(&mut self, filter: Filter) -> CommandResult {
+        let result = self.perform(Action::Erase(filter)).await;
+        if let Err(error) = &result
+            && let Some(AdminError::Unfinished { records }) = error.downcast_ref()
+        {
+            let table = found::records("Unfinished", records);
+            self.output.list("unfinished", &table);
+            self.output.print(&format!("Stopped: {error}."));
+            return Ok(false);
+        }
+        result
+    }
+
     async fn size(&mut self) -> CommandResult {
         let (admin, output) = (&self.admin, &mut *self.output);
         let stats = admin.table_stats().await?;
@@ -370,18 +422,12 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let envelope = letter
             .envelope()
             .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
-        let (entry, payload) = (&letter.entry, format::payload(&envelope));
+        let entry = &letter.entry;
         output.record(
             "dead_letter",
             &tables::dead_letter(entry, self.admin.dead_letters().is_processed(entry).await?),
         );
-        output.list("headers", &tables::headers(&envelope));
-        // Indent untrusted text, so that it cannot be mistaken for the CLI's own output.
-        for (title, text) in [("Payload", &payload), ("Failure", &entry.failure)] {
-            output.print(&format!("{title}\n {}\n", text.replace('\n', "\n ")));
-        }
-        output.value("failure", &*entry.failure);
-        output.value("payload", str::from_utf8(&letter.payload).ok());
+        print_content(output, &envelope, Some(&entry.failure));
         if entry.is_open() {
             output.print(tables::remedy(entry));
             let force = if needs_force(entry) { " --force" } else { "" };
@@ -462,6 +508,19 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         dashboard.serve(listener, shutdown_signal()).await?;
         Ok(true)
     }
+}
+
+fn print_content(output: &mut Output, envelope: &Envelope, failure: Option<&str>) {
+    output.list("headers", &tables::headers(envelope));
+    let payload = format::payload(envelope);
+    for (title, text) in [("Payload", Some(&*payload)), ("Failure", failure)] {
+        if let Some(text) = text {
+            // Indent untrusted text, so that it cannot be mistaken for the CLI's own output.
+            output.print(&format!("{title}\n {}\n", text.replace('\n', "\n ")));
+        }
+    }
+    output.value("failure", failure);
+    output.value("payload", str::from_utf8(&envelope.payload).ok());
 }
 
 fn operator_name(options: &Options) -> Result<String, BoxError> {

@@ -5,11 +5,14 @@ use maud::{DOCTYPE, Markup, html};
 use super::request::PageRequest;
 use crate::console::table::{Cell, Table};
 
-const VIEWS: [(&str, &str); 4] = [
+const VIEWS: [(&str, &str); 7] = [
     ("overview", "Overview"),
     ("dead-letters", "Dead letters"),
+    ("causes", "Causes"),
     ("waiting", "Waiting"),
     ("outbox", "Outbox"),
+    ("find", "Find"),
+    ("consumers", "Consumers"),
 ];
 
 /// Renders a whole page. If `is_live` is set, a script refreshes its content.
@@ -50,7 +53,7 @@ pub(super) fn frame(
     }
 }
 
-pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
+fn cell(cell: &Cell, text: &str) -> Markup {
     html! {
         @match cell {
             Cell::Empty => span.note { (text) },
@@ -61,10 +64,10 @@ pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
     }
 }
 
-/// Renders a table. Ids in the `letters` column link to dead letters, and `last` renders each row's final cell.
+/// Renders a table. `link` names a column of ids and the view that shows one. `last` renders each row's final cell.
 pub(super) fn table(
     table: &Table,
-    letters: Option<&str>,
+    link: Option<(&str, &str)>,
     last: impl Fn(usize) -> Markup,
 ) -> Markup {
     let is_long = |column: &str| matches!(column, "failure" | "value" | "action" | "result");
@@ -86,9 +89,9 @@ pub(super) fn table(
                         tr {
                             @for (number, (column, value)) in table.columns.iter().zip(row).enumerate() {
                                 td.number[table.is_numeric(number)].long[is_long(column)] data-label=(column) {
-                                    @match value {
-                                        Cell::Id(id) if letters == Some(column) => {
-                                            a href={ "?view=dead-letters&id=" (id) } { "#" (id) }
+                                    @match (value, link) {
+                                        (Cell::Id(id), Some((linked, view))) if linked == *column => {
+                                            a href={ "?view=" (view) "&id=" (id) } { "#" (id) }
                                         }
                                         _ => (cell(value, &value.truncated())),
                                     }
@@ -99,6 +102,18 @@ pub(super) fn table(
                     }
                 }
             } }
+        }
+    }
+}
+
+/// Renders a table of one row as a list, without its id and its empty cells.
+pub(super) fn record(table: &Table) -> Markup {
+    let cells = table.columns.iter().zip(table.rows.iter().flatten());
+    html! {
+        dl {
+            @for (name, value) in cells.filter(|(_, value)| !matches!(value, Cell::Id(_) | Cell::Empty)) {
+                div { dt { (name) } dd { (cell(value, &value.to_text())) } }
+            }
         }
     }
 }
@@ -118,11 +133,26 @@ pub(super) fn button(
     action: &str,
     id: Option<i64>,
 ) -> Markup {
+    button_for(
+        request,
+        label,
+        action,
+        id.map(|id| id.to_string()).as_deref(),
+    )
+}
+
+/// Like [`button`], for a target that has a name.
+pub(super) fn button_for(
+    request: &PageRequest<'_>,
+    label: &str,
+    action: &str,
+    target: Option<&str>,
+) -> Markup {
     html! {
         @if let Some(token) = request.token {
             form method="post" {
                 input type="hidden" name="token" value=(token);
-                @if let Some(id) = id { input type="hidden" name="target" value=(id); }
+                @if let Some(target) = target { input type="hidden" name="target" value=(target); }
                 button name="action" value=(action) { (label) }
             }
         }

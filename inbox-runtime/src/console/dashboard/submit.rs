@@ -7,8 +7,9 @@ use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use maud::html;
 
 use super::components::frame;
+use super::find::unfinished;
 use super::request::{PageError, PageRequest, Params, microseconds};
-use crate::admin::Admin;
+use crate::admin::{Admin, AdminError};
 use crate::console::action::Action;
 use crate::console::format::line;
 use crate::db::InboxDatabase;
@@ -29,9 +30,20 @@ pub(super) async fn change<Db: InboxDatabase>(
         action(form)?.limit_to(as_of),
         request.params.without("done"),
     );
-    if form.get("sure").is_none()
-        && let Some(confirmation) = action.confirmation(admin).await?
-    {
+    let confirmation = match form.get("sure") {
+        Some(_) => Ok(None),
+        None => action.confirmation(admin).await,
+    };
+    if let Err(error @ AdminError::Unfinished { records }) = &confirmation {
+        let page = frame(
+            request,
+            "Nothing was erased",
+            false,
+            &unfinished(error, records),
+        );
+        return Ok((StatusCode::CONFLICT, Html(page.0)).into_response());
+    }
+    if let Some(confirmation) = confirmation? {
         let question = html! {
             h1 { "Are you sure?" }
             p {
@@ -47,7 +59,10 @@ pub(super) async fn change<Db: InboxDatabase>(
         };
         return Ok(Html(frame(request, "Are you sure?", false, &question).0).into_response());
     }
-    if matches!(action, Action::Discard(_)) {
+    if matches!(
+        action,
+        Action::Discard(_) | Action::DeadLetter(_) | Action::RetryNow { .. }
+    ) {
         back = back.without("id");
     }
     // Spawn a task, so that the action is not canceled if the browser disconnects.
@@ -60,6 +75,15 @@ pub(super) async fn change<Db: InboxDatabase>(
 }
 
 fn action(form: &Params) -> Result<Action, PageError> {
+    match (form.get("action"), form.get("target").map(str::to_owned)) {
+        (Some("pause-consumer"), Some(name)) => Ok(Action::PauseConsumer(name)),
+        (Some("resume-consumer"), Some(name)) => Ok(Action::ResumeConsumer(name)),
+        (Some("close-breaker"), Some(name)) => Ok(Action::CloseBreaker(name)),
+        _ => message_action(form),
+    }
+}
+
+fn message_action(form: &Params) -> Result<Action, PageError> {
     Ok(
         match (
             form.get("action").unwrap_or_default(),
@@ -74,6 +98,8 @@ fn action(form: &Params) -> Result<Action, PageError> {
             ("discard", Some(id)) => Action::Discard(id),
             ("discard-all", None) => Action::DiscardAll(form.filter()?),
             ("retry-now", id) => Action::retry_now(form.filter()?, id),
+            ("dead-letter", Some(id)) => Action::DeadLetter(id),
+            ("erase", None) => Action::Erase(form.filter()?),
             ("resume", Some(head)) => Action::Resume(head),
             ("skip", Some(head)) => Action::Skip(head),
             ("outbox-retry", id) => id.map_or(Action::RetryAllOutbox, Action::RetryOutbox),

@@ -5,9 +5,10 @@ use inbox_core::Envelope;
 use maud::{Markup, html};
 
 use super::chart::{chart, legend};
-use super::components::{button, cell, frame, section, table};
+use super::components::{button, button_for, frame, record, section, table};
+use super::find::find;
 use super::request::{PageError, PageRequest, Params};
-use crate::admin::{Admin, DeadLetterReason, Filter};
+use crate::admin::{Admin, DeadLetterReason, Filter, WaitingEntry, WaitingState};
 use crate::console::action::needs_force;
 use crate::console::format::{self, line, lines};
 use crate::console::table::Cell;
@@ -28,6 +29,9 @@ const DEAD_LETTER_FIELDS: &[&str] = &[
     "reason",
     "type",
     "message_id",
+    "since",
+    "until",
+    "cause",
     "replayed",
 ];
 const WAITING_FIELDS: &[&str] = &["consumer", "tenant", "message_id"];
@@ -42,7 +46,11 @@ pub(super) async fn show<Db: InboxDatabase>(
         (None | Some("overview"), _) => overview(admin).await?,
         (Some("dead-letters"), None) => dead_letters(admin, request).await?,
         (Some("dead-letters"), Some(id)) => dead_letter(admin, request, id).await?,
-        (Some("waiting"), _) => waiting(admin, request).await?,
+        (Some("causes"), _) => causes(admin, request).await?,
+        (Some("waiting"), None) => waiting(admin, request).await?,
+        (Some("waiting"), Some(id)) => waiting_message(admin, request, id).await?,
+        (Some("consumers"), _) => consumers(admin, request).await?,
+        (Some("find"), _) => find(admin, request).await?,
         (Some("outbox"), _) => outbox(admin, request).await?,
         _ => {
             return Err(PageError(
@@ -67,7 +75,13 @@ pub(super) async fn show<Db: InboxDatabase>(
         }
         (content)
     };
-    Ok(frame(request, &title, true, &content))
+    // Grouping and finding scan tables, and the page of a waiting message disappears when the message runs.
+    let is_live = match request.params.get("view") {
+        Some("causes" | "find") => false,
+        Some("waiting") => request.params.get("id").is_none(),
+        _ => true,
+    };
+    Ok(frame(request, &title, is_live, &content))
 }
 
 async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
@@ -110,6 +124,23 @@ async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
     Ok(("Overview".to_owned(), content))
 }
 
+async fn consumers<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
+    let records = admin.consumers().await?;
+    let list = tables::consumer_records(&records).without_empty("partitioned from");
+    let content = html! {
+        div.heading { h1 { (list.title) } }
+        (table(&list, None, |row| html! {
+            @let name = Some(&*records[row].name);
+            @match records[row].paused_at {
+                Some(_) => (button_for(request, "Resume", "resume-consumer", name)),
+                None => (button_for(request, "Pause", "pause-consumer", name)),
+            }
+            (button_for(request, "Close breaker", "close-breaker", name))
+        }))
+    };
+    Ok(("Consumers".to_owned(), content))
+}
+
 async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
     let (filter, is_replayed) = (
         request.params.filter()?,
@@ -133,13 +164,30 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
             }
         }
         (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
-        (table(&list, Some("id"), |_| html! {}))
+        (table(&list, Some(("id", "dead-letters")), |_| html! {}))
         p.pages {
             @if here.get("after").is_some() { a href=(here.without("after").link()) { "Newest" } }
             @if let Some(next) = page.next { a href=(here.with("after", next).link()) { "Older" } }
         }
     };
     Ok(("Dead letters".to_owned(), content))
+}
+
+async fn causes<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
+    let (letters, filter) = (admin.dead_letters(), request.params.filter()?.limit(ROWS));
+    let (causes, newest) = (letters.causes(&filter).await?, letters.list(&filter).await?);
+    let has_tenants = newest.entries.iter().any(|entry| entry.tenant.is_some());
+    let (groups, list) = (
+        tables::causes(&causes),
+        request.params.with("view", "dead-letters"),
+    );
+    let content = html! {
+        div.heading { h1 { (groups.title) } }
+        (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
+        (table(&groups, None, |row| html! { a href=(list.with("cause", &causes[row].id).link()) { "Open" } }))
+        @if causes.len() == ROWS as usize { p.note { "Showing the " (ROWS) " largest groups." } }
+    };
+    Ok(("Causes".to_owned(), content))
 }
 
 fn paged(filter: Filter, request: &PageRequest<'_>) -> Result<Filter, PageError> {
@@ -155,6 +203,10 @@ fn filter_form(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
                 @let value = params.get(name);
                 @match name {
                     "tenant" if !has_tenants && value.is_none() => {},
+                    "cause" if value.is_none() => {},
+                    "since" | "until" => label.wide {
+                        "failed " (name) input name=(name) value=[value] placeholder="2026-12-24T02:00Z";
+                    },
                     "replayed" => label.check { input type="checkbox" name=(name) checked[value.is_some()]; (name) },
                     "reason" => label {
                         (name)
@@ -184,8 +236,6 @@ async fn dead_letter<Db: InboxDatabase>(
         .envelope()
         .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
     let is_processed = admin.dead_letters().is_processed(entry).await?;
-    let facts = tables::dead_letter(entry, is_processed);
-    let facts = facts.columns.iter().zip(facts.rows.iter().flatten());
     let has_invalid_time = entry.reason == DeadLetterReason::InvalidCreatedAt.as_str();
     let content = html! {
         div.heading {
@@ -198,11 +248,7 @@ async fn dead_letter<Db: InboxDatabase>(
             }
             (button(request, "Discard…", "discard", Some(id)))
         }
-        dl {
-            @for (name, value) in facts.filter(|(_, value)| !matches!(value, Cell::Id(_) | Cell::Empty)) {
-                div { dt { (name) } dd { (cell(value, &value.to_text())) } }
-            }
-        }
+        (record(&tables::dead_letter(entry, is_processed)))
         h2 { "Failure" }
         pre.failure { (lines(&entry.failure)) }
         @if entry.is_open() { p.note { (tables::remedy(entry)) } }
@@ -225,16 +271,50 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
             @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-now", None)) }
         }
         (filter_form(&request.params, WAITING_FIELDS, has_tenants))
-        (table(&delayed, None, |row| button(request, "Retry now", "retry-now", Some(waiting[row].id))))
+        (table(&delayed, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
         @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ", by consumer and due time." } }
         h2 { (heads.title) }
-        (table(&heads, Some("dead letter"), |row| {
+        (table(&heads, Some(("dead letter", "dead-letters")), |row| {
             let head = Some(blocked.entries[row].head);
             html! { (button(request, "Resume", "resume", head)) (button(request, "Skip…", "skip", head)) }
         }))
         @if let Some(next) = blocked.next { p.pages { a href=(request.params.without("done").with("after", next).link()) { "More" } } }
     };
     Ok(("Waiting".to_owned(), content))
+}
+
+async fn waiting_message<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+    id: i64,
+) -> View {
+    let message = admin.messages().get(id).await?;
+    let (entry, title) = (&message.entry, format!("Waiting message #{id}"));
+    let content = html! {
+        div.heading {
+            h1 { (title) }
+            (run_button(request, entry))
+            (button(request, "Dead-letter…", "dead-letter", Some(id)))
+        }
+        (record(&tables::waiting_message(&message)))
+        p.note { (tables::why_waiting(entry)) }
+        @if let Some(failure) = &entry.failure {
+            h2 { "Last failure" }
+            pre.failure { (lines(failure)) }
+        }
+        h2 { "Payload" }
+        pre tabindex="0" { (format::payload(&message.envelope)) }
+        (section(&tables::headers(&message.envelope)))
+    };
+    Ok((title, content))
+}
+
+fn run_button(request: &PageRequest<'_>, entry: &WaitingEntry) -> Markup {
+    match entry.state {
+        WaitingState::Delayed => button(request, "Retry now", "retry-now", Some(entry.id)),
+        WaitingState::Scheduled => button(request, "Run now…", "retry-now", Some(entry.id)),
+        WaitingState::Due | WaitingState::Behind => html! {},
+    }
 }
 
 async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {

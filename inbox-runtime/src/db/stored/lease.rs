@@ -297,7 +297,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<()> {
         let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
             Some(due) => format!(
-                "{RELEASED}, stored_at = {}, next_attempt_at = {due}",
+                "{RELEASED}, stored_at = {0}, delayed_since = COALESCE(delayed_since, {0}), next_attempt_at = {due}",
                 Db::CURRENT_TIME
             ),
             None => format!("{RELEASED}, {}", old_place::<Db>()),

@@ -6,6 +6,7 @@
 //!     └─ no ordering key; park ────┘   └─ release, reap ──┘
 //! ```
 
+mod cancel;
 mod dead;
 pub(super) mod lease;
 pub(super) mod notify;
@@ -17,6 +18,7 @@ pub(super) mod receipt;
 mod replay;
 mod rows;
 mod scan;
+mod stalled;
 mod waiting;
 
 pub use dead::BlockedKey;
@@ -30,4 +32,4 @@ pub use replay::{ReplayRecord, ReplayRequest};
 pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;
 pub(crate) use scan::{Ended, RowKey, Scan};
-pub use waiting::WaitingEntry;
+pub use waiting::{StoredMessage, WaitingEntry, WaitingState};

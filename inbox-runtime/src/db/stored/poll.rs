@@ -29,6 +29,8 @@ pub(crate) struct Poll {
     pub(crate) first_due: Vec<Option<Position>>,
     /// The consumers that an operator has paused.
     pub(crate) paused: BTreeSet<String>,
+    /// The consumers whose circuit breakers an operator has ever closed, each with the last time.
+    pub(crate) breaker_closings: BTreeSet<(String, SystemTime)>,
     /// The time until the next message of any of the consumers is due.
     pub(crate) next_due: Option<Duration>,
 }
@@ -61,7 +63,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 "(SELECT {due_time} {pending} AND {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
                   ORDER BY next_attempt_at LIMIT 1), \
-                 (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL)",
+                 (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL), \
+                 (SELECT {closed_at} FROM {records} WHERE consumer_name = {name})",
+                closed_at = Db::epoch_microseconds("breaker_closed_at"),
                 time = Db::epoch_microseconds("next_attempt_at"),
             )
         });
@@ -80,7 +84,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         );
         let row = one_row::<Db>(self.conn, select).await?;
         let (mut first_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for (consumer, column) in consumers.iter().zip((2..).step_by(3)) {
+        let mut breaker_closings = BTreeSet::new();
+        for (consumer, column) in consumers.iter().zip((2..).step_by(4)) {
+            if let (Some(consumer), Some(time)) = (consumer, row.optional_integer(column + 3)?) {
+                breaker_closings.insert((consumer.to_string(), moment(time)));
+            }
             let is_paused = row.flag(column + 2)?;
             let due = row.optional_integer(column)?.filter(|_| !is_paused);
             first_due.push(due.map(Position::at));
@@ -99,6 +107,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             has_stale: row.flag(1)?,
             first_due,
             paused,
+            breaker_closings,
             next_due: times
                 .iter()
                 .filter_map(|time| time.duration_since(now).ok())
