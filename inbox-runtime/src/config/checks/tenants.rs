@@ -44,7 +44,10 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                 "{handler}: it needs a `Tenant`, but messages have none; add `.tenant(place)`"
             ));
         } else if !without.is_empty() {
-            problems.push(format!("{handler}: it needs a `Tenant`, but messages from {} have none; list other sources in `from`", list(without.into_iter())));
+            problems.push(format!(
+                "{handler}: it needs a `Tenant`, but messages from {} have none; list other sources in `from`",
+                list(without.into_iter())
+            ));
         }
     }
 }
