@@ -13,7 +13,7 @@ use crate::database::Database;
 use crate::database::errors::{ErrorClass, inbox_table_error};
 use crate::database::outbox::{OutboxRow, channel, storable_key};
 use crate::derived::Origin;
-use crate::message::{ConsumerName, Envelope, Headers, MAX_ID_BYTES, MessageId};
+use crate::message::{ConsumerName, Envelope, Headers, MAX_ID_BYTES, MessageId, stored_id};
 use crate::tables::{TableKind, Tables};
 
 /// The header that holds the id of the message whose handler published this one.
@@ -76,6 +76,7 @@ impl Target {
         conn: &mut Db::Connection,
         destination: &str,
         envelope: &Envelope,
+        caused_by: Option<&str>,
         delay: Duration,
     ) -> sqlx::Result<()> {
         let is_delayed = !delay.is_zero();
@@ -90,6 +91,7 @@ impl Target {
             ordering_key: key.as_deref(),
             headers: &headers,
             payload: &envelope.payload,
+            caused_by,
             delay_microseconds: is_delayed
                 .then(|| delay.as_micros().try_into().unwrap_or(i64::MAX)),
         };
@@ -278,6 +280,17 @@ impl Causes {
                 .to_string(),
         );
         Ok(Some(sequence))
+    }
+
+    /// Returns the stored id of a published message's cause. Without a cause, the message's own id takes the tenant.
+    pub(crate) fn stored_cause(
+        &self,
+        named: Option<&MessageId>,
+        own: &MessageId,
+    ) -> Option<String> {
+        let first = &self.messages.first()?.id;
+        let cause = named.unwrap_or(if self.is_batch { own } else { first });
+        Some(stored_id(cause.as_str(), first.tenant()).into_owned())
     }
 
     pub(crate) fn advance(&mut self, sequence: Sequence) {

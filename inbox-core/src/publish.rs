@@ -475,9 +475,14 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     async fn write(mut self) -> sqlx::Result<MessageId> {
         let (message_id, sequence) = self.prepare().map_err(sqlx::Error::Encode)?;
         let (target, destination) = (&*self.target, &*self.destination);
+        let mut cause = None;
         if let Some(handler) = &self.handler {
             handler.has_published.store(true, Relaxed);
+            cause = handler
+                .causes()
+                .stored_cause(self.cause.as_ref(), &message_id);
         }
+        let cause = cause.as_deref();
         match self.writer {
             Writer::Tx(tx) => {
                 if let Some(fault) = tx.due_fault() {
@@ -485,13 +490,13 @@ impl<'t, Db: Database> Publishing<'t, Db> {
                 }
                 let (conn, last_error, _) = tx.start_statement();
                 let inserted = target
-                    .insert::<Db>(conn, destination, &self.envelope, self.delay)
+                    .insert::<Db>(conn, destination, &self.envelope, cause, self.delay)
                     .await;
                 inserted.inspect_err(|error| last_error.note::<Db>(error))?;
             }
             Writer::Connection(conn) => {
                 target
-                    .insert::<Db>(conn, destination, &self.envelope, self.delay)
+                    .insert::<Db>(conn, destination, &self.envelope, cause, self.delay)
                     .await?;
             }
         }

@@ -99,6 +99,10 @@ pub mod tls {}
 pub mod operating {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/finding.md")]
+pub mod finding {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/restoring.md")]
 pub mod restoring {}
 

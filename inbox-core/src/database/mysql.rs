@@ -29,13 +29,14 @@ impl Backend for MySql {
         conn: &mut MySqlConnection,
         row: &OutboxRow<'_>,
     ) -> sqlx::Result<u64> {
-        let sql = row.insert_sql("?, ?, ?, ?, ?, UTC_TIMESTAMP(6) + INTERVAL ? MICROSECOND");
+        let sql = row.insert_sql("?, ?, ?, ?, ?, ?, UTC_TIMESTAMP(6) + INTERVAL ? MICROSECOND");
         let insert = sqlx::query(AssertSqlSafe(sql))
             .bind(row.message_id.map(str::as_bytes))
             .bind(row.destination)
             .bind(row.ordering_key.map(str::as_bytes))
             .bind(row.headers)
             .bind(row.payload)
+            .bind(row.caused_by.map(str::as_bytes))
             .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }

@@ -30,7 +30,7 @@ impl Backend for Postgres {
 
     async fn insert_outbox_row(conn: &mut PgConnection, row: &OutboxRow<'_>) -> sqlx::Result<u64> {
         let mut sql = row.insert_sql(
-            "$1, $2, $3, $4, $5, statement_timestamp() + $6 * interval '1 microsecond'",
+            "$1, $2, $3, $4, $5, $6, statement_timestamp() + $7 * interval '1 microsecond'",
         );
         if let Some(channel) = &row.channel {
             sql += &format!(" RETURNING pg_notify('{channel}', '')");
@@ -41,6 +41,7 @@ impl Backend for Postgres {
             .bind(row.ordering_key)
             .bind(row.headers)
             .bind(row.payload)
+            .bind(row.caused_by)
             .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }

@@ -26,8 +26,8 @@ impl Backend for Sqlite {
         row: &OutboxRow<'_>,
     ) -> sqlx::Result<u64> {
         let sql = row.insert_sql(
-            "$1, $2, $3, $4, $5, \
-             iif($6 IS NULL, NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)))",
+            "$1, $2, $3, $4, $5, $6, \
+             iif($7 IS NULL, NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $7 / 1e6)))",
         );
         let insert = sqlx::query(AssertSqlSafe(sql))
             .bind(row.message_id)
@@ -35,6 +35,7 @@ impl Backend for Sqlite {
             .bind(row.ordering_key)
             .bind(row.headers)
             .bind(row.payload)
+            .bind(row.caused_by)
             .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }

@@ -291,6 +291,11 @@ impl<Db: Database> Steps<Db> {
             }
         };
         guard.keep();
+        if result.json.is_empty() {
+            let problem = "has a result that an operator erased; discard the message, or delete the step's row in the \
+                steps table to repeat the call with the same key";
+            return fail(problem.to_owned()).await;
+        }
         // Even the first attempt decodes the stored result, so that all attempts see the same value.
         let problem = match serde_json::from_slice(&result.json) {
             Ok(_) if result.signature != signature => {

@@ -2,7 +2,7 @@
 
 use inbox_core::InvalidTableNames;
 
-use crate::db::ReplayRecord;
+use crate::db::{MessageRecord, ReplayRecord};
 
 /// An error from an [`Admin`](super::Admin) method.
 ///
@@ -40,6 +40,26 @@ pub enum AdminError {
         condition: &'static str,
         /// The operation, for example "listing dead letters".
         operation: &'static str,
+    },
+    /// The filter has neither message ids nor a tenant.
+    #[error("the filter would select every message; pass a message id or a tenant")]
+    EmptyFilter,
+    /// Payloads cannot be erased, because they are still needed.
+    #[error(
+        "unfinished messages cannot be erased; let them finish, or dead-letter the waiting messages and discard the \
+         dead letters and unsent messages"
+    )]
+    Unfinished {
+        /// The unfinished rows, up to 50 of each kind.
+        records: Vec<MessageRecord>,
+    },
+    /// The dead letter no longer has its message.
+    #[error(
+        "dead letter {id} cannot be replayed, because an operator or the purge has erased its payload"
+    )]
+    Erased {
+        /// The id of the dead letter.
+        id: i64,
     },
     /// A text argument, such as the operator's name, is blank or cannot be stored.
     #[error("{text:?} is not a valid {what}: {problem}")]
@@ -87,6 +107,12 @@ pub enum AdminError {
     )]
     Changed {
         /// The id of the dead letter.
+        id: i64,
+    },
+    /// No waiting message has this row id.
+    #[error("message {id} is not waiting; it may be running, processed or dead-lettered")]
+    NotWaiting {
+        /// The requested id.
         id: i64,
     },
     /// The stored message does not block an ordering key.
@@ -186,6 +212,7 @@ impl AdminError {
             self,
             Self::DeadLetterNotFound { .. }
                 | Self::NeedsForce { .. }
+                | Self::Erased { .. }
                 | Self::Conflict { .. }
                 | Self::Changed { .. }
                 | Self::Busy { .. }

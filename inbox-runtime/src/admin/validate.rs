@@ -20,6 +20,13 @@ pub(super) fn check_filter(
     }
 }
 
+/// Rejects a filter that would select every message.
+pub(super) fn check_selects_messages(filter: &Filter) -> Result<(), AdminError> {
+    let mut conditions = filter.conditions();
+    let selects = conditions.any(|(name, _)| matches!(name, "message_ids" | "tenant"));
+    selects.then_some(()).ok_or(AdminError::EmptyFilter)
+}
+
 pub(super) fn check_name(by: &str) -> Result<(), AdminError> {
     check_text("operator name", by, MAX_NAME_BYTES)
 }

@@ -6,6 +6,7 @@ mod action;
 pub mod cli;
 mod dashboard;
 mod format;
+mod found;
 mod table;
 mod tables;
 

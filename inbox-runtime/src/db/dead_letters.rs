@@ -7,11 +7,13 @@ use super::claim::{BY_KEY, ClaimKey};
 use super::dead_letter::failure_text::storable;
 use super::dialect::{Dialect, count_up_to};
 use super::driver::{Query, Row};
+use super::erase::HAS_PAYLOAD;
 use super::filter::{DeadLetterState, Filter};
 use super::tenant::without_tenant;
 use super::time::{microseconds, moment};
 use crate::db::dead_letter::{
-    DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, StoredDeadLetter,
+    DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
+    StoredDeadLetter, cause,
 };
 
 /// The table of dead letters on one connection. Changes run in the caller's transaction.
@@ -59,6 +61,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .text(letter.owners)
             .time(letter.created_at)
             .id(letter.tenant)
+            .id(cause::id(letter).as_str())
             .execute(self.conn)
             .await
             .map_err(Db::name_sequence)?;
@@ -67,7 +70,9 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         }
         // These reasons can occur without a counted failure. Write the attempts row anyway, so that a copy whose
         // snapshot is too old to see the dead letter gets a serialization conflict.
-        if let DeadLetterReason::AttemptsExhausted | DeadLetterReason::Blocked = letter.reason
+        if let DeadLetterReason::AttemptsExhausted
+        | DeadLetterReason::Blocked
+        | DeadLetterReason::Canceled = letter.reason
             && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
         {
             let key = ClaimKey::new(consumer, message_id);
@@ -118,6 +123,31 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         select.all(self.conn).await?.iter().map(entry).collect()
     }
 
+    /// Groups the matching entries by cause, and returns the largest groups.
+    pub(crate) async fn causes(self, filter: &Filter) -> sqlx::Result<Vec<DeadLetterCause>> {
+        let [first, last] =
+            ["min(first_failed_at)", "max(last_failed_at)"].map(Db::epoch_microseconds);
+        let select = self.search(filter, |rows| {
+            format!(
+                "SELECT cause, min(consumer_name), min(reason), min(failure), count(*), {first}, {last} \
+                 FROM {rows} AND cause IS NOT NULL GROUP BY cause ORDER BY count(*) DESC, cause LIMIT {}",
+                filter.page_size()
+            )
+        });
+        let read = |row: &Row<Db>| {
+            Ok(DeadLetterCause {
+                id: row.text(0)?,
+                consumer: row.optional_text(1)?,
+                reason: row.text(2)?,
+                pattern: cause::pattern(&row.text(3)?),
+                count: row.integer(4)?,
+                first_failed_at: moment(row.integer(5)?),
+                last_failed_at: moment(row.integer(6)?),
+            })
+        };
+        select.all(self.conn).await?.iter().map(read).collect()
+    }
+
     /// Returns an entry with its message.
     pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<StoredDeadLetter>> {
         let (columns, table) = (columns::<Db>(), self.table);
@@ -128,8 +158,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
-            document: row.text(17)?,
-            payload: row.bytes(18)?.into(),
+            document: row.text(18)?,
+            payload: row.bytes(19)?.into(),
         }))
     }
 
@@ -178,6 +208,16 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         check_written(update.integer(id).text(by).execute(self.conn).await?)
     }
 
+    /// Reopens an entry whose replay has not run. Returns `false` if the entry was deleted or erased.
+    pub(super) async fn reopen(self, id: i64) -> sqlx::Result<bool> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET replayed_at = NULL, last_failed_at = {} WHERE id = $1 AND {HAS_PAYLOAD}",
+            self.table,
+            Db::CURRENT_TIME
+        ));
+        Ok(update.integer(id).execute(self.conn).await? > 0)
+    }
+
     /// Resets the attempt count of a dead letter's message.
     pub(crate) async fn reset_attempts(self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         attempts::forget::<Db>(self.conn, self.statements, key).await
@@ -204,9 +244,15 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             DeadLetterState::Replayed => "replayed_at IS NOT NULL",
             DeadLetterState::All => "TRUE",
         });
-        if let Some(time) = filter.as_of {
-            let failed = Db::epoch_microseconds("last_failed_at");
-            conditions += &format!(" AND {failed} <= {}", microseconds(time));
+        let failed = Db::epoch_microseconds("last_failed_at");
+        for (operator, time) in [
+            (">=", filter.since),
+            ("<", filter.until),
+            ("<=", filter.as_of),
+        ] {
+            if let Some(time) = time {
+                conditions += &format!(" AND {failed} {operator} {}", microseconds(time));
+            }
         }
         filter.query("tenant", |matches| {
             select(&format!("{} WHERE {conditions}{matches}", self.table))
@@ -233,7 +279,7 @@ fn columns<Db: Dialect>() -> String {
     .map(Db::epoch_microseconds);
     format!(
         "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
-         replayed_by, attempts, replays, length(payload), {}, tenant",
+         replayed_by, attempts, replays, length(payload), {}, tenant, CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END",
         times.join(", ")
     )
 }
@@ -260,6 +306,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         attempts: row.integer(9)?,
         replays: row.integer(10)?,
         payload_bytes: row.integer(11)?,
+        is_erased: row.flag(17)?,
         first_failed_at: moment(row.integer(12)?),
         last_failed_at: moment(row.integer(13)?),
         created_at: row.optional_integer(15)?.map(moment),

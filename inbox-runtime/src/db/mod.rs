@@ -22,6 +22,7 @@
 //! | `retention` | the purge and its watermark |
 //! | `partitions` | listing, creating and dropping partitions of claims |
 //! | `filter`, `audit` | the operator's filters and the audit log |
+//! | `find`, `erase` | finding a message in all tables, and erasing its content |
 //! | `reports`, `statistics` | monitoring reports and table statistics |
 //! | `testing` | the test kit's queries and simulated time |
 //! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time` | building, sending and reading shared SQL |
@@ -46,7 +47,9 @@ mod dead_letters;
 mod dialect;
 mod driver;
 mod durability;
+mod erase;
 mod filter;
+mod find;
 mod guard;
 mod inspect;
 mod lock;
@@ -87,12 +90,15 @@ pub use content::Content;
 pub(crate) use content::Received;
 pub use database::InboxDatabase;
 pub use dead_letter::{
-    DeadLetter, DeadLetterEntry, DeadLetterReason, ExistingEntry, FailureText, StoredDeadLetter,
-    UnknownReason,
+    DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry, FailureText,
+    StoredDeadLetter, UnknownReason,
 };
 pub(crate) use dead_letters::DeadLetterRows;
 pub(crate) use durability::{Replication, Server};
+pub(crate) use erase::Erasable;
 pub use filter::{DeadLetterState, Filter};
+pub(crate) use find::Search;
+pub use find::{MessageRecord, RecordKind};
 pub(crate) use guard::ConnectionGuard;
 pub(crate) use inspect::{Finding, InspectOptions, Inspection, Severity};
 pub use migrate::MigrationError;
@@ -116,7 +122,7 @@ pub(crate) use stored::{
     Ended, FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
     Owners, RowKey, Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, WaitingMessage,
 };
-pub use stored::{StoredEntry, WaitingEntry};
+pub use stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
 pub(crate) use tenant::id_and_tenant;
 pub(crate) use testing::TestRows;
 pub(crate) use trial::trial_claim;

@@ -5,6 +5,9 @@ use inbox_core::Response;
 use super::claim::{BY_KEY, ClaimKey, select};
 use super::dialect::Dialect;
 
+/// The status that replaces an erased response.
+const GONE: u16 = 410;
+
 /// Saves the transaction's response, if it has one.
 #[cfg(any(feature = "mysql", feature = "sqlite"))]
 pub(super) async fn store<Db: Dialect>(
@@ -30,7 +33,10 @@ pub(crate) async fn load<Db: Dialect>(
 ) -> sqlx::Result<Option<Response>> {
     let row = select::<Db>(conn, Db::table_names(statements), key, "response").await?;
     let stored = row.ok_or(sqlx::Error::RowNotFound)?.optional_bytes(0)?;
-    Ok(stored.and_then(|stored| decode(&stored)))
+    Ok(stored.and_then(|stored| match &*stored {
+        [] => Some(Response::new(GONE)),
+        stored => decode(stored),
+    }))
 }
 
 /// Returns the stored form: the status, a line for each header, an empty line and the body. It must not change.

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use super::dialect::{Dialect, time_literal};
 use super::driver::{Query, one_row};
+use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
 use super::tables::TableNames;
 use super::time::moment;
 
@@ -190,6 +191,42 @@ pub(super) async fn raise_watermark<Db: Dialect>(
         .id(&*batch.expiry.owner)
         .integer(batch.expiry.retention.as_secs());
     update.uncached().execute(conn).await.map(drop)
+}
+
+/// Fills up a batch of stored messages with the owner's expired replayed dead letters, and returns how many it erased.
+///
+/// Dead letters without a consumer expire with the longest recorded retention.
+pub(super) async fn erase_replayed<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    batch: &PurgeBatch<'_>,
+    examined: u64,
+) -> sqlx::Result<u64> {
+    let limit = u64::from(batch.limit).saturating_sub(examined);
+    if batch.expiry.rows != PurgeTarget::Stored || limit == 0 {
+        return Ok(0);
+    }
+    let select = Query::<Db>::new(format!(
+        "SELECT id, message_id FROM {letters} WHERE replayed_at < {cutoff} AND {HAS_PAYLOAD} AND ( \
+             consumer_name = $1 AND (SELECT stored_retention_secs FROM {consumers} WHERE consumer_name = $1) <= $2 \
+             OR consumer_name IS NULL AND (SELECT max(stored_retention_secs) FROM {consumers}) <= $2) \
+         ORDER BY id LIMIT {limit}",
+        letters = tables.dead_letters,
+        consumers = tables.consumers,
+        cutoff = time_literal::<Db>(batch.cutoff),
+    ));
+    let select = select
+        .id(&*batch.expiry.owner)
+        .integer(batch.expiry.retention.as_secs());
+    let rows = select.uncached().all(conn).await?;
+    let rows: Vec<_> = rows
+        .iter()
+        .map(ErasableRow::read)
+        .collect::<Result<_, _>>()?;
+    if rows.is_empty() {
+        return Ok(0);
+    }
+    Erasable::DeadLetters.erase::<Db>(conn, tables, &rows).await
 }
 
 /// Returns the condition that a row belongs to the owner `$5`, whose recorded retention is still at most `$6` seconds.

@@ -222,9 +222,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 }
 
-/// Rejects a normal replay of a dead letter whose message has a claim.
+/// Rejects a normal replay of a dead letter whose message has a claim, and any replay of an erased one.
 fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> {
     match entry.reason.parse::<DeadLetterReason>() {
+        _ if entry.is_erased => Err(AdminError::Erased { id: entry.id }),
         // After a forced replay, the claim exists only if that replay was processed.
         Ok(reason) if reason.keeps_claim() && entry.is_open() && force == Force::No => {
             let explanation = if reason == DeadLetterReason::HandlerCommitted {
@@ -267,10 +268,12 @@ async fn risk_of_repeating<Db: InboxDatabase>(
         None => {
             let mut entries = row.routing_entries().into_iter().flatten();
             // A format may find a type where there was none, or where the transform failed.
-            let known_type = entry
-                .message_type
-                .as_deref()
-                .filter(|_| entry.reason != DeadLetterReason::Rejected.as_str());
+            let known_type = entry.message_type.as_deref().filter(|_| {
+                !matches!(
+                    entry.reason.parse(),
+                    Ok(DeadLetterReason::Rejected | DeadLetterReason::Canceled)
+                )
+            });
             entries.any(|it| {
                 let message_type = known_type.or(it.subscription.message_type.as_deref());
                 it.subscription.matches(&entry.source, message_type)

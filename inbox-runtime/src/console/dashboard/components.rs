@@ -11,8 +11,8 @@ const VIEWS: [(&str, &str); 7] = [
     ("causes", "Causes"),
     ("waiting", "Waiting"),
     ("outbox", "Outbox"),
-    ("find", "Find"),
     ("consumers", "Consumers"),
+    ("find", "Find"),
 ];
 
 /// Renders a whole page. If `is_live` is set, a script refreshes its content.

@@ -2,6 +2,7 @@
 
 mod chart;
 mod components;
+mod find;
 mod request;
 mod router;
 mod security;

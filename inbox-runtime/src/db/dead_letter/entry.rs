@@ -55,6 +55,8 @@ pub struct DeadLetterEntry {
     pub replays: u32,
     /// The size of the payload in bytes.
     pub payload_bytes: u64,
+    /// Whether the payload, the headers and the error text were erased, which rules out a replay.
+    pub is_erased: bool,
     /// The id and tenant under which the message is claimed, if they are valid.
     pub(in crate::db) valid_id: Option<MessageId>,
 }

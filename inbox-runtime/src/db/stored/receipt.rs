@@ -172,9 +172,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
             });
             let copy = by_claim.or(rows.get(key.message_id).map(|copies| StoredCopy {
                 is_dead: copies.iter().any(|(status, _)| status == "dead"),
-                has_other_payload: copies
-                    .iter()
-                    .all(|(_, payload)| *payload != content.original.payload),
+                has_other_payload: copies.iter().all(|(status, payload)| {
+                    let may_be_erased = status == "done" && payload.is_empty();
+                    !may_be_erased && *payload != content.original.payload
+                }),
             }));
             // A dead letter with another payload says nothing about this message.
             let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.has_other_payload);

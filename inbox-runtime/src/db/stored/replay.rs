@@ -9,6 +9,7 @@ use super::scan::{RowKey, Scan};
 use crate::db::dead_letter::FailureText;
 use crate::db::dialect::has_id;
 use crate::db::driver::Query;
+use crate::db::erase::HAS_PAYLOAD;
 use crate::db::filter::Filter;
 use crate::db::time::moment;
 
@@ -158,8 +159,8 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Requeues done rows as a rerun, each under its ordering key. Returns `false` if one is no longer done, in which
-    /// case the transaction must be rolled back.
+    /// Requeues done rows as a rerun, each under its ordering key. Returns `false` if one is no longer done or was
+    /// erased, in which case the transaction must be rolled back.
     pub(crate) async fn requeue_done(
         &mut self,
         batch: &[RowKey],
@@ -183,7 +184,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             now = Db::CURRENT_TIME
         );
         let done = format!(
-            "{} AND status = 'done'",
+            "{} AND status = 'done' AND {HAS_PAYLOAD}",
             has_id(batch.iter().map(|row| row.id))
         );
         let rerun = format!("replay:{replay_id}");

@@ -9,6 +9,7 @@ use crate::db::claim::ClaimKey;
 use crate::db::content::Received;
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
+use crate::db::erase::HAS_PAYLOAD;
 use crate::db::filter::Filter;
 use crate::db::tenant::id_and_tenant;
 use crate::db::time::{microseconds, moment};
@@ -71,7 +72,8 @@ impl<'a> Scan<'a> {
             Ended::Done => "'done'",
             Ended::Dead => "'dead', 'stopped'",
         };
-        let mut conditions = format!("status IN ({status}) AND id > {after} AND id <= {through}");
+        let mut conditions =
+            format!("status IN ({status}) AND {HAS_PAYLOAD} AND id > {after} AND id <= {through}");
         let received = Db::epoch_microseconds(RECEIVED);
         // `next_attempt_at` is set together with the status, whereas `done_at` can be set later.
         let ended = Db::epoch_microseconds("next_attempt_at");

@@ -1,0 +1,323 @@
+//! Collects the rows of a message from all tables. Claims are read separately, because they may be on other nodes.
+
+use std::time::SystemTime;
+
+use super::dialect::Dialect;
+use super::driver::{Row, run};
+use super::erase::{HAS_PAYLOAD, outbox_by_cause};
+use super::filter::Filter;
+use super::stored::WaitingState;
+use super::tables::TableNames;
+use super::tenant::without_tenant;
+use super::time::moment;
+
+/// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{MessageRecord, RecordKind};
+/// # fn example(records: Vec<MessageRecord>) {
+/// let is_processed = records.iter().any(|record| record.kind == RecordKind::Processed);
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MessageRecord {
+    /// What happened to the message.
+    pub kind: RecordKind,
+    /// When it happened, or when a waiting message is due.
+    pub time: SystemTime,
+    /// The message id. Only a dead letter can lack one.
+    pub message_id: Option<String>,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
+    /// The consumer, or `None` for a published message and for one that was not routed.
+    pub consumer: Option<String>,
+    /// The row id that actions on a stored message, a dead letter or an outbox message take.
+    pub id: Option<i64>,
+    /// The message type.
+    pub message_type: Option<String>,
+    /// The correlation id of a processed message.
+    pub correlation_id: Option<String>,
+    /// A dead letter's reason, a step's name, or a published message's destination.
+    pub detail: Option<String>,
+    /// The id of a published message.
+    pub published_id: Option<String>,
+    /// The error from the last attempt.
+    pub failure: Option<String>,
+    /// Whether the payload, step result or saved response was [erased](crate::Admin::erase).
+    pub is_erased: bool,
+}
+
+/// The meaning of a [`MessageRecord`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{MessageRecord, RecordKind};
+/// # fn example(record: MessageRecord) {
+/// if let RecordKind::Waiting(reason) = record.kind {
+///     println!("waiting: {reason:?}");
+/// }
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecordKind {
+    /// The consumer has committed its claim.
+    Processed,
+    /// The message was processed in stored mode, and its row is kept for replays.
+    Stored,
+    /// The message is waiting in the database.
+    Waiting(WaitingState),
+    /// A worker has leased the message.
+    Running,
+    /// An attempt failed or never finished, and none has succeeded since.
+    Attempted,
+    /// The message is an open dead letter.
+    DeadLettered,
+    /// The message was dead-lettered and blocks its ordering key.
+    Blocking,
+    /// The message's dead letter was replayed.
+    Replayed,
+    /// An external call has started, and has no result yet.
+    StepStarted,
+    /// An external call has returned its result.
+    StepCompleted,
+    /// The handler published a message that is still in the outbox.
+    Unsent,
+    /// The handler published a message, and the broker has confirmed it.
+    Sent,
+}
+
+/// The SQL expressions that turn the rows of one table into records.
+#[derive(Clone, Copy)]
+struct Select<'a> {
+    from: &'a str,
+    condition: &'a str,
+    kind: &'a str,
+    time: &'a str,
+    tenant: &'a str,
+    consumer: &'a str,
+    id: &'a str,
+    message_type: &'a str,
+    correlation_id: &'a str,
+    detail: &'a str,
+    published_id: &'a str,
+    failure: &'a str,
+    has_content: &'a str,
+}
+
+impl<'a> Select<'a> {
+    const fn new<Db: Dialect>(from: &'a str, kind: &'a str, time: &'a str) -> Self {
+        Self {
+            from,
+            condition: "TRUE",
+            kind,
+            time,
+            tenant: Db::TENANT_OF_ID,
+            consumer: "consumer_name",
+            id: "NULL",
+            message_type: "NULL",
+            correlation_id: "NULL",
+            detail: "NULL",
+            published_id: "NULL",
+            failure: "NULL",
+            has_content: "TRUE",
+        }
+    }
+}
+
+/// A search on one connection. It takes no locks.
+pub(crate) struct Search<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    tables: &'c TableNames,
+    filter: &'c Filter,
+    records: Vec<MessageRecord>,
+}
+
+impl<'c, Db: Dialect> Search<'c, Db> {
+    pub(crate) fn new(
+        conn: &'c mut Db::Connection,
+        statements: &'c Db::Statements,
+        filter: &'c Filter,
+    ) -> Self {
+        Self {
+            conn,
+            tables: Db::table_names(statements),
+            filter,
+            records: Vec::new(),
+        }
+    }
+
+    /// Reads the tables in the order in which a message passes through them, so that it is found while it moves on.
+    pub(crate) async fn all(mut self) -> sqlx::Result<Vec<MessageRecord>> {
+        self.attempts_and_steps().await?;
+        self.messages("status <> 'dead'").await?;
+        self.dead_letters("TRUE").await?;
+        if Db::HAS_PARTITIONS {
+            // The primary key starts with the time. Reading all of it still takes half as long as reading the table.
+            run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
+            self.claims(&self.tables.partitioned).await?;
+        }
+        self.claims(&self.tables.processed).await?;
+        self.outbox("TRUE").await?;
+        Ok(self.records)
+    }
+
+    /// Returns the rows that still need their payload.
+    pub(crate) async fn unfinished(mut self) -> sqlx::Result<Vec<MessageRecord>> {
+        self.messages("status NOT IN ('done', 'dead')").await?;
+        self.dead_letters("replayed_at IS NULL").await?;
+        self.outbox("status <> 'sent'").await?;
+        Ok(self.records)
+    }
+
+    async fn attempts_and_steps(&mut self) -> sqlx::Result<()> {
+        let attempts = Select {
+            condition: "attempts + starts > 0",
+            failure: "last_failure",
+            ..Select::new::<Db>(&self.tables.attempts, "'attempted'", "last_failed_at")
+        };
+        let kind = "CASE WHEN result IS NULL THEN 'started' ELSE 'completed' END";
+        let steps = Select {
+            detail: "step",
+            has_content: "length(result) > 0",
+            ..Select::new::<Db>(&self.tables.steps, kind, "written_at")
+        };
+        self.add(attempts).await?;
+        self.add(steps).await
+    }
+
+    async fn messages(&mut self, condition: &str) -> sqlx::Result<()> {
+        let (messages, letters) = (&self.tables.messages, &self.tables.dead_letters);
+        let why = WaitingState::expression::<Db>();
+        let kind = format!("CASE WHEN status IN ('pending', 'waiting') THEN {why} ELSE status END");
+        let time = "CASE WHEN status = 'processing' THEN claimed_at ELSE next_attempt_at END";
+        let stored = Select {
+            condition,
+            id: "id",
+            message_type: "message_type",
+            has_content: HAS_PAYLOAD,
+            ..Select::new::<Db>(messages, &kind, time)
+        };
+        self.add(stored).await?;
+
+        // A replayed dead letter without a claim key waits under the id that `queue_dead_letter` makes up.
+        let number = "CAST(letter.id AS CHAR(20))";
+        let from = &format!(
+            "(SELECT letter.message_id, letter.tenant, letter.consumer_name, letter.message_type, queued.id, \
+                 queued.headers, status, claimed_at, next_attempt_at, not_before \
+             FROM {letters} AS letter JOIN {messages} AS queued ON queued.consumer_name = '' \
+             AND queued.message_id = COALESCE( \
+                 replace(replace('dead-letter:N:C', 'N', {number}), 'C', letter.consumer_name), \
+                 replace('dead-letter:N', 'N', {number}))) AS unrouted"
+        );
+        self.add(Select {
+            from,
+            tenant: "tenant",
+            ..stored
+        })
+        .await
+    }
+
+    async fn dead_letters(&mut self, condition: &str) -> sqlx::Result<()> {
+        let kind = "CASE WHEN replayed_at IS NULL THEN 'open' ELSE 'replayed' END";
+        let time = "COALESCE(replayed_at, last_failed_at)";
+        let select = Select {
+            condition,
+            tenant: "tenant",
+            id: "id",
+            message_type: "message_type",
+            detail: "reason",
+            failure: "failure",
+            has_content: HAS_PAYLOAD,
+            ..Select::new::<Db>(&self.tables.dead_letters, kind, time)
+        };
+        self.add(select).await
+    }
+
+    async fn claims(&mut self, table: &str) -> sqlx::Result<()> {
+        let select = Select {
+            message_type: "message_type",
+            correlation_id: "correlation_id",
+            has_content: "length(response) > 0",
+            ..Select::new::<Db>(table, "'processed'", "received_at")
+        };
+        self.add(select).await
+    }
+
+    async fn outbox(&mut self, condition: &str) -> sqlx::Result<()> {
+        let from = outbox_by_cause(self.tables);
+        let kind = "CASE WHEN status = 'sent' THEN 'sent' ELSE 'unsent' END";
+        let select = Select {
+            condition,
+            consumer: "NULL",
+            id: "id",
+            detail: "destination",
+            published_id: "published_id",
+            failure: "failure",
+            has_content: HAS_PAYLOAD,
+            ..Select::new::<Db>(&from, kind, "COALESCE(sent_at, created_at)")
+        };
+        self.add(select).await
+    }
+
+    async fn add(&mut self, select: Select<'_>) -> sqlx::Result<()> {
+        let columns = [
+            select.kind,
+            &Db::epoch_microseconds(select.time),
+            "message_id",
+            select.tenant,
+            select.consumer,
+            select.id,
+            select.message_type,
+            select.correlation_id,
+            select.detail,
+            select.published_id,
+            select.failure,
+            &format!("CASE WHEN NOT ({}) THEN 1 ELSE 0 END", select.has_content),
+        ]
+        .join(", ");
+        let (from, condition, limit) = (select.from, select.condition, self.filter.page_size());
+        let query = self.filter.query::<Db>(select.tenant, |matches| {
+            format!("SELECT {columns} FROM {from} WHERE {condition}{matches} LIMIT {limit}")
+        });
+        for row in query.all(self.conn).await? {
+            self.records.push(record(&row)?);
+        }
+        Ok(())
+    }
+}
+
+fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
+    let (stored_id, tenant) = (row.optional_text(2)?, row.optional_text(3)?);
+    Ok(MessageRecord {
+        kind: match &*row.text(0)? {
+            "processed" => RecordKind::Processed,
+            "done" => RecordKind::Stored,
+            "processing" => RecordKind::Running,
+            "attempted" => RecordKind::Attempted,
+            "open" => RecordKind::DeadLettered,
+            "stopped" => RecordKind::Blocking,
+            "replayed" => RecordKind::Replayed,
+            "started" => RecordKind::StepStarted,
+            "completed" => RecordKind::StepCompleted,
+            "unsent" => RecordKind::Unsent,
+            "sent" => RecordKind::Sent,
+            why => RecordKind::Waiting(WaitingState::parse(why)),
+        },
+        time: moment(row.integer(1)?),
+        message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
+        tenant,
+        consumer: row.optional_text(4)?.filter(|name| !name.is_empty()),
+        id: row.optional_integer(5)?,
+        message_type: row.optional_text(6)?,
+        correlation_id: row.optional_text(7)?,
+        detail: row.optional_text(8)?,
+        published_id: row.optional_text(9)?,
+        failure: row.optional_text(10)?.filter(|text| !text.is_empty()),
+        is_erased: row.flag(11)?,
+    })
+}

@@ -1,0 +1,310 @@
+//! Finding messages and erasing their payloads.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::time::Duration;
+
+use inbox_guarantees::http::Client;
+use inbox_guarantees::{OrderPlaced, Running, TestDatabase, all_acked, on_each_database, order};
+use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::webhooks::Webhook;
+use inbox_runtime::{
+    AdminError, Envelope, HandlerError, Inbox, MessageId, Outcome, Partitions, Place,
+    ProcessRequest, Response, Retention, State, Steps, Tables, Tx, inbox_handler,
+};
+use serde_json::Value;
+use sqlx::Postgres;
+use tokio::net::TcpListener;
+
+use crate::browser::Browser;
+use crate::cli::{asked, inbox, url_of};
+use crate::dashboard::{look_at, serve};
+use crate::scene::{Scene, Served, World, book};
+
+/// Returns an order with `TENANT-secret` in its payload and in a header.
+fn secret(tenant: &str, id: &str) -> Envelope {
+    order(id)
+        .with_body(format!(r#"{{"account":"{tenant}-secret","amount":1}}"#))
+        .header("tenant", tenant.to_owned())
+        .header("name", format!("{tenant}-secret"))
+}
+
+/// Returns the tables in which a tenant's secret occurs.
+async fn leaks<Db: Served>(scene: &Scene<Db>, tenant: &str) -> Vec<&'static str> {
+    let mut tables = Vec::new();
+    for (table, columns) in [
+        ("attempts", "last_failure"),
+        ("dead_letters", "payload headers failure"),
+        ("messages", "payload headers"),
+        ("outbox", "payload headers"),
+        ("processed_messages", "response"),
+        ("steps", "result"),
+    ] {
+        let has_secret = |column| match <Db as sqlx::Database>::NAME {
+            "SQLite" => format!("instr({column}, '{tenant}-secret')"),
+            _ => format!("{column} LIKE '%{tenant}-secret%'"),
+        };
+        let condition = Vec::from_iter(columns.split(' ').map(has_secret)).join(" OR ");
+        let select = format!("SELECT count(*) FROM inbox_{table} WHERE {condition}");
+        tables.extend((Db::number(&scene.sandbox.pool, &select).await > 0).then_some(table));
+    }
+    tables
+}
+
+fn summary(records: &Value) -> Vec<String> {
+    let line = |record: &Value| {
+        let cells =
+            ["tenant", "consumer", "state", "detail", "content"].map(|name| record[name].as_str());
+        Vec::from_iter(cells.into_iter().flatten()).join("/")
+    };
+    let mut lines = Vec::from_iter(records.as_array().unwrap().iter().map(line));
+    lines.sort();
+    lines
+}
+
+async fn found(url: &str, arguments: &str) -> Vec<String> {
+    summary(&asked(url, &format!("find {arguments}"), 0).await["records"])
+}
+
+on_each_database! {
+    slow: mysql, sqlite;
+
+    #[inbox_handler(consumer = "cards", from = "cards", mode = "stored")]
+    async fn charge(
+        order: OrderPlaced, steps: Steps<Db>, id: MessageId, world: State<World>, calls: State<Arc<AtomicU32>>,
+    ) -> Result<(), HandlerError> {
+        let call = |_| {
+            calls.0.fetch_add(1, SeqCst);
+            std::future::ready(Ok::<_, HandlerError>(order.account.clone()))
+        };
+        steps.run("charge", call).await?;
+        book(order, &mut *steps.begin().await, id, world).await
+    }
+
+    #[inbox_handler(consumer = "api", from = "api")]
+    async fn pay(order: OrderPlaced, tx: &mut Tx<Db>) -> Result<Response, HandlerError> {
+        Db::bill(tx, &order, "paid").await?;
+        Response::json(201, &order)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_tenant_is_found_and_erased_and_nothing_runs_twice() {
+        let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
+        let calls = Arc::new(AtomicU32::new(0));
+        let api = Webhook::idempotent("/", |_| Some("ada".to_owned())).keep_header("tenant");
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}/", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, api.router()).into_future());
+        let service = Inbox::builder(sandbox.pool.clone())
+            .tenant(Place::Header("tenant".into()))
+            .source("cards", broker.queue("cards"))
+            .source("api", api)
+            .register(charge::handler())
+            .register(pay::handler())
+            .dead_letter_collisions()
+            .relay(world.clone())
+            .state(world.clone())
+            .state(Arc::clone(&calls))
+            .poll_interval(Duration::from_millis(50));
+        let service = service.build().await.unwrap();
+        let admin = service.admin();
+        let scene = Scene { sandbox, broker, world, running: Running::start(service) };
+        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
+        let request = async || {
+            let headers = [("idempotency-key", "k"), ("tenant", "acme"), ("content-type", "application/json")];
+            Client::default().post(&address, &headers, r#"{"account":"acme-secret","amount":1}"#).await.status
+        };
+        for (tenant, id) in [("acme", "loud-1"), ("acme", "bad-1"), ("acme", "bad-10"), ("zeta", "loud-1")] {
+            scene.broker.publish("cards", secret(tenant, id));
+        }
+        scene.until(2, "inbox_dead_letters").await;
+        scene.until(2, "inbox_outbox WHERE status = 'dead'").await;
+        assert_eq!(request().await, 201);
+
+        assert_eq!(found(url, "loud-1").await.len(), 8);
+        assert_eq!(asked(url, "find loud", 1).await["retention"][0]["claims_kept_for"], 15.0 * 86_400.0);
+        assert_eq!(summary(&asked(url, "erase --tenant acme --yes", 1).await["unfinished"]), [
+            "acme/cards/dead-lettered/rejected",
+            "acme/cards/dead-lettered/rejected",
+            "acme/published, unsent/receipts",
+        ]);
+        assert!(matches!(admin.erase(&Filter::new(), "ada").await, Err(AdminError::EmptyFilter)));
+
+        scene.world.fix();
+        for command in ["dead-letters replay --message-id bad-1", "dead-letters discard", "outbox retry"] {
+            inbox(url, &format!("{command} --all --yes"), 0).await;
+        }
+        scene.until(3, "inbox_messages WHERE status = 'done'").await;
+        scene.until(2, "inbox_outbox WHERE status = 'sent'").await;
+        let failed = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
+                      VALUES ('lost\x1Facme\x1F', 'cards', 1, 'acme-secret')";
+        Db::run(pool, failed).await;
+        assert_eq!(asked(url, "erase loud-1 --tenant acme --yes", 0).await["changed"], 3);
+        assert_eq!(found(url, "loud-1 --tenant acme").await, [
+            "acme/cards/processed",
+            "acme/cards/step completed/charge/erased",
+            "acme/cards/stored/erased",
+            "acme/published/receipts/erased",
+        ]);
+        assert_eq!(leaks(&scene, "acme").await.len(), 5);
+        inbox(url, "erase --tenant acme --yes", 0).await;
+        assert_eq!(leaks(&scene, "acme").await, [""; 0]);
+        assert_eq!(leaks(&scene, "zeta").await, ["messages", "outbox", "steps"]);
+
+        let replay = admin.dead_letters().force_replay(scene.id("inbox_dead_letters").await, "ada").await;
+        assert!(matches!(replay, Err(AdminError::Erased { .. })), "{replay:?}");
+        assert_eq!(asked(url, "stored replay --tenant acme --replay-id 1 --reason vat --yes", 0).await["changed"], 0);
+        assert_eq!(request().await, 410);
+        // After its claim has expired, only the erased row identifies a copy.
+        Db::run(pool, "DELETE FROM inbox_processed_messages WHERE message_id LIKE 'loud%'").await;
+        for id in ["loud-1", "bad-1", "bad-10"] {
+            scene.broker.publish("cards", secret("acme", id));
+        }
+        all_acked(&scene.broker).await;
+        scene.until(1, "inbox_attempts WHERE last_failure LIKE '%operator erased%'").await;
+        scene.until(0, "inbox_dead_letters WHERE reason = 'collision'").await;
+        scene.until(4, "ledger").await;
+        assert_eq!(calls.load(SeqCst), 4);
+        scene.running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replayed_dead_letter_expires_and_gets_its_payload_back_if_it_fails_again() {
+        let scene = Scene::<Db>::new().await;
+        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
+        assert_eq!(found(url, "ok-2").await, ["invoices/waiting/behind a message with its ordering key"]);
+        for (id, days) in [("bad-1", 8), ("bad-2", 6)] {
+            let time = Db::in_seconds(-days * 86_400);
+            let update = format!("UPDATE inbox_dead_letters SET replayed_at = {time} WHERE message_id = '{id}'");
+            Db::run(pool, &update).await;
+        }
+        inbox(url, "purge --yes", 0).await;
+        scene.until(1, "inbox_dead_letters WHERE length(payload) = 0").await;
+        let id = scene.id("inbox_dead_letters WHERE length(payload) = 0").await;
+        scene.broker.publish("orders", order("bad-1"));
+        scene.until(3, "inbox_dead_letters WHERE replayed_at IS NULL").await;
+        scene.world.fix();
+        inbox(url, &format!("dead-letters replay {id}"), 0).await;
+        scene.until(1, "ledger WHERE msg_id = 'bad-1'").await;
+        scene.running.stop().await;
+
+        // Without a consumer, the replay waits under another id.
+        Db::run(pool, "UPDATE inbox_dead_letters SET consumer_name = NULL").await;
+        inbox(url, &format!("dead-letters replay {id} --force --yes"), 0).await;
+        assert_eq!(asked(url, "erase bad-1 --yes", 1).await["unfinished"][0]["state"], "waiting");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
+    let scene = Scene::<Postgres>::new().await;
+    scene.broker.publish("bills", order("ok-8").key("8"));
+    scene.broker.publish("bills", order("ok-9").key("9"));
+    scene
+        .until(2, "inbox_messages WHERE done_at IS NOT NULL")
+        .await;
+    scene.running.stop().await;
+    let pool = &scene.sandbox.pool;
+    let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
+    // The winner's change commits once the loser waits for it.
+    let winner = async |update: &'static str| {
+        let mut tx = pool.begin().await.unwrap();
+        sqlx::query(update).execute(&mut *tx).await.unwrap();
+        tx
+    };
+    let commit = async |tx: sqlx::PgTransaction<'static>| {
+        Postgres::until_one_waits(pool).await;
+        tx.commit().await.unwrap();
+    };
+    let [first, second] = ["ok-8", "ok-9"].map(|id| Filter::new().message_ids([id]));
+
+    let replay =
+        winner("UPDATE inbox_messages SET status = 'pending' WHERE message_id = 'ok-8'").await;
+    let (erased, ()) = tokio::join!(admin.erase(&first, "ada"), commit(replay));
+    assert!(
+        matches!(erased, Err(AdminError::Unfinished { .. })),
+        "{erased:?}"
+    );
+    let empty = "SELECT count(*) FROM inbox_messages WHERE length(payload) = 0";
+    assert_eq!(Postgres::number(pool, empty).await, 0);
+
+    let erase =
+        winner("UPDATE inbox_messages SET headers = 'erased' WHERE message_id = 'ok-9'").await;
+    let (messages, request) = (
+        admin.messages(),
+        ReplayRequest {
+            id: "1",
+            by: "ada",
+            reason: "vat",
+        },
+    );
+    let (replayed, ()) = tokio::join!(messages.replay(&second, request, |_| ()), commit(erase));
+    assert_eq!(replayed.unwrap().queued, 0);
+    assert_eq!(
+        found(&scene.sandbox.url, "ok-9").await,
+        ["invoices/processed", "invoices/stored/erased"]
+    );
+}
+
+#[inbox_handler(consumer = "billing", created_at = "header:created-at")]
+async fn timed(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), sqlx::Error> {
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
+    let sandbox = Postgres::fresh(8).await;
+    let retention = Retention::default().processed(Duration::from_hours(72));
+    let builder = Inbox::builder(sandbox.pool.clone()).register(timed::handler());
+    let service = builder
+        .retention(retention.partitioned(Partitions::Daily))
+        .build()
+        .await
+        .unwrap();
+    let message = order("ok-1").header("created-at", jiff::Timestamp::now().to_string());
+    let outcome = service.process(ProcessRequest::new(message)).await;
+    assert_eq!(outcome.unwrap(), Outcome::Processed);
+    Postgres::run(
+        &sandbox.pool,
+        "UPDATE inbox_partitioned_claims SET response = 'secret'",
+    )
+    .await;
+    inbox(&sandbox.url, "erase ok-1 --yes", 0).await;
+    assert_eq!(
+        found(&sandbox.url, "ok-1").await,
+        ["billing/processed/erased"]
+    );
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_dashboard_finds_and_erases_a_message() {
+        let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
+        let url = serve(&scene.sandbox.pool).await;
+        look_at(
+            &browser,
+            &url,
+            &["find&message_id=loud-1", "find&message_id=1001"],
+        )
+        .await;
+        browser.sees("Retention").await;
+        browser.go(&format!("{url}?view=find")).await;
+        browser.enter("message_id", "bad-1").await;
+        browser.click("Erase", "").await;
+        browser.sees("Nothing was erased").await;
+        browser.click("Open", "dead-lettered").await;
+        scene.world.fix();
+        browser.click("Replay", "").await;
+        scene.until(1, "ledger WHERE msg_id = 'bad-1'").await;
+        browser
+            .go(&format!("{url}?view=find&message_id=bad-1"))
+            .await;
+        browser.click("Erase", "").await;
+        browser.click("Confirm", "").await;
+        browser.sees("1 erased").await;
+        scene.running.stop().await;
+    }
+}
