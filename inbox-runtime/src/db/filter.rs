@@ -32,6 +32,7 @@ pub struct Filter {
     pub(super) tenant: Option<String>,
     pub(super) source: Option<String>,
     pub(super) reason: Option<DeadLetterReason>,
+    pub(super) cause: Option<String>,
     pub(super) message_type: Option<String>,
     /// Maps each id to an upper bound of its stored forms, whatever their tenant.
     pub(super) message_ids: Option<BTreeMap<String, String>>,
@@ -142,6 +143,20 @@ impl Filter {
         self
     }
 
+    /// Selects the dead letters of one [`DeadLetterCause`](crate::admin::DeadLetterCause).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().cause("5d41402abc4b");
+    /// ```
+    #[must_use]
+    pub fn cause(mut self, id: impl Into<String>) -> Self {
+        self.cause = Some(as_stored(id));
+        self
+    }
+
     /// Selects the messages of one type.
     ///
     /// # Examples
@@ -188,7 +203,9 @@ impl Filter {
         self
     }
 
-    /// Selects the stored messages that were received at or after `time`, by the database's clock.
+    /// Selects the stored messages that were received, or the dead letters that last failed, at or after `time`.
+    ///
+    /// Times are compared with the database's clock.
     ///
     /// # Examples
     ///
@@ -204,7 +221,9 @@ impl Filter {
         self
     }
 
-    /// Selects the stored messages that were received before `time`, by the database's clock.
+    /// Selects the stored messages that were received, or the dead letters that last failed, before `time`.
+    ///
+    /// Times are compared with the database's clock.
     ///
     /// # Examples
     ///
@@ -310,6 +329,7 @@ impl Filter {
             (tenant, self.tenant.as_deref()),
             ("source", self.source.as_deref()),
             ("reason", self.reason.map(DeadLetterReason::as_str)),
+            ("cause", self.cause.as_deref()),
             ("message_type", self.message_type.as_deref()),
         ] {
             if let Some(value) = value {
@@ -341,6 +361,7 @@ impl Filter {
             tenant,
             source,
             reason,
+            cause,
             message_type,
             message_ids,
             state,
@@ -359,6 +380,7 @@ impl Filter {
         let all = [
             ("after", serde_json::json!(after)),
             ("as_of", time(as_of).into()),
+            ("cause", cause.as_deref().into()),
             ("consumer", consumer.as_deref().into()),
             ("id", (*id).into()),
             ("limit", (*limit).into()),

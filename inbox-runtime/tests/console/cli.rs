@@ -14,7 +14,7 @@ use tokio::process::Command;
 
 use crate::scene::{Scene, Served as _};
 
-fn url_of<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
+pub(crate) fn url_of<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
     let scheme = if sandbox.url.starts_with('/') {
         "sqlite:"
     } else {
@@ -80,6 +80,9 @@ on_each_database! {
         }
         let waiting = asked(url, "waiting list", 0).await;
         assert_eq!(waiting["waiting"][0]["failure"], "the bank is down");
+        for list in ["dead-letters", "waiting", "blocked"] {
+            assert!(!inbox(url, &format!("{list} list"), 0).await.contains("TENANT"));
+        }
         assert_eq!(asked(url, "blocked list", 0).await["blocked"][1]["waiting"], 1);
         assert_eq!(asked(url, "outbox list", 0).await["outbox"][0]["state"], "dead");
 
@@ -204,6 +207,17 @@ on_each_database! {
         inbox(url, &format!("migrate {names}"), 0).await;
         assert_eq!(asked(url, &format!("size {names}"), 0).await["tables"][0]["table"], "claims");
     }
+}
+
+#[tokio::test]
+async fn the_printed_migration_can_colocate_the_claims() {
+    let sql = inbox(
+        "postgres:",
+        "migrate --print --colocate-with shop.orders",
+        0,
+    )
+    .await;
+    assert!(sql.contains("shop.orders"), "{sql}");
 }
 
 #[tokio::test]

@@ -32,9 +32,8 @@ pub(crate) async fn serve(pool: &PgPool) -> String {
 
 /// Asserts that no view is wider than the screen or renders HTML from a message. Set `INBOX_SCREENSHOTS=FOLDER` to save
 /// a screenshot of each.
-async fn look_at_every_view(browser: &Browser, url: &str, hostile: i64) {
-    let letter = format!("dead-letters&id={hostile}");
-    for view in ["overview", "dead-letters", &letter, "waiting", "outbox"] {
+pub(crate) async fn look_at(browser: &Browser, url: &str, views: &[&str]) {
+    for view in views {
         browser.go(&format!("{url}?view={view}")).await;
         assert_eq!(
             browser.evaluate("document.images.length").await,
@@ -72,7 +71,7 @@ async fn look_at_every_view(browser: &Browser, url: &str, hostile: i64) {
                 let picture = base64::prelude::BASE64_STANDARD
                     .decode(picture["data"].as_str().unwrap())
                     .unwrap();
-                let name = if view == letter { "dead-letter" } else { view };
+                let name = view.replace(['&', '='], "-");
                 std::fs::write(format!("{folder}/{name}-{width}-{scheme}.png"), picture).unwrap();
             }
         }
@@ -146,14 +145,19 @@ mod slow {
     async fn an_operator_finds_reads_and_replays_a_failure_and_sees_it_processed() {
         let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
         let url = serve(&scene.sandbox.pool).await;
-        look_at_every_view(
-            &browser,
-            &url,
-            scene
-                .id("inbox_dead_letters WHERE length(message_id) > 9")
-                .await,
-        )
-        .await;
+        let hostile = scene
+            .id("inbox_dead_letters WHERE length(message_id) > 9")
+            .await;
+        let letter = format!("dead-letters&id={hostile}");
+        let views = [
+            "overview",
+            "dead-letters",
+            &letter,
+            "causes",
+            "waiting",
+            "outbox",
+        ];
+        look_at(&browser, &url, &views).await;
 
         browser.go(&url).await;
         browser.sees("there are open dead letters").await;

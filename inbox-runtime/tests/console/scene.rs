@@ -19,6 +19,10 @@ pub(crate) const HOSTILE: &str = "\x1b[2J\u{9b}\u{202e}<img src=x onerror=alert(
 pub(crate) struct World(Arc<AtomicBool>);
 
 impl World {
+    pub(crate) fn is_fixed(&self) -> bool {
+        self.0.load(SeqCst)
+    }
+
     pub(crate) fn fix(&self) {
         self.0.store(true, SeqCst);
     }
@@ -27,13 +31,10 @@ impl World {
 #[async_trait]
 impl Publisher for World {
     async fn publish(&self, destination: &str, _: &Envelope) -> Result<(), PublishError> {
-        self.0
-            .load(SeqCst)
-            .then_some(())
-            .ok_or(PublishError::Invalid {
-                destination: destination.to_owned(),
-                reason: "it is too large".to_owned(),
-            })
+        self.is_fixed().then_some(()).ok_or(PublishError::Invalid {
+            destination: destination.to_owned(),
+            reason: "it is too large".to_owned(),
+        })
     }
 }
 
@@ -44,12 +45,7 @@ pub(crate) async fn book<Db: TestDatabase>(
     id: MessageId,
     State(world): State<World>,
 ) -> Result<(), HandlerError> {
-    match id
-        .as_str()
-        .split('-')
-        .next()
-        .filter(|_| !world.0.load(SeqCst))
-    {
+    match id.as_str().split('-').next().filter(|_| !world.is_fixed()) {
         Some("bad") => {
             return Err(HandlerError::reject(format!(
                 "the account {} is closed",
@@ -74,7 +70,9 @@ inbox_guarantees::on_each_database! {
         book(order, tx, id, world).await
     }
 
-    #[inbox_runtime::inbox_handler(consumer = "invoices", from = "bills", mode = "stored", order_by = "key")]
+    #[inbox_runtime::inbox_handler(
+        consumer = "invoices", from = "bills", mode = "stored", order_by = "key", not_before = "header:due",
+    )]
     async fn invoice(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, world: State<World>) -> Result<(), HandlerError> {
         book(order, tx, id, world).await
     }

@@ -7,8 +7,8 @@ use std::fmt;
 use super::validate::check_filter;
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
 use crate::db::{
-    ClaimKey, DeadLetterEntry, DeadLetterReason, DeadLetterRows, InboxDatabase, StatisticsRows,
-    StoredDeadLetter,
+    ClaimKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, DeadLetterRows, InboxDatabase,
+    StatisticsRows, StoredDeadLetter,
 };
 pub(super) use change::Force;
 
@@ -18,9 +18,12 @@ const CONDITIONS: &[&str] = &[
     "tenant",
     "source",
     "reason",
+    "cause",
     "message_type",
     "message_ids",
     "state",
+    "since",
+    "until",
     "as_of",
 ];
 
@@ -38,11 +41,12 @@ const CONDITIONS: &[&str] = &[
 /// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
 /// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
 /// | `collision` | Another payload was processed with this id. | Fix the producer, then force a replay or discard. |
+/// | `canceled` | An operator dead-lettered a waiting message. | Replay or discard. |
 ///
 /// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.
 ///
-/// Methods that take a [`Filter`] support the conditions `consumer`, `tenant`, `source`, `reason`, `message_type`,
-/// `message_ids`, `state` and `as_of`.
+/// Methods that take a [`Filter`] support the conditions `consumer`, `tenant`, `source`, `reason`, `cause`,
+/// `message_type`, `message_ids`, `state`, `since`, `until` and `as_of`.
 ///
 /// # Cancel safety
 ///
@@ -134,6 +138,33 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         self.admin
             .read(|conn, statements| {
                 Box::pin(DeadLetterRows::<Db>::new(conn, statements).count(filter))
+            })
+            .await
+    }
+
+    /// Groups the matching dead letters by consumer, reason and error pattern, and returns the largest groups first.
+    ///
+    /// The filter also supports `limit`, which is the number of groups. The query reads every matching dead letter.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// for cause in admin.dead_letters().causes(&Filter::new()).await? {
+    ///     println!("{} times: {}", cause.count, cause.pattern);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn causes(&self, filter: &Filter) -> Result<Vec<DeadLetterCause>, AdminError> {
+        check_filter(filter, "grouping dead letters", &[CONDITIONS, &["limit"]])?;
+        self.admin
+            .read(|conn, statements| {
+                Box::pin(DeadLetterRows::<Db>::new(conn, statements).causes(filter))
             })
             .await
     }

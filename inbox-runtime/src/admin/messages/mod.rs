@@ -6,7 +6,7 @@ use super::dead_letters::Force;
 use super::transaction::commit;
 use super::validate::{MAX_NAME_BYTES, check_filter, check_text};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
-use crate::db::{BlockedKey, Ended, InboxDatabase, Scan, StoredEntry, WaitingEntry};
+use crate::db::{BlockedKey, Ended, InboxDatabase, Scan, StoredEntry, StoredMessage, WaitingEntry};
 pub use replay::ReplayReport;
 
 /// The filter conditions that select waiting messages.
@@ -71,7 +71,7 @@ impl<Db: InboxDatabase> Admin<Db> {
 }
 
 impl<Db: InboxDatabase> Messages<Db> {
-    /// Lists waiting messages, sorted by consumer and due time.
+    /// Lists waiting messages, sorted by consumer and due time. Those that are behind another message come last.
     ///
     /// The filter supports `consumer`, `tenant`, `message_ids`, `id` and `limit`.
     ///
@@ -82,6 +82,61 @@ impl<Db: InboxDatabase> Messages<Db> {
         check_filter(filter, "listing waiting messages", &[WAITING, &["limit"]])?;
         self.admin
             .read_messages(|rows, _| Box::pin(rows.waiting(filter)))
+            .await
+    }
+
+    /// Returns a waiting message with its payload and headers. `id` is its [row id](WaitingEntry::id).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NotWaiting`], or an error if the query fails.
+    pub async fn get(&self, id: i64) -> Result<StoredMessage, AdminError> {
+        let reading = self
+            .admin
+            .read_messages(move |rows, _| Box::pin(rows.read_waiting(id)));
+        reading.await?.ok_or(AdminError::NotWaiting { id })
+    }
+
+    /// Turns a waiting message into a dead letter with the reason `canceled`, which you can then replay or discard.
+    ///
+    /// Later messages with the same ordering key continue without it. A replay therefore runs it out of order, and
+    /// ignores its `not_before` time. The handler's dead-letter hook does not run. If the message is a replayed dead
+    /// letter, that dead letter reopens.
+    ///
+    /// `id` is the message's [row id](WaitingEntry::id). `by` is the operator's name for the audit log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NotWaiting`] if the message has started or finished, or an error if a statement fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// for entry in admin.messages().waiting(&Filter::new().consumer("retired")).await? {
+    ///     admin.messages().dead_letter(entry.id, "ada").await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn dead_letter(&self, id: i64, by: &str) -> Result<(), AdminError> {
+        let subject = &format!("waiting message {id}");
+        let work = async {
+            let message = &self.get(id).await?;
+            let canceling = self.admin.with_session(subject, |session, _| {
+                Box::pin(async move {
+                    self.admin.begin(session).await?;
+                    if !session.messages().cancel(message).await? {
+                        return Err(AdminError::NotWaiting { id });
+                    }
+                    commit(session, subject).await
+                })
+            });
+            canceling.await
+        };
+        let action = format!("dead-letter {subject}");
+        self.admin
+            .audited(by, action, work, |()| "dead-lettered".to_owned())
             .await
     }
 
@@ -101,8 +156,10 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Makes waiting messages due immediately, and returns how many were changed.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids` and `id`. This only ends retry delays, so a message that
-    /// is scheduled with `not_before` keeps waiting. `progress` is called after each batch.
+    /// The filter supports `consumer`, `tenant`, `message_ids` and `id`. `progress` is called after each batch.
+    ///
+    /// A message that is scheduled with `not_before` keeps waiting, unless you select it by `id`. A message never
+    /// overtakes an earlier one with the same ordering key, so run or [dead-letter](Self::dead_letter) that one first.
     ///
     /// # Errors
     ///

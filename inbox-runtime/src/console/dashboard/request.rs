@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::http::StatusCode;
 
 use crate::admin::{AdminError, DeadLetterState, Filter, UnknownReason};
+use crate::console::format::parse_time;
 
 /// Query parameters, overridden by those of a form. Empty values are dropped.
 #[derive(Clone, Default)]
@@ -38,6 +39,7 @@ impl Params {
     pub(super) fn filter(&self) -> Result<Filter, PageError> {
         let mut filter = Filter::new();
         for (name, value) in &self.0 {
+            let invalid = |why| PageError(StatusCode::BAD_REQUEST, format!("`{name}`: {why}"));
             filter = match name.as_str() {
                 "consumer" => filter.consumer(value),
                 "tenant" => filter.tenant(value),
@@ -45,6 +47,9 @@ impl Params {
                 "reason" => filter.reason(value.parse().map_err(|error: UnknownReason| {
                     PageError(StatusCode::BAD_REQUEST, error.to_string())
                 })?),
+                "cause" => filter.cause(value),
+                "since" => filter.since(parse_time(value).map_err(invalid)?),
+                "until" => filter.until(parse_time(value).map_err(invalid)?),
                 "type" => filter.message_type(value),
                 "message_id" => filter.message_ids([value]),
                 "replayed" => filter.state(DeadLetterState::Replayed),
@@ -97,7 +102,9 @@ pub(super) struct PageError(pub(super) StatusCode, pub(super) String);
 impl From<AdminError> for PageError {
     fn from(error: AdminError) -> Self {
         let status = match error {
-            AdminError::DeadLetterNotFound { .. } => StatusCode::NOT_FOUND,
+            AdminError::DeadLetterNotFound { .. } | AdminError::NotWaiting { .. } => {
+                StatusCode::NOT_FOUND
+            }
             AdminError::UnsupportedFilter { .. } => StatusCode::BAD_REQUEST,
             AdminError::Database(_) | AdminError::CommitInDoubt { .. } => {
                 StatusCode::SERVICE_UNAVAILABLE

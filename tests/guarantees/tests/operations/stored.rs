@@ -311,7 +311,7 @@ on_each_database! {
         for (condition, error) in [
             ("source", messages.replay(&new().source("shop"), REQUEST, |_| {}).await.unwrap_err()),
             ("message_type", messages.retry_now(&new().message_type("OrderPaid"), "ada", |_| {}).await.unwrap_err()),
-            ("since", letters.replay_all(&new().since(SystemTime::now()), "ada", |_| {}).await.unwrap_err()),
+            ("id", letters.replay_all(&new().id(1), "ada", |_| {}).await.unwrap_err()),
             ("limit", letters.discard_all(&new().limit(1), "ada", |_| {}).await.unwrap_err()),
         ] {
             assert!(matches!(error, AdminError::UnsupportedFilter { condition: found, .. } if found == condition), "{error:?}");

@@ -1,0 +1,92 @@
+//! Turns a waiting message into a dead letter at an operator's request.
+//!
+//! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
+
+use inbox_core::__private::stored_id;
+use inbox_core::Envelope;
+
+use super::order::Advancing;
+use super::rows::StoredRows;
+use super::waiting::{IS_WAITING, StoredMessage};
+use crate::db::content::Received;
+use crate::db::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry, FailureText};
+use crate::db::dead_letters::DeadLetterRows;
+use crate::db::driver::{Query, run};
+
+const CANCELED: &str = "an operator dead-lettered the waiting message";
+
+impl<Db: Advancing> StoredRows<'_, Db> {
+    /// Dead-letters a message, and advances its ordering key. Returns `false` if the message is no longer waiting, in
+    /// which case the transaction must be rolled back.
+    pub(crate) async fn cancel(&mut self, message: &StoredMessage) -> sqlx::Result<bool> {
+        let (table, id, consumer) = (self.table, message.entry.id, &message.entry.consumer);
+        self.write_letter(message).await?;
+        self.lock_order(consumer).await?;
+        // Since it was read, the row may have ended and been reused for another message with the same id.
+        let select = Query::<Db>::new(format!(
+            "SELECT ordering_key FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 {}",
+            Db::FOR_UPDATE
+        ));
+        let select = select.integer(id).bytes(&message.envelope.payload);
+        let Some(row) = select.uncached().optional(self.conn).await? else {
+            return Ok(false);
+        };
+        let (key, now) = (row.optional_text(0)?, Db::CURRENT_TIME);
+        if consumer.is_empty() {
+            run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
+        } else {
+            let dead = format!("status = 'dead', not_before = NULL, next_attempt_at = {now}");
+            self.update(&dead, &format!("id = {id}")).await?;
+            self.reorder(consumer, key.as_deref().as_slice()).await?;
+        }
+        Ok(true)
+    }
+
+    async fn write_letter(&mut self, message: &StoredMessage) -> sqlx::Result<()> {
+        let entry = &message.entry;
+        // A dead letter takes only its type from the formatted message.
+        let formatted = message
+            .message_type
+            .iter()
+            .fold(Envelope::default(), Envelope::message_type);
+        let received = Received {
+            original: message.envelope.clone(),
+            formatted: Some(formatted.into()),
+            needs_transform: message.needs_transform,
+        };
+        let text = match &entry.failure {
+            Some(failure) => FailureText::new(format!("{CANCELED}; its last error was: {failure}")),
+            None => FailureText::new(CANCELED),
+        };
+        let id = stored_id(&entry.message_id, entry.tenant.as_deref());
+        let mut letter = DeadLetter::new(
+            &message.source,
+            received.content(),
+            DeadLetterReason::Canceled,
+            &text,
+        );
+        if entry.consumer.is_empty() {
+            // The row has a generated id: `parked:RANDOM` or `dead-letter:ID`, and possibly `:CONSUMER`.
+            let parts = Vec::from_iter(id.splitn(3, ':'));
+            if let ["dead-letter", replayed, ..] = parts[..]
+                && let Ok(replayed) = replayed.parse()
+                && self.letters().reopen(replayed).await?
+            {
+                return Ok(());
+            }
+            letter.consumer = parts.get(2).copied();
+            letter.owners = message.owners.as_deref();
+        } else {
+            letter.consumer = Some(&entry.consumer);
+            letter.id = Some(&id);
+            letter.tenant = entry.tenant.as_deref();
+            letter.created_at = message.created_at;
+            letter.attempts = entry.attempts;
+        }
+        self.letters().store(&letter, ExistingEntry::Reopen).await
+    }
+
+    fn letters(&mut self) -> DeadLetterRows<'_, Db> {
+        DeadLetterRows::new(self.conn, self.statements)
+    }
+}

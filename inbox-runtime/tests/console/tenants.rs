@@ -1,0 +1,290 @@
+//! An incident of two tenants with the same ids and keys: filters, causes, and the exits of waiting messages.
+
+use std::time::Duration;
+
+use inbox_guarantees::{Running, TestDatabase as _, all_acked, on_each_database, order};
+use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{AdminError, Envelope, Format, HandlerError, Inbox, Place, Tables};
+use serde_json::Value;
+use sqlx::Postgres;
+
+use crate::browser::Browser;
+use crate::cli::{asked, inbox, url_of};
+use crate::dashboard::{look_at, serve};
+use crate::scene::{Scene, Served, World};
+
+/// Returns an order that is booked to the account `TENANT-1`.
+fn order_of(tenant: &str, id: &str) -> Envelope {
+    let payload = format!(r#"{{"account":"{tenant}-1","amount":100}}"#);
+    order(id)
+        .with_body(payload)
+        .header("tenant", tenant.to_owned())
+}
+
+/// Each tenant has two dead letters, a postponed message, a blocked key, and a key that waits for the year 2062.
+async fn incident<Db: Served>() -> Scene<Db> {
+    let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
+    let ([charge, invoice], vault) = (Db::handlers(), world.clone());
+    let format = Format::new().transform(move |envelope: Envelope| {
+        let is_open = vault.is_fixed() || envelope.id.as_deref() != Some("sealed");
+        let down = HandlerError::retry_after(Duration::from_hours(1), "the vault is down");
+        std::future::ready(is_open.then_some(envelope).ok_or(down))
+    });
+    let inbox = Inbox::builder(sandbox.pool.clone())
+        .tenant(Place::Header("tenant".into()))
+        .source(
+            "orders",
+            broker
+                .queue("orders")
+                .with_capabilities(Capabilities::new()),
+        )
+        .format("orders", format.id([Place::IdProperty]))
+        .source("bills", broker.queue("bills"))
+        .register(charge)
+        .register(invoice)
+        .state(world.clone())
+        .poll_interval(Duration::from_millis(50));
+    let running = Running::start(inbox.build().await.unwrap());
+    // One name ends with the other.
+    for tenant in ["acme", "é_acme"] {
+        for id in ["bad-1", "slow-1"] {
+            broker.publish("orders", order_of(tenant, id));
+        }
+        let far = order_of(tenant, "far").header("due", "2062-01-01T00:00:00Z");
+        broker.publish("bills", far.key("bob"));
+        for (id, key) in [("ok-3", "bob"), ("bad-2", "ada"), ("ok-2", "ada")] {
+            broker.publish("bills", order_of(tenant, id).key(key));
+        }
+    }
+    all_acked(&broker).await;
+    let scene = Scene {
+        sandbox,
+        broker,
+        world,
+        running,
+    };
+    scene.until(4, "inbox_dead_letters").await;
+    scene
+}
+
+/// Runs a list command, and returns some columns of its rows, sorted.
+async fn listed(url: &str, arguments: &str, columns: &[&str]) -> Vec<String> {
+    let output = asked(url, arguments, 0).await;
+    let rows = output
+        .as_object()
+        .unwrap()
+        .values()
+        .find_map(Value::as_array);
+    let text = |cell: &Value| cell.as_str().map_or(cell.to_string(), str::to_owned);
+    let line = |row: &Value| Vec::from_iter(columns.iter().map(|name| text(&row[name]))).join(" ");
+    let mut lines = Vec::from_iter(rows.unwrap().iter().map(line));
+    lines.sort();
+    lines
+}
+
+async fn waiting_id(url: &str, tenant: &str, id: &str) -> String {
+    let list = format!("waiting list --tenant {tenant} --message-id {id}");
+    listed(url, &list, &["id"]).await.join(" ")
+}
+
+async fn changed(url: &str, arguments: &str) -> Value {
+    asked(url, &format!("{arguments} --yes"), 0).await["changed"].take()
+}
+
+/// Waits until a tenant's ledger has exactly these ids, in any order.
+async fn booked<Db: Served>(scene: &Scene<Db>, tenant: &str, ids: &[&str]) {
+    let rows = format!("ledger WHERE account = '{tenant}-1'");
+    scene.until(ids.len() as i64, &rows).await;
+    let select = format!("SELECT msg_id FROM {rows} ORDER BY msg_id");
+    assert_eq!(Db::texts(&scene.sandbox.pool, &select).await, ids);
+}
+
+on_each_database! {
+    slow: mysql, sqlite;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_tenant_is_repaired_without_touching_the_other() {
+        let scene = incident::<Db>().await;
+        let (url, columns) = (&url_of(&scene.sandbox), ["tenant", "message_id", "ordering_key"]);
+        // This id begins like the stored form of another.
+        scene.broker.publish("orders", order_of("é_acme", "bad-1\x1Facme"));
+        scene.broker.publish("orders", Envelope::new("{}").header("tenant", "acme"));
+        scene.until(6, "inbox_dead_letters").await;
+        for (list, rows) in [
+            ("dead-letters list --message-id bad-1", &["acme bad-1 null", "é_acme bad-1 null"][..]),
+            ("dead-letters list --tenant acme", &["acme bad-1 null", "acme bad-2 null", "acme null null"]),
+            ("waiting list --tenant é_acme --message-id far --message-id ok-2", &["é_acme far bob", "é_acme ok-2 ada"]),
+            ("blocked list --tenant acme", &["acme bad-2 ada"]),
+        ] {
+            assert_eq!(listed(url, list, &columns).await, rows, "{list}");
+        }
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        for count in [500, 2000] {
+            let ids = Filter::new().message_ids((0..count).map(|n| format!("bad-{n}")));
+            assert_eq!(admin.dead_letters().count(&ids).await.unwrap(), 4);
+        }
+
+        scene.world.fix();
+        assert_eq!(changed(url, "dead-letters replay --all --tenant acme --reason rejected").await, 2);
+        assert_eq!(changed(url, "waiting retry --all --tenant acme").await, 1);
+        booked(&scene, "acme", &["bad-1", "bad-2", "ok-2", "slow-1"]).await;
+        let head = listed(url, "blocked list", &["head"]).await.join(" ");
+        changed(url, &format!("blocked skip {head}")).await;
+        assert_eq!(changed(url, "dead-letters discard --all --tenant é_acme").await, 3);
+        scene.until(3, "inbox_messages WHERE status = 'done'").await;
+        assert_eq!(listed(url, "stored list --tenant é_acme", &columns).await, ["é_acme ok-2 null"]);
+        assert_eq!(changed(url, "stored replay --tenant é_acme --message-id ok-2 --replay-id 7 --reason vat").await, 1);
+        booked(&scene, "é_acme", &["ok-2", "ok-2"]).await;
+        scene.running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn dead_letters_are_replayed_by_cause_and_discarded_by_time() {
+        let scene = incident::<Db>().await;
+        let url = &url_of(&scene.sandbox);
+        scene.broker.publish("orders", order_of("acme", "bad-3").with_body(r#"{"account":"main","amount":1}"#));
+        scene.until(5, "inbox_dead_letters").await;
+        assert_eq!(listed(url, "dead-letters causes", &["count", "consumer", "failure"]).await, [
+            "1 billing the account main is closed",
+            "2 billing the account * is closed",
+            "2 invoices the account * is closed",
+        ]);
+        scene.world.fix();
+        let largest = listed(url, "dead-letters causes --consumer billing --limit 1", &["cause"]).await.join(" ");
+        assert_eq!(changed(url, &format!("dead-letters replay --all --cause {largest}")).await, 2);
+        booked(&scene, "acme", &["bad-1"]).await;
+
+        let set = format!("first_failed_at = {0}, last_failed_at = {0}", Db::in_seconds(-3600));
+        Db::run(&scene.sandbox.pool, &format!("UPDATE inbox_dead_letters SET {set} WHERE tenant <> 'acme'")).await;
+        let cause = &asked(url, "dead-letters causes", 0).await["causes"][0];
+        let [first, last] = ["first_failed", "last_failed"].map(|name| cause[name].as_str().unwrap());
+        let discard = "dead-letters discard --all --consumer invoices";
+        assert_eq!(changed(url, &format!("{discard} --until {first}")).await, 0);
+        assert_eq!(changed(url, &format!("{discard} --since {last}")).await, 1);
+        booked(&scene, "acme", &["bad-1", "ok-2"]).await;
+        scene.running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_waiting_message_can_be_inspected_and_has_an_exit() {
+        let scene = incident::<Db>().await;
+        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
+        let far = waiting_id(url, "é_acme", "far").await;
+        assert!(inbox(url, &format!("waiting retry {far}"), 1).await.contains("scheduled for 2062"));
+        changed(url, &format!("waiting retry {far}")).await;
+        booked(&scene, "é_acme", &["far", "ok-3"]).await;
+        assert!(inbox(url, &format!("waiting dead-letter {far} --yes"), 2).await.contains("is not waiting"));
+
+        let removed = waiting_id(url, "é_acme", "slow-1").await;
+        let orphan = format!("consumer_name = 'removed', next_attempt_at = {}", Db::in_seconds(-3600));
+        Db::run(pool, &format!("UPDATE inbox_messages SET {orphan} WHERE id = {removed}")).await;
+        scene.broker.publish("orders", order_of("acme", "sealed"));
+        all_acked(&scene.broker).await;
+        let unrouted = async || scene.id("inbox_messages WHERE consumer_name = ''").await.to_string();
+        for (id, state) in [
+            (unrouted().await, "delayed"),
+            (waiting_id(url, "acme", "slow-1").await, "delayed"),
+            (waiting_id(url, "acme", "far").await, "scheduled"),
+            (waiting_id(url, "acme", "ok-2").await, "behind"),
+            (removed, "due"),
+        ] {
+            let shown = asked(url, &format!("waiting show {id}"), 0).await;
+            assert!(shown["message"]["state"] == state && shown["payload"].to_string().contains("acme-1"), "{shown}");
+            changed(url, &format!("waiting dead-letter {id}")).await;
+        }
+        scene.world.fix();
+        scene.broker.publish_redelivered("orders", order_of("acme", "slow-1"));
+        all_acked(&scene.broker).await;
+        booked(&scene, "acme", &["ok-3"]).await;
+        assert_eq!(changed(url, "dead-letters discard --all --consumer removed").await, 1);
+        scene.until(0, "inbox_messages WHERE consumer_name IN ('', 'removed')").await;
+
+        // A replay that no process takes returns to its own dead letter.
+        let set_owners = |owners| format!("UPDATE inbox_dead_letters SET owners = {owners} WHERE tenant IS NULL");
+        let letter = scene.id("inbox_dead_letters WHERE owners = ',billing@orders,'").await;
+        Db::run(pool, &set_owners("',removed@orders,'")).await;
+        changed(url, &format!("dead-letters replay {letter}")).await;
+        changed(url, &format!("waiting dead-letter {}", unrouted().await)).await;
+        assert_eq!(scene.id("inbox_dead_letters WHERE tenant IS NULL AND replayed_at IS NULL").await, letter);
+        Db::run(pool, &set_owners("',billing@orders,'")).await;
+
+        assert_eq!(changed(url, "dead-letters replay --all --reason canceled --type OrderPlaced").await, 4);
+        booked(&scene, "acme", &["far", "ok-3", "sealed", "slow-1"]).await;
+        changed(url, "dead-letters discard --all --tenant acme").await;
+        booked(&scene, "acme", &["far", "ok-2", "ok-3", "sealed", "slow-1"]).await;
+        scene.running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_is_leased_at_the_same_time_is_not_dead_lettered() {
+    let Scene {
+        sandbox, running, ..
+    } = incident::<Postgres>().await;
+    running.stop().await;
+    let id = waiting_id(&sandbox.url, "acme", "far")
+        .await
+        .parse()
+        .unwrap();
+    let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
+        .await
+        .unwrap();
+    let mut worker = sandbox.pool.begin().await.unwrap();
+    let lease = sqlx::query("UPDATE inbox_messages SET status = 'processing' WHERE id = $1");
+    lease.bind(id).execute(&mut *worker).await.unwrap();
+    let operator = tokio::spawn(async move { admin.messages().dead_letter(id, "ada").await });
+    Postgres::until_one_waits(&sandbox.pool).await;
+    worker.commit().await.unwrap();
+    let result = operator.await.unwrap();
+    assert!(
+        matches!(result, Err(AdminError::NotWaiting { .. })),
+        "{result:?}"
+    );
+    assert_eq!(sandbox.dead_letters().await, ["rejected"; 4]);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_dashboard_replays_a_cause_and_resolves_waiting_messages_of_one_tenant() {
+        let (scene, browser) = tokio::join!(incident::<Postgres>(), Browser::start());
+        let url = serve(&scene.sandbox.pool).await;
+        let slow = waiting_id(&scene.sandbox.url, "acme", "slow-1").await;
+        let views = [
+            "dead-letters&tenant=acme",
+            "waiting&tenant=acme",
+            &format!("waiting&id={slow}"),
+        ];
+        look_at(&browser, &url, &views).await;
+        browser.sees("the bank is down").await;
+
+        scene.world.fix();
+        browser.click("Causes", "").await;
+        browser.enter("tenant", "acme").await;
+        browser.sees("\t1\t").await;
+        browser.click("Open", "billing").await;
+        browser.sees("1 dead letter").await;
+        browser.click("Replay all", "").await;
+        browser.click("Confirm", "").await;
+        browser.sees("1 changed").await;
+        browser
+            .go(&format!("{url}?view=dead-letters&until=2020-01-01T00:00Z"))
+            .await;
+        browser.sees("0 dead letters").await;
+
+        browser.go(&format!("{url}?view=waiting&tenant=acme")).await;
+        browser.click("Run now", "far").await;
+        browser.click("Confirm", "").await;
+        booked(&scene, "acme", &["bad-1", "far", "ok-3"]).await;
+        browser.go(&format!("{url}?view=waiting")).await;
+        browser.click("#", "far").await;
+        browser.click("Dead-letter", "").await;
+        browser.click("Confirm", "").await;
+        browser.sees("dead-lettered.").await;
+        booked(&scene, "é_acme", &["ok-3"]).await;
+        scene.running.stop().await;
+    }
+}
