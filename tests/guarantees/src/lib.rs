@@ -10,6 +10,7 @@
 
 #[cfg(feature = "servers")]
 pub mod child;
+pub mod citus;
 pub mod clock;
 pub mod dispatch;
 #[cfg(feature = "servers")]

@@ -29,6 +29,7 @@ use tracing_subscriber::filter::{EnvFilter, filter_fn};
 use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::citus::handlers::{self, Isolation};
 use crate::database::Engine;
 use crate::message::{Act, PARCELS, PLACES, Task};
 use crate::rollover::{self, Role};
@@ -48,6 +49,8 @@ pub(crate) struct Config {
     pub(crate) service: Option<Service>,
     /// The role in a rollover run, which replaces the three inboxes.
     pub(crate) rollover: Option<Role>,
+    /// The isolation level in a Citus run, which replaces the three inboxes.
+    pub(crate) citus: Option<Isolation>,
     /// The database's URL or file path.
     pub(crate) database: String,
     pub(crate) amqp: String,
@@ -334,6 +337,22 @@ async fn roll_over(role: Role, pool: sqlx::PgPool, process: Arc<Process>, stop: 
     }
 }
 
+/// Runs a process of a Citus run.
+async fn on_citus(isolation: Isolation, pool: sqlx::PgPool, process: Arc<Process>, stop: Stop) {
+    let Config { amqp, queues, .. } = &process.config;
+    let inbox = process
+        .configure(process.inbox(&pool, |_| false))
+        .source("orders", process.source(0))
+        .relay(RabbitMq::new(amqp).publisher());
+    match handlers::register(inbox, isolation, &queues[0])
+        .build()
+        .await
+    {
+        Ok(inbox) => _ = inbox.run_until(stop.map(drop)).await,
+        Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
+    }
+}
+
 /// Runs the consumer process until it shuts down.
 pub(crate) fn consume(config: &str) -> Result<(), Failure> {
     let config: Config = serde_json::from_str(config)?;
@@ -398,9 +417,10 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
                     .max_connections(14)
                     .acquire_timeout(Duration::from_secs(5));
                 let pool = options.connect_lazy(&process.config.database)?;
-                match process.config.rollover {
-                    Some(role) => roll_over(role, pool, process, stop).await,
-                    None => postgres::run(pool, process, stop).await,
+                match (process.config.rollover, process.config.citus) {
+                    (Some(role), _) => roll_over(role, pool, process, stop).await,
+                    (_, Some(isolation)) => on_citus(isolation, pool, process, stop).await,
+                    (None, None) => postgres::run(pool, process, stop).await,
                 }
             }
             Engine::MySql => {

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any failure must fail the run.
 
 mod chain;
+mod citus;
 mod consume;
 mod counts;
 mod database;
@@ -28,7 +29,7 @@ use std::process::ExitCode;
 use sqlx::{MySql, Postgres, Sqlite};
 
 use crate::database::Engine;
-use crate::options::Options;
+use crate::options::{Options, Scenario};
 use crate::run::Report;
 
 fn main() -> ExitCode {
@@ -49,10 +50,12 @@ fn main() -> ExitCode {
         Err(error) => return failed(&error),
     };
     println!("seed {}", options.seed);
-    match (options.failovers, options.rollovers) {
-        (Some(failovers), _) => runtime.block_on(failover::run(&options, failovers)),
-        (None, Some(rollovers)) => runtime.block_on(rollover::run(&options, rollovers)),
-        (None, None) => runtime.block_on(all(options)),
+    match options.scenario {
+        Scenario::Failovers(failovers) => runtime.block_on(failover::run(&options, failovers)),
+        Scenario::Rollovers(rollovers) => runtime.block_on(rollover::run(&options, rollovers)),
+        Scenario::Citus(messages) => runtime.block_on(citus::kills::run(&options, messages)),
+        Scenario::CitusCosts => runtime.block_on(citus::costs::run()),
+        Scenario::Faults => runtime.block_on(all(options)),
     }
 }
 

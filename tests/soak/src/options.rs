@@ -7,7 +7,22 @@ use std::time::Duration;
 use crate::database::Engine;
 
 const KNOWN: &str = "--seconds N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
-                     --failovers N, --primary-durability, --rollovers N; tests/soak/run --help";
+                     --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs; \
+                     tests/soak/run --help";
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Scenario {
+    /// Injects random faults on each database.
+    Faults,
+    /// Performs this number of PostgreSQL failovers.
+    Failovers(u32),
+    /// Creates and drops this number of partitions.
+    Rollovers(usize),
+    /// Kills the nodes of a Citus cluster during this number of messages.
+    Citus(usize),
+    /// Measures the cost of a message on Citus.
+    CitusCosts,
+}
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Options {
@@ -21,12 +36,9 @@ pub(crate) struct Options {
     pub(crate) killers: bool,
     /// The consumers' log filter, in `RUST_LOG` syntax.
     pub(crate) log: String,
-    /// The number of PostgreSQL failovers to perform instead of the other faults.
-    pub(crate) failovers: Option<u32>,
+    pub(crate) scenario: Scenario,
     /// Whether the services wait for a standby during the failovers.
     pub(crate) standby_durability: bool,
-    /// The number of partitions to create and drop instead of the other faults.
-    pub(crate) rollovers: Option<usize>,
 }
 
 impl Options {
@@ -41,9 +53,8 @@ impl Options {
             rate: 60,
             killers: true,
             log: "info,inbox_runtime=debug".to_owned(),
-            failovers: None,
+            scenario: Scenario::Faults,
             standby_durability: true,
-            rollovers: None,
         };
         while let Some(name) = arguments.next() {
             let mut value = || arguments.next().ok_or(format!("{name} needs a value"));
@@ -52,9 +63,17 @@ impl Options {
                 "--seconds" => options.seconds = within(&name, &value()?, 2, 7 * 24 * 3600)?,
                 "--seed" => options.seed = within(&name, &value()?, 0, u64::MAX)?,
                 "--rate" => options.rate = within(&name, &value()?, 1, 10_000)?,
-                "--failovers" => options.failovers = Some(within(&name, &value()?, 1, 100_000)?),
+                "--failovers" => {
+                    options.choose(Scenario::Failovers(within(&name, &value()?, 1, 100_000)?))?
+                }
                 "--primary-durability" => options.standby_durability = false,
-                "--rollovers" => options.rollovers = Some(within(&name, &value()?, 1, 100_000)?),
+                "--rollovers" => {
+                    options.choose(Scenario::Rollovers(within(&name, &value()?, 1, 100_000)?))?
+                }
+                "--citus" => {
+                    options.choose(Scenario::Citus(within(&name, &value()?, 1, 1_000_000)?))?
+                }
+                "--citus-costs" => options.choose(Scenario::CitusCosts)?,
                 "--log" => options.log = value()?,
                 "--database" => {
                     let value = value()?;
@@ -65,13 +84,17 @@ impl Options {
                 _ => return Err(format!("unknown option `{name}`\n  help: {KNOWN}")),
             }
         }
-        if !options.standby_durability && options.failovers.is_none() {
+        if !options.standby_durability && !matches!(options.scenario, Scenario::Failovers(_)) {
             return Err("--primary-durability needs --failovers N".to_owned());
         }
-        if options.failovers.is_some() && options.rollovers.is_some() {
-            return Err("choose either --failovers or --rollovers".to_owned());
-        }
         Ok(options)
+    }
+
+    fn choose(&mut self, scenario: Scenario) -> Result<(), &'static str> {
+        match std::mem::replace(&mut self.scenario, scenario) {
+            Scenario::Faults => Ok(()),
+            _ => Err("choose only one of --failovers, --rollovers, --citus and --citus-costs"),
+        }
     }
 
     /// Returns how long to inject faults on each database.

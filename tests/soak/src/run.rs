@@ -149,6 +149,7 @@ impl<Db: SoakDatabase> Run<Db> {
             engine: Db::ENGINE,
             service: None,
             rollover: None,
+            citus: None,
             database: sandbox.url.clone(),
             amqp: amqp.to_owned(),
             queues: names.clone(),

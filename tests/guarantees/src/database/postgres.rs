@@ -6,6 +6,7 @@ use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres, Row as _};
 
 use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
+use crate::citus::{self, Layout};
 use crate::environment::{environment, unique};
 use crate::waiting::eventually;
 
@@ -16,7 +17,28 @@ impl Sandbox<Postgres> {
         let name = unique("t");
         let create = format!("CREATE DATABASE {name} OWNER {}", app.get_username());
         administer(admin, &create).await;
-        let options = app.database(&name);
+        let sandbox = Self::with_ledger(app.database(&name), connections).await;
+        inbox_runtime::migrate(&sandbox.pool)
+            .await
+            .expect("migrations");
+        sandbox
+    }
+
+    /// Creates the tables in a [`citus::empty_database`], and distributes the ledger and the accounts.
+    pub async fn on_citus(database: PgConnectOptions, layout: Layout, connections: u32) -> Self {
+        const DISTRIBUTE: &str = "
+            ALTER TABLE ledger DROP CONSTRAINT ledger_pkey, ADD PRIMARY KEY (id, account);
+            ALTER TABLE accounts ALTER id TYPE TEXT;
+            SELECT create_distributed_table('ledger', 'account'), create_distributed_table('accounts', 'id')";
+        let sandbox = Self::with_ledger(database, connections).await;
+        Postgres::run(&sandbox.pool, DISTRIBUTE).await;
+        inbox_runtime::migrate_tables(&sandbox.pool, &layout.tables())
+            .await
+            .expect("migrations");
+        sandbox
+    }
+
+    async fn with_ledger(options: PgConnectOptions, connections: u32) -> Self {
         let url = options.to_url_lossy().to_string();
         let pool = PgPoolOptions::new()
             .max_connections(connections)
@@ -27,7 +49,6 @@ impl Sandbox<Postgres> {
         let ledger = "CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
                       account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
         Postgres::run(&pool, &format!("{ledger}{LEDGER}")).await;
-        inbox_runtime::migrate(&pool).await.expect("migrations");
         Self {
             pool,
             url,
@@ -40,7 +61,7 @@ impl Sandbox<Postgres> {
         let options = PgConnectOptions::clone(&self.pool.connect_options());
         let name = options.get_database().expect("a database of its own");
         let alter = format!("ALTER DATABASE {name} SET {setting} = '{value}'");
-        administer(&environment("POSTGRES_ADMIN_URL"), &alter).await;
+        administer_each_node(&alter).await;
         let replaced = self.pool.options().clone().connect_lazy_with(options);
         std::mem::replace(&mut self.pool, replaced).close().await;
     }
@@ -49,9 +70,20 @@ impl Sandbox<Postgres> {
     pub async fn role(&self) -> String {
         let role = unique("role");
         let user = self.pool.connect_options().get_username().to_owned();
-        let create = format!("CREATE ROLE {role}; GRANT {role} TO {user}");
-        administer(&environment("POSTGRES_ADMIN_URL"), &create).await;
+        // Citus connects to its workers as the current role.
+        let create = format!("CREATE ROLE {role} LOGIN; GRANT {role} TO {user}");
+        administer_each_node(&create).await;
         role
+    }
+}
+
+async fn administer_each_node(sql: &str) {
+    let nodes = match Layout::from_environment() {
+        Some(_) => citus::admin_urls(),
+        None => vec![environment("POSTGRES_ADMIN_URL")],
+    };
+    for node in nodes {
+        administer(&node, sql).await;
     }
 }
 
@@ -77,6 +109,16 @@ impl TestDatabase for Postgres {
     }
 
     async fn fresh(connections: u32) -> Sandbox<Self> {
+        if let Some(layout) = Layout::from_environment() {
+            let sandbox =
+                Sandbox::on_citus(citus::empty_database().await, layout, connections).await;
+            if layout == Layout::Colocated {
+                // For the tests that insert claims by hand.
+                let default = "ALTER TABLE inbox_processed_messages ALTER tenant SET DEFAULT ''";
+                Self::run(&sandbox.pool, default).await;
+            }
+            return sandbox;
+        }
         let (admin, app) = (
             environment("POSTGRES_ADMIN_URL"),
             environment("POSTGRES_URL"),
@@ -87,10 +129,15 @@ impl TestDatabase for Postgres {
     same_on_each_database!();
 
     async fn until_one_waits(pool: &Pool<Self>) {
-        let waiting = "SELECT count(*) FROM pg_stat_activity \
-                       WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        let sessions = match Layout::from_environment() {
+            Some(_) => "citus_stat_activity",
+            None => "pg_stat_activity",
+        };
+        let waiting = format!(
+            "SELECT count(*) FROM {sessions} WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        );
         eventually("a session waits for another", || async {
-            Self::number(pool, waiting).await > 0
+            Self::number(pool, &waiting).await > 0
         })
         .await;
     }

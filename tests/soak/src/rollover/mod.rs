@@ -62,6 +62,7 @@ pub(crate) async fn run(options: &Options, rollovers: usize) -> ExitCode {
             engine: Engine::Postgres,
             service: None,
             rollover: Some(role),
+            citus: None,
             database,
             amqp: environment("AMQP_URL"),
             queues: vec![queue.name.clone()],

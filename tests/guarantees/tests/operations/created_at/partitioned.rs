@@ -45,11 +45,10 @@ impl Scene<Postgres> {
     /// Leaves the partition for old messages as a purge does that is killed after detaching it.
     async fn detach(&self) {
         let name = self.old_partition().await.unwrap().name;
-        self.run(&format!(
-            "UPDATE inbox_consumers SET watermark = now() - interval '1 hour';
-             ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}"
-        ))
-        .await;
+        let expire = "UPDATE inbox_consumers SET watermark = now() - interval '1 hour'";
+        let detach = format!("ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}");
+        self.run(expire).await;
+        self.run(&detach).await;
     }
 
     async fn drop_all_partitions(&self) {
