@@ -113,8 +113,9 @@ impl TestDatabase for Postgres {
             let sandbox =
                 Sandbox::on_citus(citus::empty_database().await, layout, connections).await;
             if layout == Layout::Colocated {
-                // For the tests that insert claims by hand.
-                let default = "ALTER TABLE inbox_processed_messages ALTER tenant SET DEFAULT ''";
+                // For the tests that insert claims by hand. Citus would refuse to send this to its workers.
+                let default = "SET LOCAL citus.enable_ddl_propagation = off;
+                    ALTER TABLE inbox_processed_messages ALTER tenant SET DEFAULT ''";
                 Self::run(&sandbox.pool, default).await;
             }
             return sandbox;

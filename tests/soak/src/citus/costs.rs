@@ -40,7 +40,8 @@ pub(crate) async fn run() -> ExitCode {
             let database = citus::empty_database().await;
             let superuser = PgPool::connect_lazy_with(database.clone().username("postgres"));
             let shrink = format!(
-                "SELECT citus_remove_node(nodename, nodeport) FROM pg_dist_node WHERE groupid > {workers}"
+                "SELECT citus_set_node_property(nodename, nodeport, 'shouldhaveshards', false)
+                 FROM pg_dist_node WHERE groupid > {workers}"
             );
             Postgres::run(&superuser, &shrink).await;
             superuser.close().await;
@@ -54,15 +55,17 @@ pub(crate) async fn run() -> ExitCode {
 /// Prints a row for each of `kinds`.
 async fn measure(layout: &str, sandbox: Sandbox<Postgres>, kinds: &[&'static str], nodes: &[Node]) {
     Postgres::run(&sandbox.pool, CREATE_JOURNAL).await;
+    // A sequence writes on the coordinator for one value in 33, and that transaction commits in two phases.
+    Postgres::run(&sandbox.pool, "ALTER TABLE ledger DROP id").await;
+    let (broker, downstream) = (MemoryBroker::new(), MemoryBroker::new());
     for &kind in kinds {
-        let broker = MemoryBroker::new();
         let inbox = register(
             Inbox::builder(sandbox.pool.clone()),
             Isolation::ReadCommitted,
             "elsewhere",
         )
         .source("orders", broker.queue("orders"))
-        .relay(broker.clone())
+        .relay(downstream.clone())
         .messages_per_transaction(if kind == "shared" { BURST } else { 1 })
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(10)))
         .circuit_breaker(None);
