@@ -178,17 +178,16 @@ impl RedisSource {
         let mut broker_info = BrokerInfo::new(self.capabilities())
             .problems(info.problem())
             .warnings(info.warning());
-        // This fails if the stream does not exist yet, and an alert must never keep the source closed.
-        if let Ok(lost @ 1..) = self.group.count_lost(conn).await {
+        let has_group = self.group.exists(conn).await?;
+        // An alert must never keep the source closed.
+        if has_group && let Ok(lost @ 1..) = self.group.count_lost(conn).await {
             broker_info.gap = Some(Gap::new(format!(
                 "entries were trimmed before {} read them (at least {lost}); publish them again, and trim only \
                  entries that every group has acked",
                 self.group
             )));
         }
-        if !self.group.exists(conn).await?
-            && let Some(oldest) = self.group.oldest(conn).await?
-        {
+        if !has_group && let Some(oldest) = self.group.oldest(conn).await? {
             let age = oldest.added_at().and_then(|time| time.elapsed().ok());
             // Whole hours are easier to read, and the retention's margin covers the remainder.
             let hours = age.unwrap_or_default().as_secs() / 3600;
