@@ -41,13 +41,14 @@ BEGIN
     END IF;
 
     -- Returns the place of a message id, which ends with its tenant between two U+001F. It must never change.
-    EXECUTE format('CREATE FUNCTION %s(id text) RETURNS %s LANGUAGE plpgsql IMMUTABLE AS %L', '{tenant}', tenant_type,
+    EXECUTE format('CREATE OR REPLACE FUNCTION %s(id text) RETURNS %s LANGUAGE plpgsql IMMUTABLE AS %L',
+        '{tenant}', tenant_type,
         format('DECLARE tenant text := split_part(id, chr(31), -2); BEGIN RETURN %s; END', conversion));
 
     -- Claims several messages, and returns the ids of those that are new. The parameters are those of the statement
     -- `claim_timed`. It builds lists of VALUES, because Citus commits every INSERT .. SELECT in two phases.
-    CREATE FUNCTION {claim}(ids text[], consumer text, types text[], correlations text[], hashes text[], nonce bigint,
-        times bigint[]) RETURNS SETOF text LANGUAGE plpgsql SET search_path FROM CURRENT
+    CREATE OR REPLACE FUNCTION {claim}(ids text[], consumer text, types text[], correlations text[], hashes text[],
+        nonce bigint, times bigint[]) RETURNS SETOF text LANGUAGE plpgsql SET search_path FROM CURRENT
     AS $body$
     DECLARE
         since timestamptz;
@@ -77,7 +78,7 @@ BEGIN
 
     -- Makes COMMIT wait until the standbys of the worker nodes have these claims. PREPARE TRANSACTION does that, and
     -- Citus sends it to each node that got a DELETE. It would ignore a failed commit on a node that was only read.
-    CREATE FUNCTION {barrier}(ids text[]) RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT
+    CREATE OR REPLACE FUNCTION {barrier}(ids text[]) RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT
     AS $body$
     DECLARE
         place record;
@@ -88,11 +89,24 @@ BEGIN
         PERFORM {two_phase}();
     END $body$;
 
+    -- Locks ordering keys on the node that runs it, and fails if another transaction holds one.
+    CREATE OR REPLACE FUNCTION {lock_keys}(consumer text, keys text[]) RETURNS boolean LANGUAGE plpgsql
+    AS $body$
+    BEGIN
+        IF NOT bool_and(pg_try_advisory_xact_lock(hashtextextended(concat_ws(' ', '{processed}', consumer, key), 0)))
+            FROM unnest(keys) AS key
+        THEN
+            RAISE lock_not_available USING MESSAGE = 'the previous message with this ordering key is still committing';
+        END IF;
+        RETURN TRUE;
+    END $body$;
+
+    -- The column and its key already exist if the claims were distributed before.
     FOREACH claims IN ARRAY ARRAY['{processed}', '{partitioned}']::regclass[] LOOP
-        SELECT conname AS name, pg_get_constraintdef(oid) AS definition INTO old_key
+        SELECT conname AS name, replace(pg_get_constraintdef(oid), ', tenant)', ')') AS definition INTO old_key
         FROM pg_constraint WHERE conrelid = claims AND contype = 'p';
         EXECUTE format('DROP TRIGGER inbox_two_phase ON %s', claims);
-        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I, ADD tenant %s %s',
+        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I, DROP IF EXISTS tenant, ADD tenant %s %s',
             claims, old_key.name, tenant_type, tenant_collation);
         EXECUTE format('UPDATE %s SET tenant = %s(message_id)', claims, '{tenant}');
         EXECUTE format('ALTER TABLE %s ADD %s, tenant)', claims, rtrim(old_key.definition, ')'));

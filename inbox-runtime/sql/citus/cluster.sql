@@ -7,6 +7,11 @@ SELECT {set_timeout}(current_setting('lock_timeout'));
 -- name: force_two_phase
 SELECT {two_phase}();
 
+-- name: sequential_ddl
+-- Uses one connection for each node. The shards of a partition with a long name would otherwise choose the same
+-- truncated name for their indexes, and deadlock.
+SET LOCAL citus.multi_shard_modify_mode = 'sequential';
+
 -- name: find_claims
 -- Like `existing`, for the claims in {table} that meet {condition}.
 SELECT message_id, encode(payload_hash, 'hex'),
@@ -26,6 +31,13 @@ SELECT FROM {consumers}
 WHERE consumer_name = {consumer} AND current_setting('transaction_isolation') <> 'read committed'
     AND {first} < clock_timestamp() - processed_retention_secs * interval '0.9 seconds'
 FOR SHARE;
+
+-- name: lock_keys
+-- Follows the claims of stored messages with the ordering keys {keys}. The coordinator advances a key when its own part
+-- has committed, but after a crash, the worker node's part can stay prepared and invisible. It then keeps this lock.
+-- The subquery only routes the call to the node of the message {id}.
+SELECT {lock_keys}({consumer}, {keys}), count(*)
+FROM (SELECT FROM {processed} WHERE tenant = {tenant}({id}) LIMIT 0) AS shard;
 
 -- name: size
 -- Adds up the estimated rows and the bytes of all shards of {table}.

@@ -232,6 +232,8 @@ pub struct Claim<'a> {
     pub(crate) correlation_id: Option<Cow<'a, str>>,
     pub(crate) payload_hash: PayloadHash,
     pub(crate) lookup: HistoryLookup,
+    /// The ordering key of a stored message.
+    pub(crate) ordering_key: Option<&'a str>,
 }
 
 /// How much of a message's history its claim reads.
@@ -279,6 +281,7 @@ impl<'a> Claim<'a> {
                 .map(|id| storable(Cow::Borrowed(id))),
             payload_hash: PayloadHash::of(&content.original.payload),
             lookup: HistoryLookup::All,
+            ordering_key: None,
         }
     }
 

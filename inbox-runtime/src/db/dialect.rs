@@ -69,7 +69,6 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     fn size_of(statements: &Self::Statements, table: &str) -> String;
 
     /// Returns the statements that drop whatever the migration has created besides the tables.
-    #[cfg(feature = "testing")]
     #[must_use]
     fn drop_other_objects(_tables: &inbox_core::Tables) -> Vec<String> {
         Vec::new()

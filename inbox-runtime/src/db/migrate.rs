@@ -55,6 +55,14 @@ pub enum MigrationError {
     /// The server is a worker node of a Citus cluster.
     #[error("the server is a Citus worker node: connect to the coordinator")]
     NotCoordinator,
+    /// The schema is one that Citus distributes as a whole.
+    #[error(
+        "Citus distributes the schema {schema:?}: choose a new schema for the inbox tables with `.schema(..)`"
+    )]
+    DistributedSchema {
+        /// The schema's name.
+        schema: String,
+    },
     /// A statement of a migration failed.
     #[error("migration {version} of the inbox tables failed")]
     Failed {

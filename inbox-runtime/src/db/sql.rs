@@ -77,7 +77,6 @@ impl<'a> SqlFiles<'a> {
     }
 
     /// Adds statements, which replace those with the same name.
-    #[cfg(feature = "postgres")]
     pub(super) fn extended(mut self, text: &'static str) -> Self {
         self.texts.insert(0, text);
         self

@@ -111,9 +111,11 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
 ) -> GroupClaims<'a> {
     let mut messages: SmallVec<[_; 4]> = messages.collect();
     messages.sort_unstable_by_key(|(key, ..)| key.message_id);
-    let claim = |(key, content, row): (ClaimKey<'a>, Content<'a>, Option<&LeasedRow>)| {
+    let claim = |(key, content, row): (ClaimKey<'a>, Content<'a>, Option<&'a LeasedRow>)| {
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id);
-        Claim::new(key, content).looking_up(match row {
+        let mut claim = Claim::new(key, content);
+        claim.ordering_key = row.and_then(|row| Some(row.ordering_key.as_ref()?.as_str()));
+        claim.looking_up(match row {
             None if is_first_delivery && !handler.always_reads_history => HistoryLookup::None,
             Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
             _ => HistoryLookup::All,

@@ -127,11 +127,10 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     }
     let timed = group.timed();
     let insert = push_insert(pipeline, claims, timed.is_some(), mark.nonce);
-    pipeline.extend(
-        distributed
-            .zip(timed)
-            .map(|(citus, oldest)| citus.lock_watermark(oldest)),
-    );
+    if let Some(citus) = distributed {
+        pipeline.extend(citus.lock_keys(claims));
+        pipeline.extend(timed.map(|oldest| citus.lock_watermark(oldest)));
+    }
     let watermark = timed.map(|key| pipeline.execute(Prepared::Watermark, text(key.consumer)));
     let lookup = claims.iter().map(|claim| claim.lookup).max();
     let history = (lookup > Some(HistoryLookup::None)).then(|| {

@@ -47,7 +47,7 @@ impl Committing for Postgres {
         let mut pipeline = Pipeline::new(statements, state);
         let fence = pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
         push_bookkeeping(&mut pipeline, done);
-        let citus = statements.distributed();
+        let citus = statements.citus.as_ref();
         pipeline.extend(citus.and_then(|citus| citus.explain_commit(done.keys)));
         let commit = push_commit(&mut pipeline);
         let next = next.map(|next| push_claims(&mut pipeline, next));

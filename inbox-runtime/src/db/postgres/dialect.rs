@@ -87,7 +87,6 @@ impl Dialect for Postgres {
         statements.behind_pooler
     }
 
-    #[cfg(feature = "testing")]
     fn drop_other_objects(tables: &inbox_core::Tables) -> Vec<String> {
         super::citus::objects::drop_all(tables)
     }

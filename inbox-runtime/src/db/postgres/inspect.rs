@@ -7,7 +7,7 @@ use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 
-use super::citus::layout::Layout;
+use super::citus::layout::{Layout, check_workers};
 use super::citus::objects;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
 use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements};
@@ -52,6 +52,9 @@ pub(super) async fn inspect(
     let is_distributed = layout.as_ref().is_some_and(|it| it.is_distributed);
     names.tenant = is_distributed.then(|| objects::name(&names.plain, "tenant"));
     let mut findings = layout.as_ref().map(Layout::problems).unwrap_or_default();
+    if layout.is_some() {
+        findings.extend(check_workers(&mut tx).await?);
+    }
     findings.extend(check_tables::<Postgres>(&mut tx, tables, &schema, is_distributed).await?);
     let foreign: Vec<String> = sqlx::query_scalar(FOREIGN_TABLES)
         .fetch_all(&mut *tx)

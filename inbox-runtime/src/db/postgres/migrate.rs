@@ -30,6 +30,9 @@ pub(super) async fn migrate(
     let layout = Layout::read(&mut tx, &tables).await?;
     match &layout {
         Some(layout) if !layout.is_coordinator => return Err(MigrationError::NotCoordinator),
+        Some(layout) if layout.has_distributed_schema => {
+            return Err(MigrationError::DistributedSchema { schema });
+        }
         Some(_) => run::<Postgres>(&mut tx, PLAIN_TABLES).await?,
         None if tables.colocated_with().is_some() => return Err(MigrationError::NoCitus),
         None => {}

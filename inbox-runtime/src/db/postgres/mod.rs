@@ -97,7 +97,8 @@ impl Storage for Postgres {
         ))
     }
 
+    /// Citus can raise an internal error after it has committed, while it waits for the worker nodes.
     fn is_known_rollback(error: &sqlx::Error) -> bool {
-        errors::is_known_rollback(error)
+        errors::is_known_rollback(error) && errors::sqlstate(error) != Some("XX000")
     }
 }

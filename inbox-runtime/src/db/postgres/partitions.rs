@@ -128,6 +128,9 @@ impl Partitioning for Postgres {
         // The local clock is the one that rejects messages from the future.
         let mut periods = missing(&record, &existing, SystemTime::now(), ahead);
         periods.truncate(BATCH_SIZE);
+        if let Some(citus) = statements.distributed() {
+            run::<Self>(&mut tx, citus.sql.sequential_ddl.text()).await?;
+        }
         for period in &periods {
             create(&mut tx, names, consumer, period).await?;
         }

@@ -4,13 +4,15 @@ use inbox_core::{TableKind, Tables};
 use sqlx::{PgConnection, Postgres};
 
 use super::objects::{name, written_tables};
-use crate::db::driver::{all_rows, one_row};
+use crate::db::driver::{all_rows, one_row, run};
 use crate::db::inspect::Finding;
 use crate::db::postgres::literals::text;
 
 /// The state of an inbox's tables, and of the session, in a database with Citus.
 pub(in crate::db) struct Layout {
     pub(in crate::db) is_coordinator: bool,
+    /// Whether Citus moves every table in the schema to a worker node.
+    pub(in crate::db) has_distributed_schema: bool,
     /// Whether the migration has distributed both tables of claims.
     pub(in crate::db) is_distributed: bool,
     /// Whether a write to any of the plain tables forces two-phase commit.
@@ -36,8 +38,10 @@ impl Layout {
                  EXISTS (SELECT FROM pg_dist_partition WHERE logicalrelid = to_regclass({two_phase}))::int, \
                  (to_regproc({tenant}) IS NOT NULL)::int, \
                  (current_setting('citus.propagate_set_commands', true) = 'local')::int, \
-                 (current_setting('synchronous_commit') = 'off')::int \
+                 (current_setting('synchronous_commit') = 'off')::int, \
+                 EXISTS (SELECT FROM pg_dist_schema WHERE schemaid = to_regnamespace(quote_ident({schema})))::int \
              FROM pg_dist_local_group",
+            schema = text(tables.schema_name()),
             two_phase = text(&*name(tables, "two_phase")),
             tenant = text(&*name(tables, "tenant")),
         );
@@ -70,6 +74,7 @@ impl Layout {
         }
         Ok(Some(Self {
             is_coordinator: node.flag(0)?,
+            has_distributed_schema: node.flag(5)?,
             is_distributed,
             forces_two_phase,
             misplaced,
@@ -89,8 +94,9 @@ impl Layout {
         if !self.misplaced.is_empty() {
             problems.push(Finding::problem(format!(
                 "Citus manages the tables {:?} in a way that the inbox cannot use; run `SELECT \
-                 undistribute_table('NAME')` for each, or `citus_schema_undistribute` for a distributed schema. To \
-                 distribute the claims, then run `inbox migrate --colocate-with TABLE`",
+                 undistribute_table('NAME')` for each. If Citus refuses that, migrate into a new schema with `inbox \
+                 migrate --schema NAME`, and copy the rows. Only `inbox migrate --colocate-with TABLE` can distribute \
+                 the claims",
                 self.misplaced
             )));
         }
@@ -115,4 +121,20 @@ impl Layout {
         }
         problems
     }
+}
+
+/// Reports the worker nodes that can lose a commit. A node that does not respond must not prevent startup.
+pub(in crate::db) async fn check_workers(conn: &mut PgConnection) -> sqlx::Result<Vec<Finding>> {
+    run::<Postgres>(conn, "SET LOCAL citus.node_connection_timeout = '2s'").await?;
+    let select = "SELECT concat(nodename, ':', nodeport) FROM run_command_on_workers('SHOW synchronous_commit') \
+        WHERE result = 'off'";
+    let mut findings = Vec::new();
+    for row in all_rows::<Postgres>(conn, select).await? {
+        findings.push(Finding::problem(format!(
+            "synchronous_commit = off on the worker node {}: its crash can lose a commit after the message was acked; \
+             set it to on",
+            row.text(0)?
+        )));
+    }
+    Ok(findings)
 }

@@ -13,13 +13,14 @@ pub(in crate::db) const TWO_PHASE: &str =
 pub(in crate::db) const COLOCATE: &str = include_str!("../../../../migrations/citus/colocate.sql");
 
 /// The suffix of each function, which is also its placeholder. The table has the same name as the first.
-const FUNCTIONS: [&str; 6] = [
+const FUNCTIONS: [&str; 7] = [
     "two_phase",
     "on_write",
     "set_timeout",
     "tenant",
     "claim",
     "barrier",
+    "lock_keys",
 ];
 
 /// Returns the quoted name of the object with this suffix.
@@ -60,7 +61,6 @@ pub(in crate::db) fn script(file: &str, tables: &Tables) -> String {
 }
 
 /// Returns the statements that drop these objects, if they exist. The inbox's tables must be gone.
-#[cfg(feature = "testing")]
 pub(in crate::db) fn drop_all(tables: &Tables) -> Vec<String> {
     vec![
         format!(

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use sqlx::Postgres;
 
-use crate::db::claim::ClaimKey;
+use crate::db::claim::{Claim, ClaimKey};
 use crate::db::dialect::{list, time_literal};
 use crate::db::postgres::errors::sqlstate;
 use crate::db::postgres::literals::{text, texts};
@@ -23,7 +23,9 @@ const MAX_UNEXPLAINED: usize = 256;
 
 templates! {
     /// The statements that are specific to Citus.
-    CitusSql { spread_lock_timeout, force_two_phase, find_claims, barrier, lock_watermark, size }
+    CitusSql {
+        spread_lock_timeout, force_two_phase, sequential_ddl, find_claims, barrier, lock_watermark, lock_keys, size,
+    }
 }
 
 #[derive(Debug)]
@@ -42,7 +44,7 @@ impl Citus {
         })
     }
 
-    /// Returns `true` if a worker node may have committed these claims although COMMIT returned `error`.
+    /// Returns `true` if the cluster may have committed these claims although COMMIT returned `error`.
     pub(in crate::db) fn note_failed_commit(
         &self,
         keys: &[ClaimKey<'_>],
@@ -118,6 +120,20 @@ impl Citus {
             ("consumer", &text(oldest.consumer).to_string()),
             ("first", &time_literal::<Postgres>(oldest.created_at)),
         ])
+    }
+
+    /// Returns the `lock_keys` statement, if any of these claims of one tenant has an ordering key.
+    pub(in crate::db) fn lock_keys(&self, claims: &[Claim<'_>]) -> Option<String> {
+        let ordered = claims.iter().filter(|claim| claim.ordering_key.is_some());
+        let first = ordered.clone().next()?.key;
+        Some(self.sql.lock_keys.fill(&[
+            ("consumer", &text(first.consumer).to_string()),
+            ("id", &text(first.message_id).to_string()),
+            (
+                "keys",
+                &texts(ordered.map(|claim| claim.ordering_key)).to_string(),
+            ),
+        ]))
     }
 
     /// Returns a SELECT of the estimated rows and the bytes of a distributed table, given its quoted name.
