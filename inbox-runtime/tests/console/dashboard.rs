@@ -127,13 +127,13 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     scene.until(4, "inbox_dead_letters").await;
     let done = client.post(&url, &[cookie], form(token)).await;
     assert_eq!(done.status, 303);
-    let page = client
-        .get(&format!("{url}{}", done.header("location").unwrap()))
-        .await;
-    assert!(
+    let result = format!("{url}{}", done.header("location").unwrap());
+    inbox_guarantees::eventually("the page shows the result", || async {
+        let page = client.get(&result).await;
         page.text()
             .contains("Asked to discard dead letters (no filter): 4 changed")
-    );
+    })
+    .await;
     scene.until(0, "inbox_dead_letters").await;
     scene.running.stop().await;
 }

@@ -6,6 +6,8 @@
 #[cfg(feature = "servers")]
 mod asynchronous_commit;
 #[cfg(feature = "servers")]
+mod citus;
+#[cfg(feature = "servers")]
 mod clocks;
 #[cfg(feature = "servers")]
 mod created_at;
