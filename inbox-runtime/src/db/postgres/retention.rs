@@ -83,7 +83,7 @@ fn begin(statements: &Statements) -> String {
          SET LOCAL lock_timeout = {wait}; SET LOCAL statement_timeout = {limit}; \
          SET LOCAL idle_in_transaction_session_timeout = {limit}; \
          SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; \
-         {asynchronous} SET LOCAL datestyle = 'ISO'",
+         {asynchronous} SET LOCAL jit = off; SET LOCAL datestyle = 'ISO'",
         wait = milliseconds(LOCK_TIMEOUT),
         limit = milliseconds(STATEMENT_TIMEOUT),
     )

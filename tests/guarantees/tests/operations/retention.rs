@@ -890,14 +890,14 @@ mod slow {
                 assert!(!plans.is_empty(), "{mode}: no plan for {table}");
                 for plan in plans {
                     for step in [
-                        format!("Index Scan using {table}_{index} on {table} old"),
+                        format!("Index Scan using {table}_{index} on {table}"),
                         format!("Index Scan using {table}_pkey on {table}"),
                         "Index Cond: ((consumer_name = ".to_owned(),
                         format!(" AND ({index} >= "),
                     ] {
                         assert!(plan.contains(&step), "{mode}: no {step:?} in {plan}");
                     }
-                    for step in ["Seq Scan", "Sort", "Bitmap"] {
+                    for step in ["Seq Scan", "Sort", "Bitmap", "JIT"] {
                         assert!(!plan.contains(step), "{mode}: {step} in {plan}");
                     }
                     let is_generic =
