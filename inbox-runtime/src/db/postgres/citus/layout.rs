@@ -29,9 +29,16 @@ impl Layout {
         conn: &mut PgConnection,
         tables: &Tables,
     ) -> sqlx::Result<Option<Self>> {
-        let has_citus = "SELECT (to_regclass('pg_dist_partition') IS NOT NULL)::int";
-        if !one_row::<Postgres>(conn, has_citus).await?.flag(0)? {
+        let select = "SELECT (to_regclass('pg_dist_partition') IS NOT NULL)::int, \
+            (to_regclass('pg_dist_schema') IS NOT NULL)::int";
+        let catalog = one_row::<Postgres>(conn, select).await?;
+        if !catalog.flag(0)? {
             return Ok(None);
+        }
+        if !catalog.flag(1)? {
+            return Err(sqlx::Error::Configuration(
+                "Citus is older than version 12; upgrade it, and run `ALTER EXTENSION citus UPDATE`".into(),
+            ));
         }
         let select = format!(
             "SELECT (groupid = 0)::int, \
