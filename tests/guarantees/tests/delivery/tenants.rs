@@ -112,9 +112,9 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
             broker.publish("orders", of("b", id));
         }
         let inbox = builder(&sandbox)
+            .source("orders", broker.queue("orders"))
             .source("global", broker.queue("global"))
             .format("global", Format::new().tenant(None))
-            .source("orders", broker.queue("orders"))
             .id_scope("global", "g")
             .register(handler)
             .concurrency(1)
@@ -124,7 +124,9 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
         let transactions = "SELECT string_agg(msg_id, ' ' ORDER BY id) FROM ledger GROUP BY amount";
         let mut transactions = Postgres::texts(&sandbox.pool, transactions).await;
         transactions.sort();
-        assert_eq!(transactions, [":g/1", "a:1 a:2 a:3", "b:1 b:2 b:3"]);
+        assert_eq!(transactions[..2], [":g/1", "a:1 a:2 a:3"]);
+        // If the first transaction was slow, the later groups are smaller.
+        assert_eq!(transactions[2..].join(" "), "b:1 b:2 b:3");
     }
 }
 
