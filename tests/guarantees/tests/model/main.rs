@@ -1,0 +1,182 @@
+//! Runs random sequences of operations against a model and against each database, and compares them after every step.
+//!
+//! `INBOX_MODEL_STEPS` sets the minimum number of steps for each database, and `INBOX_MODEL_SEED` the seed of the first
+//! sequence. A sequence that fails is shrunk, and printed with its seed.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
+
+mod model;
+mod operation;
+mod process;
+mod system;
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use inbox_guarantees::{TestDatabase, on_each_database};
+use sqlx::Pool;
+
+use crate::model::{Model, SERVICES};
+use crate::operation::{Operation, Setup, Step, sequence};
+use crate::system::System;
+
+/// How long a step may take. Most differences only show when this limit expires, so shrinking uses a shorter one.
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+const SHRINKING_STEP_LIMIT: Duration = Duration::from_secs(2);
+const SHRINKING_LIMIT: Duration = Duration::from_mins(3);
+
+mod slow {
+    use super::*;
+
+    on_each_database! {
+        #[tokio::test]
+        async fn the_inbox_agrees_with_the_model_after_every_step() {
+            explore::<Db>().await;
+        }
+    }
+}
+
+async fn explore<Db: TestDatabase>() {
+    let (wanted, mut seed) = (
+        setting("INBOX_MODEL_STEPS", 1000),
+        setting("INBOX_MODEL_SEED", 0),
+    );
+    let (sandbox, mut done, mut counts) = (Db::fresh(5).await, 0, BTreeMap::<_, usize>::new());
+    while done < wanted {
+        let (setup, steps) = sequence(seed as u64);
+        let run = match Run::of(&sandbox.pool, setup, &steps, STEP_LIMIT).await {
+            Ok(run) => run,
+            Err(failed) => {
+                eprintln!("shrinking the {} steps of seed {seed}", failed.steps.len());
+                let trace = shrink(&sandbox.pool, setup, failed).await.trace.join("\n");
+                panic!(
+                    "these steps fail with {setup:?}:\n{trace}\nTo repeat this, set INBOX_MODEL_SEED={seed}"
+                );
+            }
+        };
+        for (name, count) in run.counts {
+            *counts.entry(name).or_default() += count;
+        }
+        done += run.steps.len();
+        eprintln!("{}: {done} of {wanted} steps, seed {seed}", Db::NAME);
+        seed += 1;
+    }
+    for (name, count) in &counts {
+        eprintln!("{:<12}{name:<20}{count:>8}", Db::NAME);
+    }
+    for event in ["crashes", "purged claims"] {
+        assert!(counts[event] > 0, "no {event}; raise INBOX_MODEL_STEPS");
+    }
+}
+
+/// Removes ever smaller parts of a failed sequence. A try takes seconds, so removing one step at a time is too slow.
+async fn shrink<Db: TestDatabase>(pool: &Pool<Db>, setup: Setup, mut failed: Run) -> Run {
+    let (started, mut size) = (Instant::now(), failed.steps.len() / 2);
+    while size > 0 {
+        let mut start = 0;
+        while start + size < failed.steps.len() && started.elapsed() < SHRINKING_LIMIT {
+            let fewer = [&failed.steps[..start], &failed.steps[start + size..]].concat();
+            match Run::of(pool, setup, &fewer, SHRINKING_STEP_LIMIT).await {
+                Ok(_) => start += size,
+                Err(shorter) => failed = shorter,
+            }
+        }
+        size /= 2;
+    }
+    failed
+}
+
+/// The record of one sequence.
+#[derive(Default)]
+struct Run {
+    /// The steps that applied, up to the first difference.
+    steps: Vec<Step>,
+    /// A description of each of those steps.
+    trace: Vec<String>,
+    /// The operations and events that occurred.
+    counts: Vec<(String, usize)>,
+}
+
+impl Run {
+    async fn of<Db: TestDatabase>(
+        pool: &Pool<Db>,
+        setup: Setup,
+        steps: &[Step],
+        step_limit: Duration,
+    ) -> Result<Self, Self> {
+        let (mut run, model) = (Self::default(), Model::new());
+        let system = System::start(pool, setup, &model, step_limit).await;
+        match AssertUnwindSafe(run.perform(system, model, steps))
+            .catch_unwind()
+            .await
+        {
+            Ok(()) => Ok(run),
+            Err(_) => Err(run),
+        }
+    }
+
+    /// Panics at the first difference.
+    async fn perform<Db: TestDatabase>(
+        &mut self,
+        mut system: System<Db>,
+        mut model: Model,
+        steps: &[Step],
+    ) {
+        let partitions = system.admin.partitions().await.unwrap().len();
+        for &step in steps {
+            let Some(message) = model.choose(step) else {
+                continue;
+            };
+            let (consumer, operation) = (
+                SERVICES[step.service].consumer,
+                format!("{:?}", step.operation),
+            );
+            self.steps.push(step);
+            self.trace
+                .push(format!("{consumer:<8}{message:>3} {operation}"));
+            model.apply(step, message);
+            system.apply(step, message, &model).await;
+            if step.operation == Operation::Purge {
+                self.count(
+                    "purged claims",
+                    forget_purged_claims(&system, &mut model).await,
+                );
+            }
+            system.compare(&model).await;
+            self.count(operation.split('(').next().unwrap(), 1);
+            self.count(
+                "crashes",
+                model.services[step.service].events.crashes.into(),
+            );
+        }
+        let left = system.admin.partitions().await.unwrap().len();
+        self.count("dropped partitions", partitions.saturating_sub(left));
+    }
+
+    fn count(&mut self, name: &str, count: usize) {
+        self.counts.push((name.to_owned(), count));
+    }
+}
+
+async fn forget_purged_claims<Db: TestDatabase>(system: &System<Db>, model: &mut Model) -> usize {
+    let (snapshots, mut count) = (system.snapshots(model).await, 0);
+    for (service, snapshot) in model.services.iter_mut().zip(snapshots) {
+        for (number, actual) in snapshot.states.iter().enumerate() {
+            if service.messages[number].state.is_claimed && !actual.is_claimed {
+                service.forget_claim(number);
+                count += 1;
+            }
+        }
+    }
+    count
+}
+
+fn setting(name: &str, default: usize) -> usize {
+    std::env::var(name).map_or(default, |value| {
+        value
+            .parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number, but is {value:?}"))
+    })
+}

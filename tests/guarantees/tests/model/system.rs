@@ -1,0 +1,435 @@
+//! The system under test: two inboxes on one database, a broker and an operator.
+//!
+//! A test cannot move every clock, so the model's days lie in the past. New rows are backdated to the model's day, and
+//! the recorded retention is longer by the distance from that day to the real time.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use inbox_core::__private::stored_id;
+use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, workers};
+use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::admin::{Filter, ReplayOutcome};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::handler::{CreatedAt, HandlerSpec, Isolation, Mode, OrderBy};
+use inbox_runtime::testing::TimeLimit;
+use inbox_runtime::{
+    Admin, AdminError, Envelope, Inbox, InboxBuilder, Partitions, Place, Retention, Tables,
+};
+use sqlx::{Database as _, Pool, Postgres, Sqlite};
+
+use crate::model::{LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
+use crate::operation::{Behavior, Operation, Setup, Step};
+use crate::process::{Process, Script, Scripted};
+
+const HOUR: u64 = 60 * 60;
+const DAY: u64 = 24 * HOUR;
+const TICK: Duration = Duration::from_millis(2);
+
+pub(crate) struct System<Db: TestDatabase> {
+    pub(crate) admin: Admin<Db>,
+    pool: Pool<Db>,
+    setup: Setup,
+    /// How long the system gets to reach the model's state.
+    time_limit: Duration,
+    /// The Unix time of noon on the model's first day.
+    first_day: u64,
+    broker: MemoryBroker,
+    scripts: [Arc<Mutex<Script>>; 2],
+    processes: [Option<Process>; 2],
+}
+
+/// One service's rows in the database.
+#[derive(Default)]
+pub(crate) struct Snapshot {
+    pub(crate) states: Vec<State>,
+    /// The messages in the ledger, oldest first.
+    effects: Vec<usize>,
+}
+
+impl<Db: TestDatabase> System<Db> {
+    pub(crate) async fn start(
+        pool: &Pool<Db>,
+        setup: Setup,
+        model: &Model,
+        time_limit: Duration,
+    ) -> Self {
+        Db::run(pool, &format!("{DROP_INBOX_TABLES} DELETE FROM ledger")).await;
+        inbox_runtime::migrate(pool).await.unwrap();
+        let mut system = Self {
+            admin: Admin::open(pool.clone(), &Tables::default()).await.unwrap(),
+            pool: pool.clone(),
+            setup,
+            time_limit,
+            first_day: (now() / DAY - u64::from(LAST_DAY) - 1) * DAY + 12 * HOUR,
+            broker: MemoryBroker::new(),
+            scripts: Default::default(),
+            processes: Default::default(),
+        };
+        for (number, service) in model.services.iter().enumerate() {
+            // Later processes have the shorter, real retention, which must not replace the recorded one.
+            let distance = now() - system.first_day - HOUR;
+            system
+                .builder(pool.clone(), number, service, distance)
+                .build()
+                .await
+                .unwrap();
+            system.restart(number, service).await;
+        }
+        system
+    }
+
+    /// Performs a step that the model has already applied.
+    pub(crate) async fn apply(&mut self, step: Step, message: usize, model: &Model) {
+        let service = &model.services[step.service];
+        *self.scripts[step.service].lock().unwrap() = Script {
+            behaviors: service.messages.iter().map(|it| it.behavior).collect(),
+            crash: match step.operation.behavior() {
+                Some(Behavior::Crash(point)) if service.events.crashes => {
+                    Some((point, self.identity(message).0))
+                }
+                _ => None,
+            },
+        };
+        let is_refused = match self.operate(step, message, service).await {
+            Ok(is_accepted) => !is_accepted,
+            Err(
+                AdminError::NeedsForce { .. }
+                | AdminError::Erased { .. }
+                | AdminError::NotWaiting { .. }
+                | AdminError::Unfinished { .. },
+            ) => true,
+            Err(error) => panic!("{error:?}"),
+        };
+        assert_eq!(
+            is_refused, service.events.is_refused,
+            "is the operation refused?"
+        );
+        let mut time_limit = TimeLimit::new(self.time_limit);
+        while self.scripts[step.service].lock().unwrap().crash.is_some() {
+            assert!(
+                time_limit.has_time_left(),
+                "the message did not reach its fail point"
+            );
+            tokio::time::sleep(TICK).await;
+        }
+        if service.events.crashes || step.operation == Operation::SwitchMode {
+            self.restart(step.service, service).await;
+        }
+    }
+
+    /// Waits until the system is idle and agrees with the model.
+    pub(crate) async fn compare(&self, model: &Model) {
+        let (mut time_limit, mut pause) = (TimeLimit::new(self.time_limit), TICK);
+        while let Err(difference) = self.difference(model).await {
+            assert!(time_limit.has_time_left(), "{difference}");
+            tokio::time::sleep(pause).await;
+            pause += TICK;
+        }
+    }
+
+    /// Reads all tables in one statement.
+    pub(crate) async fn snapshots(&self, model: &Model) -> [Snapshot; 2] {
+        let due = format!(
+            "CASE WHEN next_attempt_at < {} THEN 'due' ELSE 'delayed' END",
+            Db::in_seconds(60)
+        );
+        let mut select = format!(
+            "SELECT concat_ws(' ', account, msg_id, 'effect'), id FROM ledger
+             UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_processed_messages
+             UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'letter',
+                 CASE WHEN replayed_at IS NULL THEN reason END), 0 FROM inbox_dead_letters
+             UNION ALL SELECT concat_ws(' ', consumer_name, message_id, status, {due}), 0 FROM inbox_messages
+                 WHERE status NOT IN ('done', 'dead') OR claimed_at IS NOT NULL"
+        );
+        if self.is_partitioned() {
+            select += " UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_partitioned_claims";
+        }
+        let mut snapshots = model.services.each_ref().map(|service| Snapshot {
+            states: vec![State::default(); service.messages.len()],
+            ..Snapshot::default()
+        });
+        for line in Db::texts(&self.pool, &format!("{select} ORDER BY 2")).await {
+            let words = Vec::from_iter(line.split(' '));
+            let snapshot = &mut snapshots[SERVICES
+                .iter()
+                .position(|it| it.consumer == words[0])
+                .unwrap()];
+            let number = number_of(words[1]);
+            let state = &mut snapshot.states[number];
+            match words[2..] {
+                ["effect"] => {
+                    state.effects += 1;
+                    snapshot.effects.push(number);
+                }
+                ["claim"] if !state.is_claimed => state.is_claimed = true,
+                ["letter", ..] if state.letter.is_some() => {
+                    panic!("a second dead letter: {line:?}")
+                }
+                ["letter"] => state.letter = Some(Letter::Replayed),
+                ["letter", "late"] => state.letter = Some(Letter::Late),
+                ["letter", "rejected" | "canceled"] => state.letter = Some(Letter::Open),
+                ["pending", time] => {
+                    state.row = Some(Row::Pending {
+                        is_due: time == "due",
+                    })
+                }
+                ["waiting", time] => {
+                    state.row = Some(Row::Behind {
+                        is_due: time == "due",
+                    })
+                }
+                ["stopped", _] => state.row = Some(Row::Blocking),
+                // A head that has ended counts as leased until its key has advanced.
+                ["processing" | "done" | "dead", _] => state.row = Some(Row::Leased),
+                _ => panic!("an unexpected row: {line:?}"),
+            }
+        }
+        snapshots
+    }
+
+    async fn difference(&self, model: &Model) -> Result<(), String> {
+        // The broker comes first, because a message leaves it only after the database has it.
+        for (service, process) in model.services.iter().zip(self.processes.iter().flatten()) {
+            let (queue, health) = (
+                self.broker.queue_state(service.settings.consumer),
+                process.monitor.health(),
+            );
+            if (queue.ready, queue.outstanding) != (service.broker.len(), 0)
+                || health.paused_consumers.is_empty() == service.is_paused
+            {
+                return Err(format!(
+                    "{} is not idle: {queue:?}, {health:?}",
+                    service.settings.consumer
+                ));
+            }
+        }
+        for (service, snapshot) in model.services.iter().zip(self.snapshots(model).await) {
+            let consumer = service.settings.consumer;
+            for (number, actual) in snapshot.states.into_iter().enumerate() {
+                let expected = service.messages[number].state;
+                if actual != expected {
+                    return Err(format!(
+                        "message {number} of {consumer} is {actual:?}, but must be {expected:?}"
+                    ));
+                }
+            }
+            let (mut actual, mut expected) =
+                (snapshot.effects, service.events.ordered_effects.clone());
+            actual.retain(|it| expected.contains(it));
+            actual.sort_by_key(|&it| key_of(it));
+            expected.sort_by_key(|&it| key_of(it));
+            assert_eq!(actual, expected, "the order of {consumer}");
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if a replay queued nothing.
+    async fn operate(
+        &self,
+        step: Step,
+        message: usize,
+        service: &Service,
+    ) -> Result<bool, AdminError> {
+        use Operation::*;
+        let (admin, consumer) = (&self.admin, service.settings.consumer);
+        let (letters, messages) = (admin.dead_letters(), admin.messages());
+        let (id, tenant) = self.identity(message);
+        let mut filter = Filter::new().message_ids([id.as_str()]);
+        if let Some(tenant) = &tenant {
+            filter = filter.tenant(tenant);
+        }
+        let id_in = async |table| {
+            let id = stored_id(&id, tenant.as_deref());
+            let select = format!(
+                "SELECT id FROM inbox_{table} WHERE consumer_name = '{consumer}' AND message_id = '{id}'"
+            );
+            Db::number(&self.pool, &select).await
+        };
+        match step.operation {
+            Deliver(_) | Duplicate(_) => self
+                .broker
+                .publish(consumer, self.envelope(service, message)),
+            Redeliver(_) => self
+                .broker
+                .publish_redelivered(consumer, self.envelope(service, message)),
+            Replay(_) => {
+                return Ok(letters.replay(id_in("dead_letters").await, "ada").await?
+                    == ReplayOutcome::Queued);
+            }
+            ForceReplay(_) => {
+                return Ok(letters
+                    .force_replay(id_in("dead_letters").await, "ada")
+                    .await?
+                    == ReplayOutcome::Queued);
+            }
+            RetryNow(_) => {
+                _ = messages
+                    .retry_now(&Filter::new().id(id_in("messages").await), "ada", drop)
+                    .await?
+            }
+            Discard => letters.discard(id_in("dead_letters").await, "ada").await?,
+            Cancel => messages.dead_letter(id_in("messages").await, "ada").await?,
+            Skip => messages.skip(id_in("messages").await, "ada").await?,
+            Erase => _ = admin.erase(&filter, "ada").await?,
+            Pause => _ = admin.pause(consumer, "ada").await?,
+            Resume => _ = admin.resume(consumer, "ada").await?,
+            Fix | SwitchMode => {}
+            ExpireLeases => {
+                self.end_waits(&format!(
+                    "status = 'processing' AND consumer_name = '{consumer}'"
+                ))
+                .await
+            }
+            AdvanceTime => {
+                self.backdate(service.today - 1).await;
+                let update = format!(
+                    "UPDATE inbox_consumers SET processed_retention_secs = processed_retention_secs - {DAY}"
+                );
+                Db::run(&self.pool, &update).await;
+                self.end_waits("status IN ('pending', 'waiting')").await;
+            }
+            Purge => {
+                self.backdate(service.today).await;
+                admin.purge("ada", drop).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn end_waits(&self, condition: &str) {
+        let update = format!(
+            "UPDATE inbox_messages SET next_attempt_at = {} WHERE {condition}",
+            Db::in_seconds(0)
+        );
+        Db::run(&self.pool, &update).await;
+    }
+
+    /// Moves the times that were written since the last call to the model's `day`.
+    async fn backdate(&self, day: u32) {
+        let (then, recent) = (
+            Db::in_seconds(-(now() - self.noon(day)).cast_signed()),
+            Db::in_seconds(-3600),
+        );
+        let mut columns = vec![
+            ("processed_messages", "received_at"),
+            ("attempts", "last_failed_at"),
+            ("messages", "done_at"),
+            ("dead_letters", "replayed_at"),
+        ];
+        columns.extend(
+            self.is_partitioned()
+                .then_some(("partitioned_claims", "received_at")),
+        );
+        let update = |(table, column)| {
+            format!("UPDATE inbox_{table} SET {column} = {then} WHERE {column} > {recent};")
+        };
+        Db::run(
+            &self.pool,
+            &String::from_iter(columns.into_iter().map(update)),
+        )
+        .await;
+    }
+
+    async fn restart(&mut self, number: usize, service: &Service) {
+        self.processes[number] = None;
+        self.broker.disconnect(service.settings.consumer);
+        // Connections belong to the runtime that opened them, so each process needs its own pool.
+        let pool = self
+            .pool
+            .options()
+            .clone()
+            .connect_lazy_with(Clone::clone(&*self.pool.connect_options()));
+        let builder = self.builder(pool, number, service, 0);
+        self.processes[number] =
+            Some(Process::start(builder, Arc::clone(&self.scripts[number])).await);
+    }
+
+    fn builder(
+        &self,
+        pool: Pool<Db>,
+        number: usize,
+        service: &Service,
+        extra_seconds: u64,
+    ) -> InboxBuilder<Db> {
+        let settings = service.settings;
+        let mut spec = HandlerSpec::new(settings.consumer, "handle")
+            .mode(if service.is_stored {
+                Mode::Stored
+            } else {
+                Mode::Inline
+            })
+            .order_by(OrderBy::Header("key"))
+            .max_attempts(1000);
+        let processed =
+            Duration::from_secs(u64::from(settings.retention_days) * DAY + extra_seconds);
+        let mut retention = Retention::from(processed)
+            .stored(Duration::from_hours(1))
+            .purge(None);
+        if settings.has_created_at {
+            spec = spec.created_at(CreatedAt::Header("created-at"));
+            if self.is_partitioned() {
+                retention = retention.partitioned(Partitions::Daily);
+            }
+        } else if Db::NAME != Sqlite::NAME {
+            spec = spec.isolation(Isolation::RepeatableRead);
+        }
+        // The source cannot delay messages, so they are parked.
+        let source = self
+            .broker
+            .queue(settings.consumer)
+            .with_capabilities(Capabilities::new());
+        let builder = Inbox::builder(pool)
+            .source("orders", source)
+            .register(Scripted::<Db>::new(spec, &self.scripts[number]))
+            .concurrency(workers::<Db>(2))
+            .retention(retention)
+            .lease(Duration::from_hours(1))
+            .poll_interval(Duration::from_millis(30))
+            .report_interval(None);
+        match self.setup.has_tenants {
+            true => builder.tenant(Place::header("tenant")),
+            false => builder,
+        }
+    }
+
+    fn envelope(&self, service: &Service, number: usize) -> Envelope {
+        let (id, tenant) = self.identity(number);
+        let created_at = self.noon(service.messages[number].created_on);
+        let envelope = Envelope::new(number.to_string())
+            .id(id)
+            .header("created-at", created_at.to_string());
+        match tenant {
+            Some(tenant) => envelope.header("tenant", tenant).header("key", "the same"),
+            None => envelope.header("key", key_of(number).to_string()),
+        }
+    }
+
+    /// Returns a message's id and tenant, which add up to its number.
+    fn identity(&self, number: usize) -> (String, Option<String>) {
+        let tenant = self.setup.has_tenants.then_some(key_of(number));
+        (
+            (number - tenant.unwrap_or(0)).to_string(),
+            tenant.map(|it| it.to_string()),
+        )
+    }
+
+    fn noon(&self, day: u32) -> u64 {
+        self.first_day + u64::from(day) * DAY
+    }
+
+    fn is_partitioned(&self) -> bool {
+        self.setup.prefers_partitions && Db::NAME == Postgres::NAME
+    }
+}
+
+fn number_of(stored_id: &str) -> usize {
+    stored_id
+        .split_terminator('\x1F')
+        .map(|part| part.parse::<usize>().unwrap())
+        .sum()
+}
+
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
