@@ -207,6 +207,15 @@ pub(crate) struct Causes {
 /// The index of a cause, and a destination. Each pair counts its positions separately.
 pub(crate) type Sequence = (usize, String);
 
+/// How a published message relates to the message that caused it.
+#[derive(Default)]
+pub(crate) struct Lineage {
+    /// The stored id by which an operator finds the message, unless that is its own id.
+    pub(crate) caused_by: Option<Arc<str>>,
+    /// If the id was derived, the sequence to [`advance`](Causes::advance) once the message is written.
+    pub(crate) sequence: Option<Sequence>,
+}
+
 impl Causes {
     /// Starts a handler call. Reuses the memory of the previous one.
     pub(crate) fn reset(
@@ -224,17 +233,15 @@ impl Causes {
     }
 
     /// Fills in the id and the metadata that the handler has not set. `named` is the cause that it chose.
-    ///
-    /// If the id was derived, returns the sequence to [`advance`](Self::advance) once the message is written.
     pub(crate) fn apply(
         &self,
         target: &Target,
         named: Option<&MessageId>,
         destination: &str,
         envelope: &mut Envelope,
-    ) -> Result<Option<Sequence>, String> {
+    ) -> Result<Lineage, String> {
         let Some(consumer) = &self.consumer else {
-            return Ok(None);
+            return Ok(Lineage::default());
         };
         // The messages of a call have the same tenant, so it is inherited even without a cause.
         let tenant = self.messages.first().and_then(|cause| cause.id.tenant());
@@ -258,13 +265,22 @@ impl Causes {
                 None if self.messages.iter().any(|cause| !cause.headers.is_empty()) => {
                     Err(NO_HEADERS.to_owned())
                 }
-                None if envelope.id.is_some() => Ok(None),
-                None => Err(NO_CAUSE.to_owned()),
+                None => {
+                    let own = envelope.id.as_deref().ok_or(NO_CAUSE)?;
+                    Ok(Lineage {
+                        caused_by: tenant.map(|_| stored_id(own, tenant).into()),
+                        sequence: None,
+                    })
+                }
             };
         };
         cause.propagate(envelope);
+        let mut lineage = Lineage {
+            caused_by: Some(cause.id.to_stored()),
+            sequence: None,
+        };
         if envelope.id.is_some() {
-            return Ok(None);
+            return Ok(lineage);
         }
         let sequence = (index, destination.to_owned());
         let position = self.next_positions.get(&sequence).copied().unwrap_or(0);
@@ -279,18 +295,8 @@ impl Causes {
                 .outgoing_id(&cause.rerun, destination, position)
                 .to_string(),
         );
-        Ok(Some(sequence))
-    }
-
-    /// Returns the stored id of a published message's cause. Without a cause, the message's own id takes the tenant.
-    pub(crate) fn stored_cause(
-        &self,
-        named: Option<&MessageId>,
-        own: &MessageId,
-    ) -> Option<String> {
-        let first = &self.messages.first()?.id;
-        let cause = named.unwrap_or(if self.is_batch { own } else { first });
-        Some(stored_id(cause.as_str(), first.tenant()).into_owned())
+        lineage.sequence = Some(sequence);
+        Ok(lineage)
     }
 
     pub(crate) fn advance(&mut self, sequence: Sequence) {

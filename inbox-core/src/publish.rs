@@ -17,7 +17,7 @@ use crate::broker::PublishError;
 use crate::database::Database;
 use crate::error::BoxError;
 use crate::message::{Envelope, MessageId};
-use crate::outgoing::{CREATED_AT, HandlerOutbox, Sequence, Target, default_created_at, rfc_3339};
+use crate::outgoing::{CREATED_AT, HandlerOutbox, Lineage, Target, default_created_at, rfc_3339};
 use crate::tables::{TableKind, Tables};
 use crate::tx::Tx;
 
@@ -444,8 +444,8 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         })
     }
 
-    /// Completes and validates the message. Returns its id, and the id's sequence if it was derived.
-    fn prepare(&mut self) -> Result<(MessageId, Option<Sequence>), BoxError> {
+    /// Completes and validates the message.
+    fn prepare(&mut self) -> Result<(MessageId, Lineage), BoxError> {
         if let Some(problem) = self.problem.take() {
             return Err(problem);
         }
@@ -454,12 +454,12 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             destination: destination.clone(),
             reason,
         };
-        let sequence = match &self.handler {
+        let lineage = match &self.handler {
             Some(handler) => handler
                 .causes()
                 .apply(&handler.target, self.cause.as_ref(), destination, envelope)
                 .map_err(invalid)?,
-            None => None,
+            None => Lineage::default(),
         };
         // `check` rejects a longer delay, which could overflow here.
         let due_at = SystemTime::now() + self.delay.min(MAX_DELAY);
@@ -469,20 +469,16 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             .get_or_insert_with(|| Uuid::now_v7().to_string());
         let id = MessageId::new(id).map_err(|error| invalid(error.to_string()))?;
         self.check()?;
-        Ok((id, sequence))
+        Ok((id, lineage))
     }
 
     async fn write(mut self) -> sqlx::Result<MessageId> {
-        let (message_id, sequence) = self.prepare().map_err(sqlx::Error::Encode)?;
+        let (message_id, lineage) = self.prepare().map_err(sqlx::Error::Encode)?;
         let (target, destination) = (&*self.target, &*self.destination);
-        let mut cause = None;
         if let Some(handler) = &self.handler {
             handler.has_published.store(true, Relaxed);
-            cause = handler
-                .causes()
-                .stored_cause(self.cause.as_ref(), &message_id);
         }
-        let cause = cause.as_deref();
+        let cause = lineage.caused_by.as_deref();
         match self.writer {
             Writer::Tx(tx) => {
                 if let Some(fault) = tx.due_fault() {
@@ -500,7 +496,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
                     .await?;
             }
         }
-        match (self.handler, sequence) {
+        match (self.handler, lineage.sequence) {
             (Some(handler), Some(sequence)) => handler.causes().advance(sequence),
             (Some(_), None) => {}
             (None, _) => with_signal(&target.name, |written| written.send_replace(())),

@@ -115,6 +115,10 @@ impl MessageId {
         &self.0
     }
 
+    pub(crate) fn to_stored(&self) -> Arc<str> {
+        Arc::clone(&self.0)
+    }
+
     /// Parses the stored form.
     #[doc(hidden)]
     pub fn from_stored(stored: &str) -> Result<Self, InvalidMessageId> {
