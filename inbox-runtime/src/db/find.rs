@@ -10,6 +10,7 @@ use super::stored::WaitingState;
 use super::tables::TableNames;
 use super::tenant::without_tenant;
 use super::time::moment;
+use super::unrouted_id::OF_LETTER;
 
 /// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
 ///
@@ -157,7 +158,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         self.messages("status <> 'dead'").await?;
         self.dead_letters("TRUE").await?;
         if Db::HAS_PARTITIONS {
-            // The primary key starts with the time. Reading all of it still takes half as long as reading the table.
+            // Until a partition is indexed by id, reading its primary key takes half as long as reading its rows.
             run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
             self.claims(&self.tables.partitioned).await?;
         }
@@ -204,15 +205,12 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         };
         self.add(stored).await?;
 
-        // A replayed dead letter without a claim key waits under the id that `queue_dead_letter` makes up.
-        let number = "CAST(letter.id AS CHAR(20))";
+        // A replayed dead letter without a claim key waits under a generated id.
         let from = &format!(
             "(SELECT letter.message_id, letter.tenant, letter.consumer_name, letter.message_type, queued.id, \
                  queued.headers, status, claimed_at, next_attempt_at, not_before \
              FROM {letters} AS letter JOIN {messages} AS queued ON queued.consumer_name = '' \
-             AND queued.message_id = COALESCE( \
-                 replace(replace('dead-letter:N:C', 'N', {number}), 'C', letter.consumer_name), \
-                 replace('dead-letter:N', 'N', {number}))) AS unrouted"
+             AND queued.message_id = {OF_LETTER}) AS unrouted"
         );
         self.add(Select {
             from,

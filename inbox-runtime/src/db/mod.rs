@@ -25,7 +25,7 @@
 //! | `find`, `erase` | finding a message in all tables, and erasing its content |
 //! | `reports`, `statistics` | monitoring reports and table statistics |
 //! | `testing` | the test kit's queries and simulated time |
-//! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time` | building, sending and reading shared SQL |
+//! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time`, `unrouted_id` | building, sending and reading shared SQL |
 
 // Some types are public only for `testing::storage`.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
@@ -78,6 +78,7 @@ mod tenant;
 mod testing;
 mod time;
 mod trial;
+mod unrouted_id;
 mod worker_session;
 
 pub use audit::AuditEntry;
@@ -123,6 +124,7 @@ pub(crate) use stored::{
     Owners, RowKey, Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, WaitingMessage,
 };
 pub use stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
+pub(crate) use tenant::UNKNOWN_TENANT;
 pub(crate) use tenant::id_and_tenant;
 pub(crate) use testing::TestRows;
 pub(crate) use trial::trial_claim;

@@ -7,6 +7,7 @@ use super::driver::{Query, one_row};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
 use super::tables::TableNames;
 use super::time::moment;
+use super::unrouted_id::OF_LETTER;
 
 /// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -168,18 +169,38 @@ pub(crate) enum Purged {
     },
 }
 
+/// Does the part of a batch that is the same on every database, in the batch's transaction.
+pub(super) async fn finish_batch<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    batch: &PurgeBatch<'_>,
+    mut examined: u64,
+    removed: u64,
+    next: Option<PurgePosition>,
+) -> sqlx::Result<Purged> {
+    match batch.expiry.rows {
+        PurgeTarget::Claims => raise_watermark::<Db>(conn, tables, batch, removed).await?,
+        PurgeTarget::Stored if examined < batch.limit.into() => {
+            examined += erase_replayed::<Db>(conn, tables, batch).await?
+        }
+        _ => {}
+    }
+    Ok(Purged::Rows {
+        examined,
+        removed,
+        next,
+    })
+}
+
 /// Raises the consumer's watermark for a batch of claims. It must commit together with the batch.
 ///
 /// Consumers without a creation time get one too, so that they can add `created_at` later.
-pub(super) async fn raise_watermark<Db: Dialect>(
+async fn raise_watermark<Db: Dialect>(
     conn: &mut Db::Connection,
     tables: &TableNames,
     batch: &PurgeBatch<'_>,
     removed: u64,
 ) -> sqlx::Result<()> {
-    if batch.expiry.rows != PurgeTarget::Claims {
-        return Ok(());
-    }
     // If the retention was raised in the meantime, only claims that are already gone justify the cutoff.
     let update = Query::<Db>::new(format!(
         "UPDATE {consumers} SET watermark = {cutoff} WHERE consumer_name = $1 \
@@ -193,24 +214,20 @@ pub(super) async fn raise_watermark<Db: Dialect>(
     update.uncached().execute(conn).await.map(drop)
 }
 
-/// Fills up a batch of stored messages with the owner's expired replayed dead letters, and returns how many it erased.
+/// Erases a batch of the owner's expired replayed dead letters, and returns their number.
 ///
 /// Dead letters without a consumer expire with the longest recorded retention.
-pub(super) async fn erase_replayed<Db: Dialect>(
+async fn erase_replayed<Db: Dialect>(
     conn: &mut Db::Connection,
     tables: &TableNames,
     batch: &PurgeBatch<'_>,
-    examined: u64,
 ) -> sqlx::Result<u64> {
-    let limit = u64::from(batch.limit).saturating_sub(examined);
-    if batch.expiry.rows != PurgeTarget::Stored || limit == 0 {
-        return Ok(0);
-    }
     let select = Query::<Db>::new(format!(
         "SELECT id, message_id FROM {letters} WHERE replayed_at < {cutoff} AND {HAS_PAYLOAD} AND ( \
              consumer_name = $1 AND (SELECT stored_retention_secs FROM {consumers} WHERE consumer_name = $1) <= $2 \
              OR consumer_name IS NULL AND (SELECT max(stored_retention_secs) FROM {consumers}) <= $2) \
          ORDER BY id LIMIT {limit}",
+        limit = batch.limit,
         letters = tables.dead_letters,
         consumers = tables.consumers,
         cutoff = time_literal::<Db>(batch.cutoff),
@@ -244,13 +261,12 @@ pub(super) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
 /// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
 /// a consumer counts for every consumer, and an unfinished stored message protects its own row.
 pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
-    // A dead letter without a consumer is closed while its replay waits under a made-up id. Unlike `||`, `replace`
-    // works on every database. With EXISTS, PostgreSQL could read the whole table to hash it.
+    // A dead letter without a consumer is closed while its replay waits under a made-up id.
+    // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
         "AND (letter.replayed_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
              SELECT count(*) FROM {messages} AS queued \
-             WHERE queued.message_id = replace('dead-letter:N', 'N', CAST(letter.id AS CHAR(20))) \
-             AND queued.consumer_name = '')))",
+             WHERE queued.message_id = {OF_LETTER} AND queued.consumer_name = '')))",
         messages = tables.messages,
     );
     let (is_open, is_unfinished) = match rows {

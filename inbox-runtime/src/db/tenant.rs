@@ -2,6 +2,10 @@
 
 use inbox_core::__private::split_stored_id;
 
+/// Takes the tenant's place in the id of an `invalid_tenant` dead letter. It is not a valid tenant, so the dead letter
+/// can be found by its id without blocking another message.
+pub(crate) const UNKNOWN_TENANT: &str = " ";
+
 /// Splits a valid stored id into the producer's id and the tenant.
 pub(crate) fn id_and_tenant(stored: &str) -> (String, Option<String>) {
     let (id, tenant) = split_stored_id(stored);
@@ -11,5 +15,6 @@ pub(crate) fn id_and_tenant(stored: &str) -> (String, Option<String>) {
 /// Removes `tenant` from an ordering key or an unvalidated id. Text that only resembles the stored form is unchanged.
 pub(super) fn without_tenant(stored: &str, tenant: Option<&str>) -> String {
     let (plain, found) = split_stored_id(stored);
-    if found == tenant { plain } else { stored }.to_owned()
+    let is_stored_form = found == tenant.or(Some(UNKNOWN_TENANT));
+    if is_stored_form { plain } else { stored }.to_owned()
 }

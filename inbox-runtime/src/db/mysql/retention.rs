@@ -7,8 +7,8 @@ use crate::db::dialect::list;
 use crate::db::driver::{Query, Row, changed, one_row, run};
 use crate::db::partitions::Partitioning;
 use crate::db::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, erase_replayed,
-    is_in_scope, is_needed, raise_watermark,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, finish_batch,
+    is_in_scope, is_needed,
 };
 use crate::db::tables::TableNames;
 use crate::db::time::microseconds;
@@ -111,14 +111,7 @@ async fn delete_expired(
         );
         removed += changed::<MySql>(conn, delete).await? as u64;
     }
-    let mut examined = rows.len() as u64;
-    examined += erase_replayed::<MySql>(conn, tables, batch, examined).await?;
-    raise_watermark::<MySql>(conn, tables, batch, removed).await?;
-    Ok(Purged::Rows {
-        examined,
-        removed,
-        next,
-    })
+    finish_batch::<MySql>(conn, tables, batch, rows.len() as u64, removed, next).await
 }
 
 /// Returns a SELECT of literals for the key in the last columns of `row`.

@@ -6,8 +6,8 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres};
 use super::dialect::{Statements, milliseconds};
 use crate::db::driver::{Query, one_row};
 use crate::db::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, erase_replayed,
-    is_in_scope, is_needed, raise_watermark,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, finish_batch,
+    is_in_scope, is_needed,
 };
 use crate::db::time::microseconds;
 
@@ -59,16 +59,13 @@ impl Purging for Postgres {
         .one(&mut tx)
         .await?;
         let removed = row.integer(1)?;
-        let mut examined = row.integer(0)?;
-        examined += erase_replayed::<Self>(&mut tx, &statements.tables, batch, examined).await?;
-        raise_watermark::<Self>(&mut tx, &statements.tables, batch, removed).await?;
+        let (examined, last, kept) = (row.integer(0)?, row.optional_text(2)?, row.integer(3)?);
+        let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
+        let purged =
+            finish_batch::<Self>(&mut tx, &statements.tables, batch, examined, removed, next)
+                .await?;
         tx.commit().await?;
-        let (last, kept) = (row.optional_text(2)?, row.integer(3)?);
-        Ok(Purged::Rows {
-            examined,
-            removed,
-            next: last.map(|at| PurgePosition::after(batch.from, at, kept)),
-        })
+        Ok(purged)
     }
 }
 

@@ -7,8 +7,8 @@ use super::session::replace_busy_timeout;
 use crate::db::driver::Query;
 use crate::db::partitions::Partitioning;
 use crate::db::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, Purging, erase_replayed,
-    is_in_scope, is_needed, raise_watermark,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, Purging, finish_batch,
+    is_in_scope, is_needed,
 };
 use crate::db::tables::TableNames;
 use crate::db::time::microseconds;
@@ -39,17 +39,14 @@ impl Purging for Sqlite {
             });
         let row = examine.one(&mut tx).await?;
         let removed = delete.execute(&mut tx).await?;
-        let mut examined = row.integer(0)?;
-        examined += erase_replayed::<Self>(&mut tx, &statements.tables, batch, examined).await?;
-        raise_watermark::<Self>(&mut tx, &statements.tables, batch, removed).await?;
+        let (examined, last, kept) = (row.integer(0)?, row.optional_text(1)?, row.integer(2)?);
+        let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
+        let purged =
+            finish_batch::<Self>(&mut tx, &statements.tables, batch, examined, removed, next)
+                .await?;
         tx.commit().await?;
         replace_busy_timeout(conn, busy_timeout).await?;
-        let (last, kept) = (row.optional_text(1)?, row.integer(2)?);
-        Ok(Purged::Rows {
-            examined,
-            removed,
-            next: last.map(|at| PurgePosition::after(batch.from, at, kept)),
-        })
+        Ok(purged)
     }
 }
 

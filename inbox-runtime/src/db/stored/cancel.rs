@@ -12,6 +12,7 @@ use crate::db::content::Received;
 use crate::db::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry, FailureText};
 use crate::db::dead_letters::DeadLetterRows;
 use crate::db::driver::{Query, run};
+use crate::db::unrouted_id;
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
@@ -66,15 +67,12 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             &text,
         );
         if entry.consumer.is_empty() {
-            // The row has a generated id: `parked:RANDOM` or `dead-letter:ID`, and possibly `:CONSUMER`.
-            let parts = Vec::from_iter(id.splitn(3, ':'));
-            if let ["dead-letter", replayed, ..] = parts[..]
-                && let Ok(replayed) = replayed.parse()
+            if let Some(replayed) = unrouted_id::letter(&id)
                 && self.letters().reopen(replayed).await?
             {
                 return Ok(());
             }
-            letter.consumer = parts.get(2).copied();
+            letter.consumer = unrouted_id::only_for(&id);
             letter.owners = message.owners.as_deref();
         } else {
             letter.consumer = Some(&entry.consumer);

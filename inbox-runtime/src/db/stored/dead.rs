@@ -13,6 +13,7 @@ use crate::db::dead_letters::DeadLetterRows;
 use crate::db::driver::Query;
 use crate::db::filter::Filter;
 use crate::db::tenant::{id_and_tenant, without_tenant};
+use crate::db::unrouted_id;
 
 /// An ordering key whose messages wait behind a dead letter.
 ///
@@ -108,9 +109,8 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         had_claim: bool,
     ) -> sqlx::Result<bool> {
         let mut was_processed = had_claim || !entry.is_open();
-        // Without a claim key, the message is routed and identified again. `LeasedMessage::only_for` parses this id.
-        let only_for = entry.consumer.as_ref().map(|name| format!(":{name}"));
-        let made_up = format!("dead-letter:{}{}", entry.id, only_for.unwrap_or_default());
+        // Without a claim key, the message is routed and identified again.
+        let made_up = unrouted_id::of_replay(entry.id, entry.consumer.as_deref());
         let key = key.unwrap_or(ClaimKey::new("", &made_up));
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
         let dequeued = match self.lock_row(key).await? {

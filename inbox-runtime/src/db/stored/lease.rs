@@ -17,6 +17,7 @@ use crate::db::position::Position;
 use crate::db::session::Sessions;
 use crate::db::sql::RowwiseSql;
 use crate::db::time::moment;
+use crate::db::unrouted_id;
 
 /// The assignments that clear a lease.
 const RELEASED: &str =
@@ -115,12 +116,12 @@ pub(crate) struct LeasedMessage {
 impl LeasedMessage {
     /// For a row without a consumer, returns the only consumer that may handle it, if its generated id names one.
     pub(crate) fn only_for(&self) -> Option<&str> {
-        self.message_id.splitn(3, ':').nth(2)
+        unrouted_id::only_for(&self.message_id)
     }
 
     /// For a row without a consumer, returns `true` if it was parked, and `false` if it is a replayed dead letter.
     pub(crate) fn is_unidentified(&self) -> bool {
-        self.message_id.starts_with("parked:")
+        unrouted_id::is_parked(&self.message_id)
     }
 
     /// Reads a row of the `lease` or `select_due` statement.

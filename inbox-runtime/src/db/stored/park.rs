@@ -7,6 +7,7 @@ use super::rows::StoredRows;
 use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN};
 use crate::db::content::Content;
 use crate::db::dialect::Dialect;
+use crate::db::unrouted_id;
 
 /// A message to store or park.
 #[derive(Debug, Clone, Copy)]
@@ -61,9 +62,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             Some(consumer) => Owners::of([consumer], source).column(),
             None => owners.column(),
         };
-        // `LeasedMessage::only_for` and `is_unidentified` parse this id.
-        let only_for = only_for.map(|name| format!(":{name}")).unwrap_or_default();
-        let id = format!("parked:{:032x}{only_for}", fastrand::u128(..));
+        let id = unrouted_id::of_parked(only_for);
         let key = ClaimKey::new("", &id);
         self.park_for(
             owners.as_deref(),
