@@ -12,7 +12,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// An empty result means that the message has not arrived, was dropped or discarded, or is older than the retention
     /// that [`consumers`](Self::consumers) returns.
     ///
-    /// Ids are looked up by index, except in the outbox and in partitioned claims. See
+    /// Ids are looked up by index, except in the outbox and in the current partition of claims. See
     /// [Finding and erasing messages](crate::guide::finding) for the cost.
     ///
     /// # Errors

@@ -119,8 +119,8 @@ impl<Db: InboxDatabase> Admin<Db> {
                 removed += sweep.removed;
             }
             for (expiry, _) in cutoffs.iter().filter(|(expiry, _)| expiry.has_partitions) {
-                removed +=
-                    partitions::drop_expired(&self.pool, self.statements(), &expiry.owner).await?;
+                removed += partitions::drop_and_index(&self.pool, self.statements(), &expiry.owner)
+                    .await?;
             }
             Ok(removed)
         };

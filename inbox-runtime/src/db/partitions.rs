@@ -74,6 +74,15 @@ pub(crate) trait Partitioning: Dialect {
         ready(Ok(0))
     }
 
+    /// Indexes the ids in the partitions that a consumer has moved past, so that new claims do not pay for searches.
+    fn index_partitions(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+        _consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        ready(Ok(()))
+    }
+
     /// Drops the oldest partition if it is below the watermark, and returns its estimated number of rows. Call it
     /// until it returns `None`.
     fn drop_partition(

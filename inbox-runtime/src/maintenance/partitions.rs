@@ -45,8 +45,8 @@ pub(crate) async fn create<Db: InboxDatabase>(
     Ok(total)
 }
 
-/// Drops a consumer's partitions below its watermark, and returns their estimated number of rows.
-pub(crate) async fn drop_expired<Db: InboxDatabase>(
+/// Drops a consumer's partitions below its watermark, and indexes finished ones. Returns the estimated rows dropped.
+pub(crate) async fn drop_and_index<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
     consumer: &str,
@@ -59,6 +59,13 @@ pub(crate) async fn drop_expired<Db: InboxDatabase>(
             Some(rows) => total += rows,
         }
     }
-    conn.done();
+    let indexing = Db::index_partitions(&mut conn.conn, statements, consumer);
+    match limited(CHANGE_LIMIT, "indexing partitions", indexing).await {
+        Ok(()) => conn.done(),
+        // After a timeout, the server finishes the build. Otherwise the next purge repeats it.
+        Err(error) => {
+            tracing::warn!(consumer, %error, "a partition is not indexed yet, which slows `inbox find`")
+        }
+    }
     Ok(total)
 }

@@ -171,7 +171,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         let (pool, statements) = (&self.cx.pool, self.cx.session_config.statements());
         for expiry in expiries.iter().filter(|expiry| expiry.has_partitions) {
             if partitions::may_change(pool, statements).await? {
-                partitions::drop_expired(pool, statements, &expiry.owner).await?;
+                partitions::drop_and_index(pool, statements, &expiry.owner).await?;
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Creates and drops partitions on PostgreSQL, without ever taking a lock that blocks the claims in other partitions.
 //!
 //! A partition's name holds its consumer and its period, so that it can still be found after it was detached. The lock
-//! on the consumer's record orders all changes except DETACH, which cannot run in a transaction.
+//! on the consumer's record orders all changes except DETACH and indexing, which cannot run in a transaction.
 //!
 //! Citus cannot detach a distributed partition concurrently, so there a drop does block claims for a moment.
 
@@ -35,6 +35,9 @@ const DETACHED_ELSEWHERE: [&str; 2] = ["42P01", "55000"];
 
 /// How long a drop waits for transactions that only read the partitioned table.
 const READER_WAIT: Duration = Duration::from_secs(2);
+
+/// A partition with fewer rows is searched quickly enough without an index.
+const MIN_INDEXED_ROWS: u64 = 1_000;
 
 /// A partition as the catalog shows it.
 struct Table {
@@ -136,6 +139,26 @@ impl Partitioning for Postgres {
         }
         tx.commit().await?;
         Ok(periods.len() as u64)
+    }
+
+    async fn index_partitions(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        consumer: &str,
+    ) -> sqlx::Result<()> {
+        let (names, mut tx) = (&statements.tables, conn.begin_with(BEGIN).await?);
+        let record = ConsumerRows::<Self>::new(&mut tx, statements)
+            .locked(consumer)
+            .await?;
+        let mut tables = list(&mut tx, names, &record).await?;
+        tx.commit().await?;
+        // The newest partition in use gets the new claims. A distributed one has no rows here, and is never indexed.
+        tables.retain(|it| it.rows > 0 && it.period.start <= SystemTime::now());
+        tables.pop();
+        for table in tables.iter().filter(|it| it.rows >= MIN_INDEXED_ROWS) {
+            index(conn, names, &table.name).await?;
+        }
+        Ok(())
     }
 
     async fn drop_partition(
@@ -330,6 +353,25 @@ async fn create(
         format!("ALTER TABLE {parent} ATTACH PARTITION {name} FOR VALUES FROM ({from}) TO ({to})"),
     ] {
         run::<Postgres>(conn, statement).await?;
+    }
+    Ok(())
+}
+
+/// Indexes a partition by message id, unless an index is already being built in this database.
+async fn index(conn: &mut PgConnection, names: &TableNames, partition: &str) -> sqlx::Result<()> {
+    let (table, name) = (qualified(names, partition), format!("{partition}_id"));
+    let index = qualified(names, &name);
+    let done_or_busy = format!(
+        "SELECT 1 FROM pg_index WHERE indexrelid = to_regclass({}) AND indisvalid \
+         UNION ALL SELECT 1 FROM pg_stat_progress_create_index WHERE datname = current_database()",
+        text(&*index)
+    );
+    if all_rows::<Postgres>(conn, done_or_busy).await?.is_empty() {
+        // An interrupted build leaves an invalid index.
+        run::<Postgres>(conn, format!("DROP INDEX CONCURRENTLY IF EXISTS {index}")).await?;
+        let create =
+            format!("CREATE INDEX CONCURRENTLY IF NOT EXISTS {name} ON {table} (message_id)");
+        run::<Postgres>(conn, create).await?;
     }
     Ok(())
 }
