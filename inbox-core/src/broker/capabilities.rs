@@ -3,7 +3,6 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use super::gap::Gap;
 use super::reply::Peer;
 
 /// The properties of a broker that determine how the inbox retries, delays and orders its deliveries.
@@ -244,8 +243,6 @@ pub struct BrokerInfo {
     /// Risky settings that may be intentional, and settings that could not be checked. Warnings do not prevent startup.
     /// The inbox logs each one when it first appears.
     pub warnings: Vec<String>,
-    /// Messages that the source can no longer deliver.
-    pub gap: Option<Gap>,
 }
 
 impl BrokerInfo {
@@ -256,7 +253,6 @@ impl BrokerInfo {
             capabilities,
             problems: Vec::new(),
             warnings: Vec::new(),
-            gap: None,
         }
     }
 

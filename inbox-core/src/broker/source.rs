@@ -8,6 +8,7 @@ use async_trait::async_trait;
 
 use super::capabilities::{BrokerInfo, Capabilities, ConsumerLimits};
 use super::delivery::Delivery;
+use super::gap::Gap;
 use super::reservation::Reservation;
 use super::settle::Settle;
 use crate::error::BoxError;
@@ -133,6 +134,21 @@ pub trait Source: Send + Sync + 'static {
     /// Returns the resources that no other source of the inbox may use, without connecting. Defaults to none.
     fn reservations(&self) -> Vec<Reservation> {
         Vec::new()
+    }
+
+    /// Names the broker and the queue or group whose messages this source shares with other processes.
+    ///
+    /// The inbox raises an alert if processes with the same name run different consumers. Operators see the name, so it
+    /// must not contain credentials. Defaults to `None`, which disables the alert.
+    fn queue_name(&self) -> Option<String> {
+        None
+    }
+
+    /// Looks for messages that the source can no longer deliver. Returns `None` if it finds none, or cannot tell.
+    ///
+    /// The inbox calls this method before each [`open`](Self::open), and every 15 seconds.
+    async fn gap(&self) -> Option<Gap> {
+        None
     }
 
     /// Reads the broker's settings, such as its retention, without changing them.

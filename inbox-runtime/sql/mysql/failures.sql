@@ -31,6 +31,7 @@ ON DUPLICATE KEY UPDATE
     claimed_by = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_by),
     claim_token = IF(status IN ('done', 'dead', 'stopped'), NULL, claim_token),
     done_at = IF(status IN ('done', 'dead', 'stopped'), NULL, done_at),
+    delayed_since = IF(status IN ('done', 'dead', 'stopped'), NULL, delayed_since),
     lost_leases = IF(status IN ('done', 'dead', 'stopped'), 0, lost_leases),
     status = IF(status IN ('done', 'dead', 'stopped'), 'pending', status);
 

@@ -31,6 +31,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     claimed_by = NULL,
     claim_token = NULL,
     done_at = NULL,
+    delayed_since = NULL,
     lost_leases = 0,
     status = 'pending'
 WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));

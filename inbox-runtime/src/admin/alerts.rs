@@ -73,27 +73,23 @@ pub(super) fn stopped_with<'r>(consumer: &str, running: &[&'r ProcessReport]) ->
     stopped
 }
 
-/// Describes each consumer that only some of a source's processes run.
-///
-/// Services may use the same source name, so two processes are compared only if they have a consumer of it in common.
+/// Describes each consumer that only some of a queue's processes run.
 pub(super) fn missing_consumers(running: &[&ProcessReport]) -> Vec<String> {
-    let mut variants = BTreeSet::new();
+    let mut readers = BTreeSet::new();
     for report in running {
-        let sources = report.sources.keys();
-        variants.extend(sources.map(|source| (source, report.consumers_of(source))));
+        let queues = report.queues.iter();
+        readers.extend(queues.map(|(source, queue)| (queue, report.consumers_of(source))));
     }
     let mut missing = BTreeSet::new();
-    for (source, consumers) in &variants {
-        for (other_source, others) in &variants {
-            if source == other_source && !consumers.is_disjoint(others) {
-                missing.extend(consumers.difference(others).map(|name| (source, name)));
-            }
+    for (queue, consumers) in &readers {
+        for (_, others) in readers.iter().filter(|(other, _)| other == queue) {
+            missing.extend(consumers.difference(others).map(|name| (queue, name)));
         }
     }
-    let alerts = missing.into_iter().map(|(source, name)| {
+    let alerts = missing.into_iter().map(|(queue, name)| {
         format!(
-            "only some processes with the source `{source}` run the consumer `{name}`, which misses the messages that \
-             the others acknowledge; finish the deploy, or give it a separate queue"
+            "only some processes that read {queue} run the consumer `{name}`, which misses the messages that the \
+             others acknowledge; finish the deploy, or give it a separate queue"
         )
     });
     alerts.collect()

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::{Admin, AdminError};
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
 use crate::maintenance::FINGERPRINT_DIGITS;
+use crate::settings::RoutingEntry;
 
 /// A consumer's retention, [id rules](crate::guide::glossary) and pause state. Returned by [`Admin::consumers`].
 ///
@@ -26,6 +27,8 @@ pub struct ConsumerRecord {
     /// Every id rule that the consumer has ever started with, in the format of the
     /// [manifest](crate::InboxBuilder::manifest).
     pub id_rules: Vec<String>,
+    /// Whether one of those rules gives messages a tenant.
+    pub has_tenants: bool,
     /// How long the ids of processed messages are kept, or `None` if no process with a source has run this consumer.
     pub processed_retention: Option<Duration>,
     /// How long finished stored messages are kept, or `None` if no process with a source has run this consumer.
@@ -47,6 +50,7 @@ impl ConsumerRecord {
         Self {
             name: row.name,
             id_rules: entries.iter().map(ToString::to_string).collect(),
+            has_tenants: entries.iter().any(RoutingEntry::has_tenant),
             processed_retention: row.retention.processed,
             stored_retention: row.retention.stored,
             watermark: row.watermark,
@@ -132,7 +136,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Closes the [circuit breakers](crate::CircuitBreaker) of a consumer and of its sources, in all processes.
     ///
     /// Each process does so within its [poll interval](crate::InboxBuilder::poll_interval). If messages still fail,
-    /// they are dead-lettered until the breaker opens again.
+    /// they are dead-lettered until the breaker opens again. That includes a message that
+    /// [holds](crate::Format::max_hold) one of the sources, so later messages may overtake it.
     ///
     /// `by` is the operator's name for the audit log.
     ///

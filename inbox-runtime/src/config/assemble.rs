@@ -6,7 +6,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation, Peer, Place, Source};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config};
@@ -75,6 +75,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         owners: Owners::default(),
         ignored: Arc::new(config.ignored.clone()),
         breaker: Arc::new(Breaker::new(None, &unrouted)),
+        released_at: watch::Sender::default(),
+        is_closed: false.into(),
         unrouted,
     };
     let route_of = |(name, source): (&str, Option<&dyn Source>)| {
@@ -86,6 +88,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             id_scope: config.scope_of(name, source),
             tenant: config.tenant_of(name),
             owners: owners_of(name),
+            released_at: watch::Sender::default(),
             ..any_source.clone()
         };
         if let Some(source) = source {
@@ -109,7 +112,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
                 health: ConditionTracker::default(),
                 meters: SourceMeters::new(&route.source, route.system),
             }),
-            source,
+            source: source.into(),
             route: route.clone(),
             checks,
         });
@@ -163,6 +166,10 @@ pub(super) fn assemble<Db: InboxDatabase>(
             Arc::clone(&cx),
             interval,
             any_source.handlers().cloned().collect(),
+            receivers
+                .iter()
+                .filter_map(|it| Some((it.route.source.clone(), it.source.queue_name()?)))
+                .collect(),
         )
     });
     let purge = cx.settings.retention.purge.map(|policy| Purge {

@@ -104,7 +104,6 @@ impl Action {
         let text = match self {
             Self::Replay(_)
             | Self::Resume(_)
-            | Self::CloseBreaker(_)
             | Self::ResumeConsumer(_)
             | Self::CreatePartitions(_)
             | Self::RetryOutbox(_) => return Ok(None),
@@ -112,6 +111,10 @@ impl Action {
                 Some(effect) => format!("pause consumer `{name}`{effect}"),
                 None => return Ok(None),
             },
+            Self::CloseBreaker(name) => format!(
+                "close the circuit breakers of `{name}`, and dead-letter the messages that still fail, including one \
+                 that holds a source to keep its order"
+            ),
             Self::ForceReplay { id, .. } => format!(
                 "replay dead letter {id} although its message may have been processed, which may apply it twice"
             ),
@@ -175,8 +178,9 @@ impl Action {
                  `created_at` is still running"
             ),
             Self::Erase(filter) => {
-                let has_tenant = filter.conditions().any(|(name, _)| name == "tenant");
-                let scope = if has_tenant { "" } else { ", in any tenant" };
+                let spans_tenants = filter.conditions().all(|(name, _)| name != "tenant")
+                    && admin.consumers().await?.iter().any(|it| it.has_tenants);
+                let scope = if spans_tenants { ", in any tenant" } else { "" };
                 format!(
                     "permanently erase the content of {} ({filter}{scope})",
                     counted("row")

@@ -5,7 +5,7 @@ use super::table::Table;
 use crate::admin::{ConsumerRecord, MessageRecord, RecordKind, WaitingState};
 
 const NOT_FOUND: &str = "Not found. The message has not arrived or is still in flight, was dropped or discarded, or \
-    is older than the retention. A dead letter without a valid id or tenant cannot be found by its id.";
+    is older than the retention.";
 
 pub(super) fn records(title: &'static str, records: &[MessageRecord]) -> Table {
     let rows = records.iter().map(|record| {

@@ -290,6 +290,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
     let valid_id = stored_id
         .as_deref()
         .filter(|_| reason != DeadLetterReason::InvalidId.as_str())
+        .filter(|_| reason != DeadLetterReason::InvalidTenant.as_str())
         .and_then(|id| MessageId::from_stored(id).ok());
     Ok(DeadLetterEntry {
         id: row.integer(0)?,

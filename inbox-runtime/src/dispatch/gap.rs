@@ -1,14 +1,39 @@
 //! Raises the alert for messages that a source can no longer deliver. Processing does not depend on it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use inbox_core::{Envelope, Gap};
+use inbox_core::{Envelope, Gap, Source};
 
 use super::route::Route;
 use crate::connection::{STATEMENT_LIMIT, limited, read};
 use crate::db::{InboxDatabase, Received, StatisticsRows};
 use crate::process::Context;
 
+const INTERVAL: Duration = Duration::from_secs(15);
+const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+pub(super) async fn find(source: &dyn Source) -> Option<Gap> {
+    tokio::time::timeout(TIME_LIMIT, source.gap()).await.ok()?
+}
+
+/// Reports the gaps that appear while a source is paused or behind, until the shutdown.
+pub(super) async fn watch<Db: InboxDatabase>(
+    cx: Arc<Context<Db>>,
+    name: String,
+    source: Weak<dyn Source>,
+) {
+    while cx.sleep(INTERVAL).await.is_some()
+        && let Some(source) = source.upgrade()
+    {
+        // The tables cannot confirm a gap now, because its last message may be in flight.
+        if let Some(Some(gap @ Gap { last: None, .. })) = cx.unless_stopped(find(&*source)).await {
+            cx.monitor.report_gap(&name, &gap.description);
+        }
+    }
+}
+
+/// Reports the gap that a source had when it opened.
 pub(super) async fn report<Db: InboxDatabase>(
     cx: Arc<Context<Db>>,
     route: Arc<Route<Db>>,

@@ -1,6 +1,7 @@
 //! Takes jobs from the queue and forms a group. Nothing is written here.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use inbox_core::MessageId;
@@ -55,7 +56,9 @@ pub(super) fn gather<Db: InboxDatabase>(
         return None;
     }
     if !job.has_pending_writes() {
-        if matches!(&job.subscriber, Ok(it) if dispatcher.is_paused(it.handler.spec.consumer)) {
+        if job.route.is_closed.load(Relaxed)
+            || matches!(&job.subscriber, Ok(it) if dispatcher.is_paused(it.handler.spec.consumer))
+        {
             job.status = Status::Paused;
         }
         if job.status == Status::Paused || !job.admit() {

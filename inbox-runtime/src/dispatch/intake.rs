@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use inbox_core::{Envelope, Peer};
+use inbox_core::{Envelope, Mode, Peer};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dispatcher::Dispatcher;
@@ -114,9 +114,11 @@ async fn transform<Db: InboxDatabase>(
     waiting: &mut VecDeque<Arrival>,
 ) {
     let cx = &*dispatcher.cx;
-    let start = |original: Envelope, delay: Duration| async move {
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
+    // An operator's release ends the delay of a delivery that has been held since before it.
+    let start = |original: Envelope, hold: Option<(Instant, Duration)>| async move {
+        if let Some((since, delay)) = hold {
+            let mut releases = route.released_at.subscribe();
+            drop(tokio::time::timeout(delay, releases.wait_for(|at| *at > Some(since))).await);
         }
         route.format.run_transform(cx, original).await
     };
@@ -128,7 +130,7 @@ async fn transform<Db: InboxDatabase>(
             biased;
             arrival = arrivals.recv() => {
                 let Some(arrival) = arrival else { return };
-                running.push_back(start(arrival.0.original.clone(), Duration::ZERO));
+                running.push_back(start(arrival.0.original.clone(), None));
                 waiting.push_back(arrival);
                 continue;
             }
@@ -148,14 +150,24 @@ async fn transform<Db: InboxDatabase>(
                     (since, error.postpone(cx, &route.source, Some(waited)))
                 }
             };
-            if let (Some(delay), Some(left)) = (delay, limit.checked_sub(since.elapsed())) {
+            let is_released = *route.released_at.borrow() > Some(since);
+            if !is_released
+                && let (Some(delay), Some(left)) = (delay, limit.checked_sub(since.elapsed()))
+            {
                 held = Some((since, delay, route.unrouted.hold()));
-                running.push_front(start(received.original.clone(), delay.min(left)));
+                running.push_front(start(
+                    received.original.clone(),
+                    Some((since, delay.min(left))),
+                ));
                 waiting.push_front((received, receipt));
                 continue;
             }
+            let how_long = match is_released {
+                true => "until an operator released its source".to_owned(),
+                false => format!("for its `max_hold` of {limit:?}"),
+            };
             result = Err(TransformError::Never(format!(
-                "the transform kept failing for its `max_hold` of {limit:?}: {}",
+                "the transform kept failing {how_long}: {}",
                 error.text()
             )));
         }
@@ -169,9 +181,6 @@ async fn transform<Db: InboxDatabase>(
 /// Stored mode keeps the order through failures, and without the transform the message's key is unknown. A leased row
 /// already has its place.
 fn hold_limit<Db: InboxDatabase>(route: &Route<Db>, receipt: &Receipt) -> Option<Duration> {
-    let mut stored = route.handlers().filter(|handler| handler.spec.is_stored());
-    let is_ordered =
-        stored.any(|handler| handler.spec.order_by.is_some() || route.capabilities.orders_by_key);
-    let holds = is_ordered && receipt.row.is_none() && !receipt.is_revoked();
+    let holds = route.is_ordered(Mode::Stored) && receipt.row.is_none() && !receipt.is_revoked();
     route.format.max_hold.filter(|_| holds)
 }

@@ -2,10 +2,11 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{Assignment, Disposition, Peer, Reply, Source, SourceError};
+use inbox_core::{Assignment, Disposition, Mode, Peer, Reply, Source, SourceError};
 
 use super::dispatcher::Dispatcher;
 use super::gap;
@@ -23,8 +24,11 @@ use crate::observe::SourceTracker;
 const OPEN_LIMIT: Duration = Duration::from_secs(30);
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 
+/// How long a resumed source waits for the deliveries from before its pause.
+const RESUME_LIMIT: Duration = Duration::from_mins(1);
+
 pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
-    pub(crate) source: Box<dyn Source>,
+    pub(crate) source: Arc<dyn Source>,
     pub(crate) route: Route<Db>,
     pub(crate) checks: SourceChecks,
     pub(crate) tracker: Arc<SourceTracker>,
@@ -33,6 +37,11 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
     /// Runs until the shutdown, and then until every delivery is settled.
     pub(crate) async fn run(mut self, dispatcher: Arc<Dispatcher<Db>>) {
+        tokio::spawn(gap::watch(
+            Arc::clone(&dispatcher.cx),
+            self.route.source.clone(),
+            Arc::downgrade(&self.source),
+        ));
         // Only a delivery resets this, so a source that is lost right after opening keeps backing off.
         let mut tries = 0_u32;
         while let Some(opened) = dispatcher.cx.unless_stopped(self.open(&dispatcher)).await {
@@ -81,11 +90,13 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             if !problems.is_empty() {
                 return Err(SourceError::new(problems.join("; ")));
             }
+            // Reading would move past the gap.
+            let gap = gap::find(&*self.source).await;
             let assignment = self.source.open(dispatcher.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
             self.tracker.health.record_up();
             let route = Arc::new(self.route.with(info.capabilities));
-            if let Some(gap) = info.gap {
+            if let Some(gap) = gap {
                 // Spawned, so that the source does not wait for the database.
                 tokio::spawn(gap::report(
                     Arc::clone(&dispatcher.cx),
@@ -117,7 +128,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let next = tokio::select! {
                 biased;
                 () = dispatcher.cx.stop.cancelled() => break,
-                () = &mut paused => break,
+                () = &mut paused => break route.is_closed.store(true, Relaxed),
                 next = assignment.deliveries.next() => next,
             };
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
@@ -149,7 +160,13 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         }
         drop(intake);
         // Dropping the assignment closes its channel, so wait for its deliveries unless the source is resumed.
-        let resumed = dispatcher.wait_for_pause_state(&route, false);
+        let resumed = async {
+            dispatcher.wait_for_pause_state(&route, false).await;
+            // New deliveries would overtake those that have yet to be nacked.
+            if route.is_ordered(Mode::Inline) {
+                tokio::time::sleep(RESUME_LIMIT).await;
+            }
+        };
         tokio::select! {
             () = prefetch.all_settled() => {}
             Some(()) = dispatcher.cx.unless_stopped(resumed) => {}

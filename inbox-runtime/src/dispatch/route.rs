@@ -2,13 +2,16 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use inbox_core::__private::stored_id;
 use inbox_core::{
-    Capabilities, Envelope, HandlerSpec, IdFrom, InvalidTenant, MessageId, OrderBy, Place, Tenant,
+    Capabilities, Envelope, HandlerSpec, IdFrom, InvalidTenant, MessageId, Mode, OrderBy, Place,
+    Tenant,
 };
+use tokio::sync::watch;
 
 use super::breaker::Breaker;
 use crate::db::{Content, InboxDatabase, Owners};
@@ -46,6 +49,10 @@ pub(crate) struct Route<Db: InboxDatabase> {
     /// The counters and the breaker for messages that no handler takes.
     pub(crate) unrouted: Arc<Counters>,
     pub(crate) breaker: Arc<Breaker>,
+    /// When an operator last asked to end a transform's hold on the source.
+    pub(crate) released_at: watch::Sender<Option<Instant>>,
+    /// Whether a pause has ended the assignment that this copy of the route belongs to. A resume does not reset it.
+    pub(crate) is_closed: AtomicBool,
 }
 
 impl<Db: InboxDatabase> Clone for Route<Db> {
@@ -70,6 +77,8 @@ impl<Db: InboxDatabase> Route<Db> {
             ignored: Arc::clone(&self.ignored),
             unrouted: Arc::clone(&self.unrouted),
             breaker: Arc::clone(&self.breaker),
+            released_at: self.released_at.clone(),
+            is_closed: false.into(),
         }
     }
 
@@ -77,10 +86,18 @@ impl<Db: InboxDatabase> Route<Db> {
         self.subscribers.iter().map(|it| &it.handler)
     }
 
-    /// Closes the breakers of a consumer's handlers, and that of this source if the consumer listens to it.
+    /// Returns `true` if a handler in this mode has ordering keys.
+    pub(super) fn is_ordered(&self, mode: Mode) -> bool {
+        self.handlers().any(|it| {
+            it.spec.mode == mode && (it.spec.order_by.is_some() || self.capabilities.orders_by_key)
+        })
+    }
+
+    /// Closes a consumer's breakers. If it listens to this source, also closes the source's breaker and ends its hold.
     pub(crate) fn close_breakers(&self, consumer: &str) {
         let subscribers = self.subscribers.iter();
         for it in subscribers.filter(|it| it.handler.spec.consumer == consumer) {
+            self.released_at.send_replace(Some(Instant::now()));
             if it.breaker.close() | it.store_breaker.close() | self.breaker.close() {
                 tracing::info!(consumer, "an operator has closed the circuit breaker");
             }
@@ -150,11 +167,13 @@ impl<Db: InboxDatabase> Route<Db> {
     }
 
     pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, Invalid> {
-        let tenant = self.tenant_of(envelope).map_err(Invalid::NoTenant)?;
         let scope = self.id_scope.as_deref();
-        envelope
-            .identify(from, &self.id_places, scope, tenant.as_ref())
-            .map_err(Invalid::NoId)
+        let identify =
+            |tenant: Option<&Tenant>| envelope.identify(from, &self.id_places, scope, tenant);
+        match self.tenant_of(envelope) {
+            Ok(tenant) => identify(tenant.as_ref()).map_err(Invalid::NoId),
+            Err(problem) => Err(Invalid::NoTenant(problem, identify(None).ok())),
+        }
     }
 
     /// Returns the message's tenant, or `None` if this source has no tenants.

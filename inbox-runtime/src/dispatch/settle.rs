@@ -194,7 +194,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 }
                 return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
             }
-            Invalid::NoTenant(problem) if peer == Peer::Client => {
+            Invalid::NoTenant(problem, _) if peer == Peer::Client => {
                 return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
             }
             Invalid::NoCreatedAt(problem) if peer == Peer::Client => {

@@ -1,7 +1,7 @@
 //! Creates or upgrades the inbox tables.
 
 use futures_util::future::BoxFuture;
-use inbox_core::{InvalidTableNames, Tables};
+use inbox_core::Tables;
 use sqlx::Pool;
 
 use crate::db::{InboxDatabase, MigrationError, migrations};
@@ -71,20 +71,20 @@ pub async fn migrate_tables<Db: InboxDatabase>(
 ///
 /// # Errors
 ///
-/// Returns an error if a table or schema name is invalid.
+/// Returns an error if a table or schema name is invalid, or if `colocate_with` is set for another database.
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{InboxDatabase, InvalidTableNames, Tables};
-/// # fn example<Db: InboxDatabase>() -> Result<(), InvalidTableNames> {
+/// # use inbox_runtime::{InboxDatabase, MigrationError, Tables};
+/// # fn example<Db: InboxDatabase>() -> Result<(), MigrationError> {
 /// for sql in inbox_runtime::migration_sql::<Db>(&Tables::default())? {
 ///     println!("{sql}");
 /// }
 /// # Ok(()) }
 /// ```
-pub fn migration_sql<Db: InboxDatabase>(tables: &Tables) -> Result<Vec<String>, InvalidTableNames> {
-    tables.check()?;
+pub fn migration_sql<Db: InboxDatabase>(tables: &Tables) -> Result<Vec<String>, MigrationError> {
+    check::<Db>(tables)?;
     let numbered = (1..).zip(migrations::<Db>(Db::MIGRATIONS, tables));
     let text = |(number, (name, sql))| format!("-- {number:04}_{name}\n{sql}\n");
     let colocation = tables
@@ -102,14 +102,19 @@ pub(crate) fn migrate_boxed<'a, Db: InboxDatabase>(
     tables: &'a Tables,
 ) -> BoxFuture<'a, Result<(), MigrationError>> {
     Box::pin(async move {
-        // The names are interpolated into SQL, so validate them first.
-        tables.check()?;
-        if tables.colocated_with().is_some() && Db::colocation_sql(tables).is_none() {
-            return Err(MigrationError::NoCitus);
-        }
+        check::<Db>(tables)?;
         let mut conn = pool.acquire().await?;
         // A migration's lock must not return to the pool after an error or a cancellation.
         conn.close_on_drop();
         Db::migrate(&mut conn, tables).await
     })
+}
+
+fn check<Db: InboxDatabase>(tables: &Tables) -> Result<(), MigrationError> {
+    // The names are interpolated into SQL, so validate them first.
+    tables.check()?;
+    if tables.colocated_with().is_some() && Db::colocation_sql(tables).is_none() {
+        return Err(MigrationError::NoCitus);
+    }
+    Ok(())
 }

@@ -46,6 +46,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         cx: Arc<Context<Db>>,
         interval: Duration,
         handlers: Vec<Arc<Registered<Db>>>,
+        queues: BTreeMap<String, String>,
     ) -> Self {
         let inline = handlers
             .iter()
@@ -60,6 +61,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             report: ProcessReport {
                 process: process_name(),
                 inline,
+                queues,
                 ..ProcessReport::default()
             },
             counts: BTreeMap::new(),

@@ -30,6 +30,8 @@ pub(crate) struct ProcessReport {
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
     /// The subscriptions of inline handlers.
     pub(crate) inline: BTreeSet<Subscription>,
+    /// The [queue name](inbox_core::Source::queue_name) of each source that has one.
+    pub(crate) queues: BTreeMap<String, String>,
 }
 
 impl ProcessReport {

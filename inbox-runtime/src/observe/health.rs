@@ -124,7 +124,8 @@ impl Health {
             (
                 "source",
                 &self.held_sources,
-                "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`",
+                "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`; to \
+                 dead-letter the message now, run `inbox consumers close-breaker CONSUMER`",
             ),
             ("consumer", &self.paused_consumers, "is paused"),
             (

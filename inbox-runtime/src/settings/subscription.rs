@@ -129,6 +129,12 @@ impl RoutingEntry {
             .is_some_and(|rule| rule.created_at.is_some())
     }
 
+    pub(crate) fn has_tenant(&self) -> bool {
+        self.id_rule
+            .as_ref()
+            .is_some_and(|rule| rule.tenant.is_some())
+    }
+
     pub(crate) fn without_time(&self) -> Self {
         let mut entry = self.clone();
         if let Some(rule) = &mut entry.id_rule {

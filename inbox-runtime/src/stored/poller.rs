@@ -23,8 +23,8 @@ pub(crate) struct Poller<Db: InboxDatabase> {
     /// Where the next poll starts, unless it is a full poll.
     position: Position,
     routes: Vec<Route<Db>>,
-    /// The requests to close a breaker that the last poll found.
-    breaker_closings: BTreeSet<(String, SystemTime)>,
+    /// The requests to close a breaker that the last poll found. Those of the first poll predate this process.
+    breaker_closings: Option<BTreeSet<(String, SystemTime)>>,
 }
 
 impl<Db: InboxDatabase> Poller<Db> {
@@ -39,7 +39,7 @@ impl<Db: InboxDatabase> Poller<Db> {
             full_polls: FullPolls::new(Duration::ZERO),
             position: Position::START,
             routes,
-            breaker_closings: BTreeSet::new(),
+            breaker_closings: None,
             dispatcher,
         }
     }
@@ -110,12 +110,16 @@ impl<Db: InboxDatabase> Poller<Db> {
         dispatcher.backlog.note_horizon(found.horizon);
         dispatcher.cx.clock.note(found.now);
         dispatcher.set_paused(found.paused);
-        for (consumer, _) in found.breaker_closings.difference(&self.breaker_closings) {
+        let known = self
+            .breaker_closings
+            .as_ref()
+            .unwrap_or(&found.breaker_closings);
+        for (consumer, _) in found.breaker_closings.difference(known) {
             for route in &self.routes {
                 route.close_breakers(consumer);
             }
         }
-        self.breaker_closings = found.breaker_closings;
+        self.breaker_closings = Some(found.breaker_closings);
         for (lane, first_due) in lanes.iter().zip(found.first_due) {
             if let Some(position) = first_due {
                 lane.cursor.rewind(position);

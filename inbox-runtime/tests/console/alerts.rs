@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use inbox_guarantees::redis::TestStream;
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase, eventually, on_each_database, order};
+use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
 use inbox_runtime::{
-    CircuitBreaker, Envelope, Format, HandlerError, Inbox, InboxBuilder, Place, Retention,
-    RetryPolicy, Tx, inbox_handler,
+    CircuitBreaker, Envelope, Format, HandlerError, Inbox, InboxBuilder, MessageId, Place,
+    Retention, RetryPolicy, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres};
+use tokio::sync::watch;
 
 use crate::cli::{asked, inbox, url_of};
 use crate::scene::{Scene, Served, World};
@@ -26,11 +28,9 @@ fn builder<Db: Served>(pool: &Pool<Db>) -> InboxBuilder<Db> {
         .report_interval(Duration::from_millis(200))
 }
 
-fn billing<Db: Served>(pool: &Pool<Db>, broker: &MemoryBroker) -> InboxBuilder<Db> {
+fn billing<Db: Served>(pool: &Pool<Db>, orders: impl Source) -> InboxBuilder<Db> {
     let [charge, _] = Db::handlers();
-    builder(pool)
-        .source("orders", broker.queue("orders"))
-        .register(charge)
+    builder(pool).source("orders", orders).register(charge)
 }
 
 async fn start<Db: Served>(builder: InboxBuilder<Db>) -> Running {
@@ -84,6 +84,12 @@ on_each_database! {
             let id = scene.id(&format!("inbox_messages WHERE message_id = '{message}'")).await;
             until_alerts(pool, 1, &format!("{alert}; run `inbox waiting show {id}`")).await;
         }
+
+        // A replayed message starts over.
+        let (url, id) = (&url_of(&scene.sandbox), scene.id("inbox_messages WHERE message_id = 'slow-2'").await);
+        inbox(url, &format!("waiting dead-letter {id} --yes"), 0).await;
+        inbox(url, "dead-letters replay --all --message-id slow-2 --yes", 0).await;
+        scene.until(1, "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'").await;
         scene.running.stop().await;
     }
 
@@ -93,7 +99,8 @@ on_each_database! {
         let breaker = CircuitBreaker::default().failure_threshold(1);
         let mut processes = Vec::new();
         for broker in &brokers {
-            processes.push(start(billing(&sandbox.pool, broker).circuit_breaker(breaker)).await);
+            let inbox = billing(&sandbox.pool, broker.queue("orders"));
+            processes.push(start(inbox.circuit_breaker(breaker)).await);
         }
         // The second round shows that a command takes effect only once.
         for round in 0..2 {
@@ -101,7 +108,7 @@ on_each_database! {
                 broker.publish("orders", Envelope::new("not JSON").id(format!("m-{round}-{n}")));
             }
             until_alerts(&sandbox.pool, 2, "open circuit breaker").await;
-            asked(&url_of(&sandbox), "consumers close-breaker billing", 0).await;
+            asked(&url_of(&sandbox), "consumers close-breaker billing --yes", 0).await;
             until_alerts(&sandbox.pool, 0, "open circuit breaker").await;
         }
         for process in processes {
@@ -140,11 +147,12 @@ on_each_database! {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {
-    let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
+    let (sandbox, eu, us) = tokio::join!(Postgres::fresh(10), TestStream::new(), TestStream::new());
     let (pool, url) = (&sandbox.pool, &url_of(&sandbox));
-    let old = start(billing(pool, &broker)).await;
-    let new = start(billing(pool, &broker).register(audit::handler())).await;
-    until_alerts(pool, 1, "source `orders` run the consumer `audit`").await;
+    let _on_another_queue = start(billing(pool, us.source())).await;
+    let old = start(billing(pool, eu.source())).await;
+    let new = start(billing(pool, eu.source()).register(audit::handler())).await;
+    until_alerts(pool, 1, "run the consumer `audit`").await;
     old.stop().await;
     until_alerts(pool, 0, "only some processes").await;
 
@@ -157,27 +165,102 @@ async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_has_an_alert_while_a_transform_holds_it() {
-    let (sandbox, broker, world) = (
-        Postgres::fresh(10).await,
-        MemoryBroker::new(),
-        World::default(),
-    );
-    let registry = world.clone();
+async fn an_operator_releases_a_source_that_a_transform_holds() {
+    let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
     let format = Format::new()
         .id([Place::IdProperty])
         .max_hold(HOUR)
-        .transform(move |envelope| {
-            let found = registry.is_fixed().then_some(envelope);
-            async { found.ok_or_else(|| HandlerError::new("the registry is down")) }
+        .transform(|envelope| async {
+            match envelope.id.as_deref() {
+                Some("ok-2") => Ok(envelope),
+                _ => Err(HandlerError::retry_after(HOUR, "the schema is unknown")),
+            }
         });
     let [_, invoice] = Postgres::handlers();
     let inbox = builder(&sandbox.pool).source("bills", broker.queue("bills"));
     let running = start(inbox.format("bills", format).register(invoice)).await;
-    broker.publish("bills", order("ok-1").key("ada"));
-    until_alerts(&sandbox.pool, 1, "`bills` is held").await;
-    world.fix();
+    for id in ["ok-1", "ok-2", "ok-3"] {
+        broker.publish("bills", order(id).key("ada"));
+    }
+    // Each command releases one message.
+    for billed in [0, 1] {
+        eventually("the next hold", || async {
+            sandbox.ledger_total().await == billed
+        })
+        .await;
+        until_alerts(&sandbox.pool, 1, "`bills` is held").await;
+        asked(&sandbox.url, "consumers close-breaker invoices --yes", 0).await;
+    }
     until_alerts(&sandbox.pool, 0, "`bills` is held").await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_that_ends_before_every_delivery_is_nacked_keeps_the_order() {
+    type Stage = watch::Sender<u8>;
+    async fn reached(stage: &Stage, number: u8) {
+        stage
+            .subscribe()
+            .wait_for(|it| *it >= number)
+            .await
+            .unwrap();
+    }
+    #[inbox_handler(consumer = "billing", order_by = "key")]
+    async fn bill(
+        order: OrderPlaced,
+        tx: &mut Tx<Postgres>,
+        id: MessageId,
+        stage: State<Stage>,
+    ) -> sqlx::Result<()> {
+        stage.0.send_modify(|it| *it = 1.max(*it));
+        reached(&stage.0, 3).await;
+        Postgres::bill(tx, &order, id.as_str()).await
+    }
+    #[inbox_handler(consumer = "audit", on = "Audited")]
+    async fn keep_unsettled(
+        _: OrderPlaced,
+        _tx: &mut Tx<Postgres>,
+        stage: State<Stage>,
+    ) -> sqlx::Result<()> {
+        stage.0.send_modify(|it| *it = 2.max(*it));
+        reached(&stage.0, 4).await;
+        Ok(())
+    }
+    let (sandbox, broker, stage) = (
+        Postgres::fresh(10).await,
+        MemoryBroker::new(),
+        Stage::new(0),
+    );
+    let pool = &sandbox.pool;
+    let service = builder(pool)
+        .concurrency(2)
+        .state(stage.clone())
+        .source("orders", broker.queue("orders"))
+        .register(bill::handler())
+        .register(keep_unsettled::handler());
+    let running = start(service).await;
+    broker.publish("orders", order("1").key("ada"));
+    reached(&stage, 1).await;
+    broker.publish("orders", order("2").key("ada").message_type("Audited"));
+    broker.publish("orders", order("3").key("ada"));
+    reached(&stage, 2).await;
+
+    inbox(&sandbox.url, "consumers pause billing --yes", 0).await;
+    until_alerts(pool, 1, "`billing` is paused").await;
+    stage.send_replace(3);
+    eventually("3 is nacked", || async {
+        broker.queue_state("orders").ready == 1
+    })
+    .await;
+    inbox(&sandbox.url, "consumers resume billing", 0).await;
+    until_alerts(pool, 0, "`billing` is paused").await;
+    stage.send_replace(4);
+    eventually("all are billed", || async {
+        sandbox.ledger_total().await == 3
+    })
+    .await;
+    let billed = Postgres::texts(pool, "SELECT msg_id FROM ledger ORDER BY id").await;
+    assert_eq!(billed, ["1", "2", "3"]);
     running.stop().await;
 }
 
@@ -189,13 +272,7 @@ async fn entries_that_were_trimmed_unread_raise_an_alert_and_the_rest_are_proces
         .run("XREADGROUP GROUP $group me COUNT 1 NOACK STREAMS $key >")
         .await;
     stream.run("XTRIM $key MAXLEN 1").await;
-    let [charge, _] = Postgres::handlers();
-    let running = start(
-        builder(&sandbox.pool)
-            .source("orders", stream.source())
-            .register(charge),
-    )
-    .await;
+    let running = start(billing(&sandbox.pool, stream.source())).await;
     until_alerts(&sandbox.pool, 1, "read them (at least 2)").await;
     eventually("m-4 is billed", || async {
         sandbox.ledger_rows("m-4").await == 1
@@ -236,10 +313,23 @@ mod slow {
     use crate::dashboard::{look_at, serve};
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn entries_that_are_trimmed_during_a_pause_raise_an_alert() {
+        let (sandbox, stream) = tokio::join!(Postgres::fresh(10), TestStream::new());
+        let service = || billing(&sandbox.pool, stream.source());
+        let admin = service().build().await.unwrap().admin();
+        admin.pause("billing", "ada").await.unwrap();
+        let running = start(service()).await;
+        stream.publish(&["m-1", "m-2", "m-3"]).await;
+        stream.run("XTRIM $key MAXLEN 1").await;
+        until_alerts(&sandbox.pool, 1, "read them (at least 2)").await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn an_operator_pauses_and_resumes_a_consumer() {
         let (sandbox, browser) = tokio::join!(Postgres::fresh(10), Browser::start());
         let (pool, broker) = (&sandbox.pool, MemoryBroker::new());
-        let running = start(billing(pool, &broker).register(audit::handler())).await;
+        let running = start(billing(pool, broker.queue("orders")).register(audit::handler())).await;
         until_alerts(pool, 0, "no inbox is running").await;
         look_at(&browser, &serve(pool).await, &["consumers"]).await;
         browser.click("Pause", "billing").await;
@@ -249,6 +339,7 @@ mod slow {
         browser.click("Resume", "billing").await;
         browser.sees("resume consumer `billing`: done").await;
         browser.click("Close breaker", "audit").await;
+        browser.click("Confirm", "").await;
         browser.sees("breaker of consumer `audit`: done").await;
         running.stop().await;
     }

@@ -225,6 +225,11 @@ async fn a_mistake_is_named_without_the_password() {
     for (url, arguments, says) in [
         ("ada:secret@db", "status", "postgres://.."),
         (
+            "mysql:",
+            "migrate --print --colocate-with orders",
+            "only Citus",
+        ),
+        (
             "postgres://ada:secret@127.0.0.1:1/db",
             "status",
             "cannot connect to the database",

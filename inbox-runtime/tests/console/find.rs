@@ -166,6 +166,15 @@ on_each_database! {
         scene.until(0, "inbox_dead_letters WHERE reason = 'collision'").await;
         scene.until(4, "ledger").await;
         assert_eq!(calls.load(SeqCst), 4);
+
+        assert!(inbox(url, "erase loud-1", 1).await.contains("in any tenant"));
+        scene.broker.publish("cards", order("stray"));
+        all_acked(&scene.broker).await;
+        assert_eq!(found(url, "stray").await, ["cards/dead-lettered/invalid_tenant"]);
+        assert_eq!(asked(url, "erase stray --yes", 1).await["unfinished"][0]["message_id"], "stray");
+        // A replay must not run it under the placeholder for its tenant.
+        inbox(url, "dead-letters replay --all --message-id stray --yes", 0).await;
+        scene.until(2, "inbox_dead_letters WHERE reason = 'invalid_tenant'").await;
         scene.running.stop().await;
     }
 
@@ -270,11 +279,21 @@ async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
         "UPDATE inbox_partitioned_claims SET response = 'secret'",
     )
     .await;
-    inbox(&sandbox.url, "erase ok-1 --yes", 0).await;
+    let output = inbox(&sandbox.url, "erase ok-1 --yes", 0).await;
+    assert!(!output.contains("tenant"), "{output}");
     assert_eq!(
         found(&sandbox.url, "ok-1").await,
         ["billing/processed/erased"]
     );
+
+    // Only yesterday's partition is finished.
+    let fill = "INSERT INTO inbox_partitioned_claims (created_at, message_id, consumer_name) \
+                SELECT now() - n % 2 * interval '24 hours', n, 'billing' FROM generate_series(1, 2000) AS n; \
+                ANALYZE inbox_partitioned_claims";
+    Postgres::run(&sandbox.pool, fill).await;
+    inbox(&sandbox.url, "purge --yes", 0).await;
+    let indexed = "SELECT count(*) FROM pg_indexes WHERE indexname ~ '^inbox_billing_.*_id$'";
+    assert_eq!(Postgres::number(&sandbox.pool, indexed).await, 1);
 }
 
 mod slow {
@@ -291,6 +310,8 @@ mod slow {
         )
         .await;
         browser.sees("Retention").await;
+        let has_tenants = "document.body.innerText.includes('tenant')";
+        assert_eq!(browser.evaluate(has_tenants).await, false);
         browser.go(&format!("{url}?view=find")).await;
         browser.enter("message_id", "bad-1").await;
         browser.click("Erase", "").await;

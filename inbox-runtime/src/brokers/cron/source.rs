@@ -4,9 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Source, SourceError,
-};
+use inbox_core::{Assignment, Capabilities, Gap, Place, Source, SourceError};
 use jiff::Timestamp;
 
 use super::assignment;
@@ -113,19 +111,6 @@ impl Cron {
         self
     }
 
-    /// Describes the ticks that are too old to send. Only the claims show whether they ran.
-    fn gap(&self) -> Option<Gap> {
-        let horizon = Timestamp::now().checked_sub(self.catch_up).ok()?;
-        let last = self.schedule().ok()?.before(horizon)?;
-        let mut gap = Gap::new(format!(
-            "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
-             start once with a longer `catch_up`",
-            self.catch_up
-        ));
-        gap.last = Some(envelope(&self.name, last));
-        Some(gap)
-    }
-
     fn schedule(&self) -> Result<Schedule, Vec<String>> {
         Schedule::new(&self.expression, &self.time_zone)
     }
@@ -176,10 +161,17 @@ impl Source for Cron {
         problems
     }
 
-    async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        let mut info = BrokerInfo::new(self.capabilities());
-        info.gap = self.gap();
-        Ok(info)
+    /// Describes the ticks that are too old to send. Only the claims show whether they ran.
+    async fn gap(&self) -> Option<Gap> {
+        let horizon = Timestamp::now().checked_sub(self.catch_up).ok()?;
+        let last = self.schedule().ok()?.before(horizon)?;
+        let mut gap = Gap::new(format!(
+            "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
+             start once with a longer `catch_up`",
+            self.catch_up
+        ));
+        gap.last = Some(envelope(&self.name, last));
+        Some(gap)
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

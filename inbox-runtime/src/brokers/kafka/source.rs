@@ -397,6 +397,15 @@ impl Source for KafkaSource {
             .then(|| problem.to_owned())
     }
 
+    fn queue_name(&self) -> Option<String> {
+        let cluster = self.cluster.locator.broker_name(self.system());
+        let (_, group) = self.setting(&["group.id"])?;
+        Some(format!(
+            "the topics {:?} in the group `{group}` on {cluster}",
+            self.topics
+        ))
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let cluster = &self.cluster.locator;
         let (_, group) = self.setting(&["group.id"]).unwrap_or_default();

@@ -335,6 +335,11 @@ impl Source for JetStreamSource {
         vec![Place::CloudEventId, Place::header(message::MESSAGE_ID)]
     }
 
+    fn queue_name(&self) -> Option<String> {
+        let broker = self.broker.locator.broker_name(self.system());
+        Some(format!("the {} on {broker}", self.consumer))
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         vec![sole_reader(
             self.broker.account(),

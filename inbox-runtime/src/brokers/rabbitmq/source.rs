@@ -402,6 +402,11 @@ impl Source for RabbitMqSource {
         (*place == Place::KeyProperty).then(|| problem.to_owned())
     }
 
+    fn queue_name(&self) -> Option<String> {
+        let broker = self.broker.locator.broker_name(self.system());
+        Some(format!("the queue `{}` on {broker}", self.queue))
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let queue = format!("the RabbitMQ queue `{}`", self.queue);
         vec![sole_reader(&self.broker.locator, &queue)]

@@ -66,7 +66,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
 /// [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window). The source logs an error if pending
-/// entries are trimmed. Whenever it opens, it raises an alert if entries were trimmed before they were read. See also
+/// entries are trimmed. Every 15 seconds, it looks for entries that were trimmed unread, and raises an alert. See also
 /// [Durability](Redis#durability).
 ///
 /// # Permissions
@@ -178,16 +178,9 @@ impl RedisSource {
         let mut broker_info = BrokerInfo::new(self.capabilities())
             .problems(info.problem())
             .warnings(info.warning());
-        let has_group = self.group.exists(conn).await?;
-        // An alert must never keep the source closed.
-        if has_group && let Ok(lost @ 1..) = self.group.count_lost(conn).await {
-            broker_info.gap = Some(Gap::new(format!(
-                "entries were trimmed before {} read them (at least {lost}); publish them again, and trim only \
-                 entries that every group has acked",
-                self.group
-            )));
-        }
-        if !has_group && let Some(oldest) = self.group.oldest(conn).await? {
+        if !self.group.exists(conn).await?
+            && let Some(oldest) = self.group.oldest(conn).await?
+        {
             let age = oldest.added_at().and_then(|time| time.elapsed().ok());
             // Whole hours are easier to read, and the retention's margin covers the remainder.
             let hours = age.unwrap_or_default().as_secs() / 3600;
@@ -227,6 +220,11 @@ impl Source for RedisSource {
         vec![Place::CloudEventId, Place::header(message::MESSAGE_ID)]
     }
 
+    fn queue_name(&self) -> Option<String> {
+        let broker = self.broker.locator.broker_name(self.system());
+        Some(format!("{} on {broker}", self.group))
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         vec![sole_reader(&self.broker.locator, &self.group.to_string())]
     }
@@ -246,6 +244,21 @@ impl Source for RedisSource {
             ));
         }
         problems
+    }
+
+    async fn gap(&self) -> Option<Gap> {
+        let conn = &mut self.broker.connect(RESPONSE_TIMEOUT).await.ok()?;
+        if !self.group.exists(conn).await.ok()? {
+            return None;
+        }
+        let lost = self.group.count_lost(conn).await.ok()?;
+        (lost > 0).then(|| {
+            Gap::new(format!(
+                "entries were trimmed before {} read them (at least {lost}); publish them again, and trim only \
+                 entries that every group has acked",
+                self.group
+            ))
+        })
     }
 
     async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {

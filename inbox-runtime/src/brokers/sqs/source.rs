@@ -276,6 +276,10 @@ impl Source for SqsSource {
         is_assigned.then(|| "sqs:MessageId".to_owned())
     }
 
+    fn queue_name(&self) -> Option<String> {
+        Some(format!("the queue `{}`", self.queue.url))
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let queue = format!("the queue `{}`", self.queue.url);
         vec![sole_reader(self.system(), &queue)]

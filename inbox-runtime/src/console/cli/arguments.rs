@@ -156,7 +156,7 @@ pub(super) enum Consumers {
     Pause { consumer: String },
     /// Resume a paused consumer
     Resume { consumer: String },
-    /// Close the circuit breakers of a consumer and of its sources, in all processes
+    /// Close the circuit breakers of a consumer and of its sources in all processes, and release held sources
     CloseBreaker { consumer: String },
     /// Let a consumer start with changed id rules. Messages processed under the old rules are no longer recognized
     AcceptIds {

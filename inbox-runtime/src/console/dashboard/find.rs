@@ -31,7 +31,9 @@ pub(super) async fn find<Db: InboxDatabase>(
         form.filter role="search" {
             input type="hidden" name="view" value="find";
             label { "message id" input name="message_id" value=[params.get("message_id")]; }
-            label { "tenant (optional)" input name="tenant" value=[params.get("tenant")]; }
+            @if consumers.iter().any(|it| it.has_tenants) {
+                label { "tenant (optional)" input name="tenant" value=[params.get("tenant")]; }
+            }
             button { "Search" }
         }
         @if let Some(records) = &records {

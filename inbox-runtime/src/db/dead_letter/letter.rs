@@ -77,12 +77,16 @@ impl<'a> DeadLetter<'a> {
     pub(crate) fn entry_key(&self) -> Vec<u8> {
         let mut hash = Sha256::new();
 
+        let is_identified = !matches!(
+            self.reason,
+            DeadLetterReason::InvalidId | DeadLetterReason::InvalidTenant
+        );
         let (kind, id): (&[u8], &[u8]) = match self.id {
             // A copy with a corrected header must not take over this entry.
             Some(id) if self.reason == DeadLetterReason::InvalidCreatedAt => {
                 (b"untimed", id.as_bytes())
             }
-            Some(id) if self.reason != DeadLetterReason::InvalidId => (b"id", id.as_bytes()),
+            Some(id) if is_identified => (b"id", id.as_bytes()),
             _ => (b"random", &fastrand::u128(..).to_be_bytes()),
         };
         let parts: [&[u8]; 5] = [

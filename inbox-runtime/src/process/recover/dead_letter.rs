@@ -1,13 +1,13 @@
 //! Writes dead letters. Writing one twice is harmless, so any error simply leads to a retry.
 
-use inbox_core::__private::split_stored_id;
+use inbox_core::__private::{split_stored_id, stored_id};
 use inbox_core::{IdProblem, InvalidCreatedAt, InvalidTenant, MessageId, Tenant};
 
 use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
 use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
-    InboxDatabase, Owners, Session, StoredCopy,
+    InboxDatabase, Owners, Session, StoredCopy, UNKNOWN_TENANT,
 };
 use crate::observe::Event;
 use crate::process::connection::Connection;
@@ -39,7 +39,8 @@ const LATE: &str = "the message was created before the consumer's retention bega
 pub(crate) enum Invalid {
     NoHandler(String),
     Untransformed(TransformError),
-    NoTenant(InvalidTenant),
+    /// Includes the producer's id, if that is valid.
+    NoTenant(InvalidTenant, Option<MessageId>),
     NoId(IdProblem),
     NoCreatedAt(InvalidCreatedAt),
     /// The message lacks a value that its stored handler needs to schedule it.
@@ -68,7 +69,15 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
             (DeadLetterReason::Rejected, FailureText::new(error.text()))
         }
         Invalid::Incomplete(reason, text) => (*reason, FailureText::new(text)),
-        Invalid::NoTenant(problem) => (DeadLetterReason::InvalidTenant, FailureText::new(problem)),
+        Invalid::NoTenant(problem, id) => {
+            let text = FailureText::new(problem);
+            let id = id
+                .as_ref()
+                .map(|id| stored_id(id.as_str(), Some(UNKNOWN_TENANT)));
+            let mut letter = letter_of(message, None, DeadLetterReason::InvalidTenant, &text);
+            letter.id = id.as_deref();
+            return store(conn, message, &letter).await;
+        }
         Invalid::NoCreatedAt(problem) => {
             let text = FailureText::new(problem);
             let letter = letter_of(message, id, DeadLetterReason::InvalidCreatedAt, &text);

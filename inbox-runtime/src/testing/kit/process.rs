@@ -253,7 +253,7 @@ impl<Db: InboxDatabase> Process<Db> {
                 Ok(identified) => identified,
                 Err(invalid) => {
                     let reason = match invalid {
-                        Invalid::NoTenant(_) => DeadLetterReason::InvalidTenant,
+                        Invalid::NoTenant(..) => DeadLetterReason::InvalidTenant,
                         Invalid::NoCreatedAt(_) => DeadLetterReason::InvalidCreatedAt,
                         _ => DeadLetterReason::InvalidId,
                     };
