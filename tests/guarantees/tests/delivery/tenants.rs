@@ -104,7 +104,11 @@ async fn batched(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> sqlx::Res
 
 #[tokio::test]
 async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
-    for handler in [shared::handler(), batched::handler()] {
+    // The first source's messages are queued first. A message without a tenant must neither join a group nor start one.
+    for (handler, first, second) in [
+        (shared::handler(), "orders", "global"),
+        (batched::handler(), "global", "orders"),
+    ] {
         let (sandbox, broker) = (Postgres::fresh(5).await, MemoryBroker::new());
         broker.publish("global", order("1"));
         for id in ["1", "2", "3"] {
@@ -112,8 +116,8 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
             broker.publish("orders", of("b", id));
         }
         let inbox = builder(&sandbox)
-            .source("orders", broker.queue("orders"))
-            .source("global", broker.queue("global"))
+            .source(first, broker.queue(first))
+            .source(second, broker.queue(second))
             .format("global", Format::new().tenant(None))
             .id_scope("global", "g")
             .register(handler)
