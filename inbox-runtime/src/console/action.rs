@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::format;
+use super::tables::why_waiting;
 use crate::admin::{
     Admin, AdminError, BulkReport, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
     ReplayOutcome, ReplayRequest, WaitingState,
@@ -228,8 +229,14 @@ impl Action {
                 .await
                 .map(|()| total(1, "deleted"))?,
             Self::DiscardAll(filter) => letters.discard_all(filter, by, progress).await?.into(),
-            Self::RetryNow { filter, .. } => {
-                total(messages.retry_now(filter, by, progress).await?, "due now")
+            Self::RetryNow { filter, id } => {
+                let mut outcome = total(messages.retry_now(filter, by, progress).await?, "due now");
+                if let (0, Some(id)) = (outcome.changed, id) {
+                    outcome
+                        .errors
+                        .push(why_waiting(&messages.get(*id).await?.entry).to_owned());
+                }
+                outcome
             }
             Self::Reassign {
                 owner,

@@ -408,7 +408,13 @@ impl Filter {
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let conditions = self.conditions().filter(|(name, _)| *name != "as_of");
-        match &*Vec::from_iter(conditions.map(|(name, value)| format!("{name} = {value}"))) {
+        let conditions = conditions.map(|(name, value)| {
+            match (name, value.as_i64().map(jiff::Timestamp::from_microsecond)) {
+                ("since" | "until", Some(Ok(time))) => format!("{name} = {time}"),
+                _ => format!("{name} = {value}"),
+            }
+        });
+        match &*Vec::from_iter(conditions) {
             [] => f.write_str("no filter"),
             conditions => f.write_str(&conditions.join(", ")),
         }

@@ -162,6 +162,7 @@ on_each_database! {
         let [first, last] = ["first_failed", "last_failed"].map(|name| cause[name].as_str().unwrap());
         let discard = "dead-letters discard --all --consumer invoices";
         assert_eq!(changed(url, &format!("{discard} --until {first}")).await, 0);
+        assert!(inbox(url, &format!("{discard} --since {last}"), 1).await.contains(last));
         assert_eq!(changed(url, &format!("{discard} --since {last}")).await, 1);
         booked(&scene, "acme", &["bad-1", "ok-2"]).await;
         scene.running.stop().await;
@@ -172,6 +173,8 @@ on_each_database! {
         let scene = incident::<Db>().await;
         let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
         let far = waiting_id(url, "é_acme", "far").await;
+        let behind = waiting_id(url, "é_acme", "ok-3").await;
+        assert!(inbox(url, &format!("waiting retry {behind}"), 1).await.contains("after the earlier messages"));
         assert!(inbox(url, &format!("waiting retry {far}"), 1).await.contains("scheduled for 2062"));
         changed(url, &format!("waiting retry {far}")).await;
         booked(&scene, "é_acme", &["far", "ok-3"]).await;
