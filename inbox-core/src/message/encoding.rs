@@ -28,13 +28,14 @@ pub(super) fn plain_within(
     if envelope.headers.get(CONTENT_ENCODING).is_none() || bytes.is_empty() {
         return Ok(bytes);
     }
-    let lists = envelope.headers.get_all(CONTENT_ENCODING);
+    let lists = Vec::from_iter(envelope.headers.get_all(CONTENT_ENCODING));
     // Spring AMQP writes `gzip:UTF-8`.
-    let encodings = lists.flat_map(|list| list.split(|byte| matches!(byte, b',' | b':')));
-    let encodings: Vec<_> = encodings.map(<[u8]>::trim_ascii).collect();
+    let encodings = lists
+        .iter()
+        .flat_map(|list| list.split(|byte| matches!(byte, b',' | b':')));
     let limit = limit.min(MAX_INFLATED);
     let mut room = limit;
-    for encoding in encodings.into_iter().rev() {
+    for encoding in encodings.map(<[u8]>::trim_ascii).rev() {
         let encoding = String::from_utf8_lossy(encoding).to_ascii_lowercase();
         let inflated = match encoding.as_str() {
             "gzip" | "x-gzip" => inflate(MultiGzDecoder::new(&*bytes), room),

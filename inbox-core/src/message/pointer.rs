@@ -1,6 +1,5 @@
 //! Reads one value from a JSON document without building the whole document in memory.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::de::{
@@ -44,13 +43,28 @@ impl Found {
     /// Reads an object with a single member as the name of that member.
     pub(super) fn variant_of(value: &RawValue) -> Result<Self, serde_json::Error> {
         if value.get().starts_with('{') {
-            let members: BTreeMap<String, IgnoredAny> = serde_json::from_str(value.get())?;
-            let mut names = members.into_keys();
-            if let (Some(name), None) = (names.next(), names.next()) {
-                return Ok(Self::Text(name));
-            }
+            return value.deserialize_map(Variant);
         }
         Self::of(value)
+    }
+}
+
+/// Finds the name of an object's only member.
+struct Variant;
+
+impl<'de> Visitor<'de> for Variant {
+    type Value = Found;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Found, A::Error> {
+        let mut only = members.next_entry()?.map(|(name, IgnoredAny)| name);
+        while let Some((name, IgnoredAny)) = members.next_entry::<String, _>()? {
+            only.take_if(|first| *first != name);
+        }
+        Ok(only.map_or(Found::Object, Found::Text))
     }
 }
 

@@ -19,6 +19,9 @@
 mod common;
 #[cfg(feature = "cron")]
 mod cron;
+#[cfg(test)]
+#[allow(dead_code)] // Only optional adapters use it.
+mod damage;
 #[cfg(any(
     feature = "kafka",
     feature = "nats",

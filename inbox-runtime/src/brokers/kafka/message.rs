@@ -127,6 +127,8 @@ pub(super) fn timestamp(published_at: SystemTime) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::damage::damaged;
+    use proptest::prelude::*;
     use rdkafka::Timestamp;
     use rdkafka::message::OwnedMessage;
 
@@ -230,5 +232,19 @@ mod tests {
         let envelope = Envelope::new("").id("m-1").header(ID, "m-2");
         let problem = headers(&envelope).unwrap_err();
         assert!(problem.contains(ID), "{problem}");
+    }
+
+    proptest! {
+        #[test]
+        fn any_record_has_a_storable_key_and_an_unaltered_id(
+            key in damaged(Just("acc-1")),
+            id in damaged(Just("m-1")),
+            time in any::<i64>(),
+        ) {
+            let headers = OwnedHeaders::new().insert(Header { key: ID, value: Some(&id) });
+            let envelope = read(&record(None, Some(&key), headers).set_timestamp(Timestamp::CreateTime(time)));
+            prop_assert!(envelope.key.is_some_and(|key| !key.contains('\0')));
+            prop_assert_eq!(envelope.id, String::from_utf8(id).ok());
+        }
     }
 }

@@ -79,13 +79,9 @@ fn is_unlabelled_event(envelope: &Envelope) -> bool {
     let text = std::str::from_utf8(&envelope.payload).unwrap_or_default();
     // The substring check avoids parsing other messages.
     text.contains(r#""specversion""#)
-        && serde_json::from_str(text.trim_start_matches('\u{feff}')).is_ok_and(
-            |event: serde_json::Value| {
-                ["specversion", "id", "source", "type"]
-                    .iter()
-                    .all(|name| event[name].is_string())
-            },
-        )
+        && ["/specversion", "/id", "/source", "/type"]
+            .into_iter()
+            .all(|attribute| envelope.text_at(attribute).is_some())
 }
 
 /// Returns the headers sorted by name, because the client's map has no stable order.
@@ -154,6 +150,8 @@ pub(super) fn headers(envelope: &Envelope) -> Result<HeaderMap, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::damage::damaged_text;
+    use proptest::prelude::*;
 
     fn received(headers: &[(&str, &str)]) -> Envelope {
         let mut map = HeaderMap::new();
@@ -287,6 +285,21 @@ mod tests {
         ] {
             let problem = headers(&envelope).unwrap_err();
             assert!(problem.contains(says), "{says}: {problem}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_ack_subject_is_read_or_rejected(reply in damaged_text(r"\$JS\.ACK(\.[0-9]{1,20}){6,10}")) {
+            _ = Delivered::read(&reply).map(Delivered::earlier);
+        }
+
+        /// Building a `serde_json::Value` would fail at a depth of 128.
+        #[test]
+        fn any_event_is_recognized_without_building_its_data(depth in 1..1000_usize) {
+            let data = "[".repeat(depth) + &"]".repeat(depth);
+            let event = format!(r#"{{"specversion":"1.0","id":"1","source":"shop","type":"paid","data":{data}}}"#);
+            prop_assert!(envelope("orders", event, Headers::new()).is_structured_cloud_event());
         }
     }
 }

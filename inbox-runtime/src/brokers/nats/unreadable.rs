@@ -164,6 +164,8 @@ fn read(bytes: &[u8]) -> Headers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::damage::damaged;
+    use proptest::prelude::*;
 
     #[test]
     fn headers_that_the_client_cannot_parse_are_detected() {
@@ -196,5 +198,17 @@ mod tests {
         assert_eq!(filters(&json!({})), [">"]);
         assert_eq!(filters(&json!({"filter_subject": "a.*"})), ["a.*"]);
         assert_eq!(filters(&json!({"filter_subjects": ["a", "b"]})), ["a", "b"]);
+    }
+
+    proptest! {
+        #[test]
+        fn any_headers_are_left_to_the_client_or_recovered(
+            headers in damaged(Just("NATS/1.0 503 gone\r\nNats-Msg-Id: 1\r\nce-type: a\r\n b\r\n\r\n")),
+        ) {
+            match envelope(&json!({"hdrs": BASE64_STANDARD.encode(&headers), "data": "e30="})) {
+                Some(recovered) => prop_assert_eq!(recovered.payload, "{}"),
+                None => prop_assert!(str::from_utf8(&headers).is_ok()),
+            }
+        }
     }
 }

@@ -308,6 +308,14 @@ impl<'a> Cursor<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::damage::damaged;
+    use crate::brokers::rabbitmq::message;
+    use inbox_core::Envelope;
+    use lapin::message::Delivery;
+    use lapin::protocol::basic::parse_properties;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::select;
 
     fn short(bytes: &[u8]) -> Vec<u8> {
         [&[bytes.len() as u8], bytes].concat()
@@ -400,20 +408,84 @@ mod tests {
         assert_eq!(different, [(0xFF, b'?'), (b'A', b'x')]);
     }
 
-    #[test]
-    fn arbitrary_bytes_never_cause_a_panic() {
-        let mut random = fastrand::Rng::with_seed(1);
-        for _ in 0..20_000 {
-            let length = random.usize(0..80);
-            let mut bytes: Vec<u8> = (0..length).map(|_| random.u8(..)).collect();
-            if bytes.len() > 30 {
-                // Make most inputs start like a real header.
-                bytes[12] = 0xFF;
-                bytes[16..20].copy_from_slice(&[0, 0, 0, random.u8(..12)]);
-            }
-            sanitize(&mut bytes);
-            let length = bytes.len();
-            assert_eq!(through(&frame(2, &bytes), 9).len(), length + 8);
+    /// Generates field values of every type, some nested deeply enough to overflow the client's stack.
+    fn values() -> impl Strategy<Value = Vec<u8>> {
+        let tagged = |kind: u8, value: &[u8]| [&[kind], value].concat();
+        let sizes = select(&[
+            ("V", 0),
+            ("tbB", 1),
+            ("sUu", 2),
+            ("Iif", 4),
+            ("D", 5),
+            ("LldT", 8),
+        ]);
+        let fixed =
+            sizes.prop_flat_map(|(kinds, size)| (select(kinds.as_bytes()), vec(any::<u8>(), size)));
+        let leaf = prop_oneof![
+            20 => fixed.prop_map(move |(kind, value)| tagged(kind, &value)),
+            5 => (select(b"Sx"), text()).prop_map(move |(kind, text)| tagged(kind, &long(&text))),
+            1 => Just(nested(2_000)),
+        ];
+        leaf.prop_recursive(3, 12, 4, move |inner| {
+            prop_oneof![
+                vec(inner.clone(), 0..4)
+                    .prop_map(move |values| tagged(b'A', &long(&values.concat()))),
+                (text(), inner).prop_map(move |(name, value)| tagged(b'F', &table(&name, &value))),
+            ]
+        })
+    }
+
+    fn text() -> impl Strategy<Value = Vec<u8>> {
+        vec(any::<u8>(), 0..4)
+    }
+
+    /// Generates well-formed headers with any subset of the properties.
+    fn headers() -> impl Strategy<Value = Vec<u8>> {
+        (any::<u16>(), text(), values(), any::<[u8; 8]>()).prop_map(
+            |(flags, text, value, number)| {
+                let present = (0..)
+                    .zip(PROPERTIES)
+                    .filter(|(index, _)| flags & (0x8000_u16 >> index) != 0);
+                let properties = present.flat_map(|(_, property)| match property {
+                    Property::Text | Property::Id => short(&text),
+                    Property::Table => table(&text, &value),
+                    Property::Bytes(length) => number[..length].to_vec(),
+                });
+                header(flags, &Vec::from_iter(properties))
+            },
+        )
+    }
+
+    /// Passes a header through the sanitizer, the client's parser and the adapter.
+    fn received(header: &[u8], piece: usize) -> Option<Envelope> {
+        let sanitized = through(&frame(HEADER_FRAME, header), piece);
+        assert_eq!(sanitized.len(), FRAME_HEAD + header.len() + 1);
+        let properties = sanitized.get(FRAME_HEAD + 12..sanitized.len() - 1)?;
+        let mut delivery = Delivery::mock(1, "".into(), "".into(), false, Vec::new());
+        delivery.properties = parse_properties(properties).ok()?.1;
+        Some(message::envelope(delivery))
+    }
+
+    proptest! {
+        #[test]
+        fn any_header_that_the_broker_accepts_reaches_the_inbox(header in headers(), piece in 1..100_usize) {
+            prop_assert!(received(&header, piece).is_some());
+        }
+
+        #[test]
+        fn any_damaged_header_is_read_or_rejected(header in damaged(headers()), piece in 1..100_usize) {
+            received(&header, piece);
+        }
+
+        #[test]
+        fn any_declared_length_reserves_no_memory(
+            stream in damaged(vec((1..4_u8).prop_map(|kind| frame(kind, b"12")), 1..4).prop_map(|all| all.concat())),
+            piece in 1..20_usize,
+        ) {
+            let mut frames = Frames::default();
+            frames.take(&stream);
+            prop_assert!(frames.bytes.capacity() <= 2 * stream.len() + 8);
+            prop_assert_eq!(through(&stream, piece), &frames.bytes[..frames.ready]);
         }
     }
 }

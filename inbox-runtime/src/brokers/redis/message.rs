@@ -1,11 +1,12 @@
 //! Converts between stream entries and envelopes.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use inbox_core::{Envelope, Headers};
 use redis::{FromRedisValue, ParsingError, Value};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::brokers::common::property;
 
@@ -69,15 +70,17 @@ impl Entry {
 
 /// Sorts the fields, because a producer may send them in a different order on a retry of the same payload.
 fn as_json(fields: &Headers) -> Bytes {
-    let members = fields
-        .iter()
-        .map(|(name, value)| match str::from_utf8(value) {
-            Ok(text) => (name, json!(text)),
-            Err(_) => (name, json!(value)),
-        });
-    let mut object: serde_json::Value = members.collect();
-    object.sort_all_objects();
-    object.to_string().into()
+    #[derive(Serialize)]
+    #[serde(untagged)]
+    enum Field<'a> {
+        Text(&'a str),
+        Bytes(&'a [u8]),
+    }
+
+    let field = |value| str::from_utf8(value).map_or(Field::Bytes(value), Field::Text);
+    let object = BTreeMap::from_iter(fields.iter().map(|(name, value)| (name, field(value))));
+    // Serializing text and bytes cannot fail.
+    serde_json::to_vec(&object).unwrap_or_default().into()
 }
 
 /// Returns the fields for `XADD`. A property replaces any headers with the same name.
@@ -102,6 +105,8 @@ pub(super) fn fields(envelope: &Envelope) -> Vec<(&str, &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::damage::{damaged, damaged_text};
+    use proptest::prelude::*;
 
     fn entry(fields: &[(&str, &[u8])]) -> Entry {
         let fields = fields
@@ -139,5 +144,20 @@ mod tests {
             r#"{"data":[255,1],"zip":"007"}"#
         );
         assert_eq!(flat.envelope("data").payload, b"\xff\x01"[..]);
+    }
+
+    proptest! {
+        #[test]
+        fn any_fields_without_a_payload_become_a_json_object(
+            id in damaged_text("[0-9]{1,20}-0"),
+            fields in prop::collection::vec(damaged("message-id|type|key").prop_map(Bytes::from), 0..7),
+        ) {
+            let envelope = Entry { id, fields, earlier_deliveries: 0 }.envelope(PAYLOAD);
+            let object: serde_json::Value = serde_json::from_slice(&envelope.payload)?;
+            for (name, value) in BTreeMap::from_iter(envelope.headers.iter()) {
+                let expected = str::from_utf8(value).map_or(value.into(), serde_json::Value::from);
+                prop_assert_eq!(&object[name], &expected);
+            }
+        }
     }
 }

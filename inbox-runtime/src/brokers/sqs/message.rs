@@ -234,6 +234,8 @@ fn fifo_name(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::brokers::damage::{damaged, damaged_text};
+    use proptest::prelude::*;
 
     fn received(entry: SendMessageBatchRequestEntry, read_options: ReadOptions) -> Envelope {
         let group = entry
@@ -328,6 +330,42 @@ mod tests {
             let arrived = received(sent(&envelope), read_options);
             assert_eq!(arrived.payload, envelope.payload);
             assert_eq!(arrived.id.as_deref(), id);
+        }
+    }
+
+    fn notification(other: &str) -> String {
+        let attributes = r#""MessageAttributes":{"a":{"Type":"Binary","Value":"/w=="}}"#;
+        format!(
+            r#"{{"Type":"Notification","TopicArn":"arn","Message":"1",{attributes},"Other":{other}}}"#
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn any_payload_and_header_arrive_unchanged(
+            payload in damaged(Just("{}")),
+            name in damaged_text("a|aws\\.a|inbox-(key|body|headers)"),
+            value in damaged("base64|empty"),
+        ) {
+            let envelope = Envelope::new(payload).header(name, value);
+            prop_assert_eq!(received(sent(&envelope), ReadOptions::default()), envelope);
+        }
+
+        #[test]
+        fn any_packed_headers_leave_the_payload_alone(packed in damaged(Just(r#"[["a","/w=="],["b",null]]"#))) {
+            prop_assert_eq!(envelope("{}".to_owned(), vec![(PACKED.to_owned(), packed.into())]).payload, "{}");
+        }
+
+        #[test]
+        fn any_notification_is_unwrapped_or_left_alone(body in damaged_text(Just(notification("0")))) {
+            prop_assert!(sns::unwrap(&body).is_none_or(|(message, _)| message.len() < body.len()));
+        }
+
+        /// Building a `serde_json::Value` would fail at a depth of 128.
+        #[test]
+        fn any_notification_is_unwrapped_without_building_its_other_members(depth in 1..1000_usize) {
+            let other = "[".repeat(depth) + &"]".repeat(depth);
+            prop_assert!(sns::unwrap(&notification(&other)).is_some());
         }
     }
 }

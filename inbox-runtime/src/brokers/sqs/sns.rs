@@ -1,8 +1,28 @@
 //! Unwraps the JSON that SNS adds to a message when raw message delivery is off.
 
+use std::collections::BTreeMap;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use serde_json::Value;
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Wrapper {
+    r#type: String,
+    topic_arn: String,
+    message: String,
+    message_id: Option<String>,
+    subject: Option<String>,
+    message_attributes: Option<BTreeMap<String, Attribute>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Attribute {
+    r#type: String,
+    value: String,
+}
 
 /// Returns the original message and its attributes if `body` is an SNS notification.
 pub(super) fn unwrap(body: &str) -> Option<(String, Vec<(String, Bytes)>)> {
@@ -10,32 +30,25 @@ pub(super) fn unwrap(body: &str) -> Option<(String, Vec<(String, Bytes)>)> {
     if !body.contains(r#""TopicArn""#) {
         return None;
     }
-    let wrapper: Value = body.parse().ok()?;
-    if wrapper["Type"] != "Notification" || !wrapper["TopicArn"].is_string() {
+    let wrapper: Wrapper = serde_json::from_str(body).ok()?;
+    if wrapper.r#type != "Notification" {
         return None;
     }
     let mut attributes = Vec::new();
-    for (name, attribute) in wrapper["MessageAttributes"]
-        .as_object()
-        .into_iter()
-        .flatten()
-    {
-        let value = attribute["Value"].as_str()?;
-        let value = if attribute["Type"].as_str()?.starts_with("Binary") {
-            BASE64_STANDARD.decode(value).ok()?
+    for (name, attribute) in wrapper.message_attributes.unwrap_or_default() {
+        let value = if attribute.r#type.starts_with("Binary") {
+            BASE64_STANDARD.decode(attribute.value).ok()?
         } else {
-            value.into()
+            attribute.value.into()
         };
-        attributes.push((name.clone(), value.into()));
+        attributes.push((name, value.into()));
     }
-    for (name, member) in [
-        ("sns-message-id", "MessageId"),
-        ("sns-topic-arn", "TopicArn"),
-        ("sns-subject", "Subject"),
+    for (name, value) in [
+        ("sns-message-id", wrapper.message_id),
+        ("sns-topic-arn", Some(wrapper.topic_arn)),
+        ("sns-subject", wrapper.subject),
     ] {
-        if let Some(value) = wrapper[member].as_str() {
-            attributes.push((name.to_owned(), value.to_owned().into()));
-        }
+        attributes.extend(value.map(|value| (name.to_owned(), value.into())));
     }
-    Some((wrapper["Message"].as_str()?.to_owned(), attributes))
+    Some((wrapper.message, attributes))
 }

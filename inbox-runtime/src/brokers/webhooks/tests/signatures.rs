@@ -2,12 +2,17 @@
 
 use std::time::{Duration, SystemTime};
 
+use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use inbox_core::{IdFrom, Place, Source as _};
+use proptest::prelude::*;
 
 use super::support::{mac, post, receive};
-use crate::brokers::webhooks::senders::{GitHub, HmacHeader, Shopify, StandardWebhooks, Stripe};
+use crate::brokers::damage::damaged;
+use crate::brokers::webhooks::senders::{
+    GitHub, HmacHeader, Shopify, Slack, StandardWebhooks, Stripe,
+};
 use crate::brokers::webhooks::source::Webhook;
 
 const BODY: &str = r#"{"id":"e-1","type":"paid"}"#;
@@ -292,4 +297,61 @@ fn a_format_cannot_put_unsigned_input_before_a_signed_id() {
     }
     assert!(stripe.place_problems(&[body()], &[header()]).is_empty());
     assert!(github.place_problems(&[body(), header()], &[]).is_empty());
+}
+
+/// Returns the payload that reaches the inbox, if any. Leaves out the headers that HTTP cannot carry.
+#[tokio::main(flavor = "current_thread")]
+async fn delivered(
+    hook: &Webhook,
+    headers: &[(&'static str, Vec<u8>)],
+    body: &[u8],
+) -> Option<Vec<u8>> {
+    let mut request = post(&[], body.to_vec());
+    for (name, value) in headers {
+        if let Ok(value) = HeaderValue::from_bytes(value) {
+            request.headers_mut().append(*name, value);
+        }
+    }
+    Some(receive(hook, request).await.ok()?.payload.into())
+}
+
+fn slack(keys: &[&str], time: u64) -> Headers {
+    let signature = hex::encode(mac(keys[0], format!("v0:{time}:{BODY}")));
+    vec![
+        ("x-slack-request-timestamp", time.to_string()),
+        ("x-slack-signature", format!("v0={signature}")),
+    ]
+}
+
+#[test]
+fn any_request_is_rejected_unless_its_body_was_signed_with_a_known_secret() {
+    let mut senders = Vec::from(senders());
+    senders.push((Webhook::new("/hook", Slack::new("new")), slack));
+    for (hook, sign) in senders {
+        let signed = (
+            "new|other",
+            prop_oneof![3 => Just(now()), 1 => any::<u64>()],
+        )
+            .prop_flat_map(|(key, time)| {
+                let headers = sign(&[&key], time).into_iter();
+                (
+                    Just(key),
+                    Vec::from_iter(headers.map(|(name, value)| (Just(name), damaged(Just(value))))),
+                )
+            });
+        proptest!(|((key, headers) in signed, body in damaged(Just(BODY)))| {
+            if let Some(payload) = delivered(&hook, &headers, &body) {
+                prop_assert_eq!((&*key, &*payload), ("new", BODY.as_bytes()));
+            }
+        });
+    }
+}
+
+proptest! {
+    #[test]
+    fn any_idempotency_key_is_rejected_unless_it_is_ascii(key in damaged(Just(r#""a\"b""#))) {
+        let hook = Webhook::idempotent("/hook", |_| Some("ada".to_owned()));
+        let payload = delivered(&hook, &[("idempotency-key", key.clone())], b"{}");
+        prop_assert!(payload.is_none() || key.is_ascii());
+    }
 }
