@@ -14,6 +14,8 @@ use inbox_runtime::{
     BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Retention, Tx, inbox_handler,
 };
 use sqlx::{MySql, Pool, Postgres, Sqlite};
+use tokio::runtime::Handle;
+use tokio::task::block_in_place;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -496,6 +498,31 @@ on_each_database! {
         eventually("the released claims are purged", || async { sandbox.claims_total().await <= 2 }).await;
         running.stop().await;
         assert_eq!(ids(pool, "inbox_processed_messages").await, needed);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_claim_is_kept_while_the_replay_of_a_dead_letter_without_a_consumer_waits() {
+        let sandbox = Db::fresh(6).await;
+        let pool = &sandbox.pool;
+        let admin = Inbox::builder(pool.clone()).register(charge::handler()).build().await.unwrap().admin();
+        claims(pool, "old", 2, "5000000").await;
+        dead_letter(pool, "", "old-1").await;
+        Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at").await;
+        stored(pool, "", "dead-letter:1", "pending").await;
+        admin.purge("ada", drop).await.unwrap();
+        assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_retention_that_is_raised_during_a_purge_applies_to_its_next_batch() {
+        let sandbox = Db::fresh(6).await;
+        let pool = &sandbox.pool;
+        let admin = Inbox::builder(pool.clone()).register(charge::handler()).build().await.unwrap().admin();
+        // One more than a batch.
+        claims(pool, "old", 5001, "5000000 - n").await;
+        let raise = || Db::run(pool, "UPDATE inbox_consumers SET processed_retention_secs = 6000000");
+        admin.purge("ada", |_| block_in_place(|| Handle::current().block_on(raise()))).await.unwrap();
+        assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-5001"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

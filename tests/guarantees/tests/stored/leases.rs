@@ -115,6 +115,21 @@ mod beside_a_handler {
         }
 
         #[tokio::test(flavor = "multi_thread")]
+        async fn a_worker_does_not_renew_a_lease_that_it_has_lost() {
+            let scene = Scene::<Db>::new().await;
+            let hold = scene.clerk.hold(|_| true);
+            let _running = start(scene.inbox(STORED).lease(LEASE)).await;
+            scene.deliver(&["kept", "lost"]).await;
+            hold.until_it_has(2).await;
+            scene.lease_to_a_stranger("lost", 3600).await;
+            // One statement renews all leases of a process.
+            let long_ago = Db::in_seconds(-3600);
+            scene.run(&format!("UPDATE inbox_messages SET claimed_at = {long_ago} WHERE message_id = 'kept'")).await;
+            scene.until_rows(1, &format!("message_id = 'kept' AND claimed_at > {long_ago}")).await;
+            assert_left_to_the_stranger(&scene, "lost").await;
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
         async fn a_message_takes_effect_once_if_its_lease_expires_while_the_handler_runs() {
             let scene = Scene::<Db>::new().await;
             let hold = scene.clerk.hold(|_| true);

@@ -46,6 +46,25 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_is_stored_although_another_consumer_has_processed_it() {
+        let scene = Scene::<Db>::new().await;
+        for spec in [AUDIT, STORED] {
+            scene.inbox(spec).build().await.unwrap().run_until(scene.deliver(&["a-1"])).await;
+        }
+        assert_eq!(scene.rows("consumer_name = 'billing'").await, 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_finished_row_that_outlives_its_claim_is_not_taken_for_a_parked_copy() {
+        let scene = Scene::<Db>::new().await;
+        scene.store(STORED, &["a-1"]).await;
+        scene.run("UPDATE inbox_messages SET status = 'done'").await;
+        scene.broker.publish_redelivered("orders", message("a-1"));
+        scene.inbox(INLINE).build().await.unwrap().run_until(all_acked(&scene.broker)).await;
+        assert_eq!(scene.booked("billing").await, ["a-1"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn old_and_new_instances_running_together_process_each_message_once() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(12, 5);

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use inbox_guarantees::http::Client;
@@ -54,7 +54,8 @@ async fn book_webhook(
     book(order, tx, id).await
 }
 
-#[inbox_handler(consumer = "direct")]
+/// Messages with a creation time have their own statements.
+#[inbox_handler(consumer = "direct", created_at = "header:created-at")]
 async fn book_direct(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
     book(order, tx, id).await
 }
@@ -171,7 +172,9 @@ impl Shop {
         });
         let (processor, told) = (self.processor.clone(), self.told.clone());
         tokio::spawn(async move {
-            while let Outcome::Retry(_) = processor.process(order(&direct)).await.unwrap() {
+            let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+            let message = order(&direct).header("created-at", now.to_string());
+            while let Outcome::Retry(_) = processor.process(message.clone()).await.unwrap() {
                 sleep(POLL).await;
             }
             told.add(direct);
