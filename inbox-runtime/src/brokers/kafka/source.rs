@@ -96,6 +96,10 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// The default `partition.assignment.strategy` is `cooperative-sticky`. All members of a group must use the same
 /// strategy.
 ///
+/// With a `group.instance.id`, the default is librdkafka's `range,roundrobin`, so stop the group before you add or
+/// remove that setting. Avoid `cooperative-sticky` for such members: if one restarts during a rebalance, the partitions
+/// that it was giving up can stay unassigned until the next rebalance.
+///
 /// A `group.instance.id` must be unique within its group. If another process takes it, the source reports the conflict,
 /// stays down for `session.timeout.ms`, and then rejoins.
 ///
@@ -292,8 +296,11 @@ impl KafkaSource {
 
     fn config(&self) -> ClientConfig {
         let mut defaults = DEFAULTS.to_vec();
-        // With this protocol the brokers choose the assignment.
-        if self.setting(&["group.protocol"]) == Some(("group.protocol", "consumer")) {
+        let brokers_assign =
+            self.setting(&["group.protocol"]) == Some(("group.protocol", "consumer"));
+        // A static member that restarts between the two rounds of a cooperative rebalance never starts the second.
+        let is_static = self.setting(&["group.instance.id"]).is_some();
+        if brokers_assign || is_static {
             defaults.retain(|(name, _)| *name != "partition.assignment.strategy");
         }
         self.cluster.config(&defaults, &self.settings)

@@ -97,3 +97,14 @@ fn a_feature_that_is_not_built_in_is_named() {
     let problems = source().set("security.protocol", "ssl").problems();
     assert!(problems[0].contains("`tls` feature"), "{problems:?}");
 }
+
+#[test]
+fn a_static_member_does_not_rebalance_cooperatively_by_default() {
+    const STRATEGY: &str = "partition.assignment.strategy";
+    let source = Kafka::new("localhost:9092")
+        .topic("orders")
+        .group("billing");
+    assert_eq!(source.config().get(STRATEGY), Some("cooperative-sticky"));
+    let source = source.set("group.instance.id", "pod-1");
+    assert_eq!(source.config().get(STRATEGY), None);
+}
