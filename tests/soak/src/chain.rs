@@ -18,7 +18,8 @@ use inbox_runtime::testing::TimeLimit;
 use lapin::types::AMQPValue;
 use tokio::sync::watch;
 
-use crate::consume::Config;
+use crate::broker::Broker;
+use crate::consume::{Config, Role};
 use crate::counts::Counts;
 use crate::database::SoakDatabase;
 use crate::fleet::Fleet;
@@ -33,11 +34,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct Chain<Db: SoakDatabase> {
     sandboxes: Vec<Sandbox<Db>>,
     fleets: Vec<Fleet>,
-    counts: Arc<Counts>,
+    pub(crate) counts: Arc<Counts>,
 }
 
 impl<Db: SoakDatabase> Chain<Db> {
-    /// Sets up the services, which use the same broker and log file as `others`.
+    /// Sets up the services, which use the same log file as `others`.
     pub(crate) async fn prepare(others: &Config) -> Self {
         let in_order = [
             // Otherwise a new process could overtake messages that the broker has not yet requeued from a dead one.
@@ -46,9 +47,8 @@ impl<Db: SoakDatabase> Chain<Db> {
             ("x-delivery-limit", AMQPValue::LongInt(i32::MAX)),
         ];
         let queue = async || {
-            TestQueue::on(&others.amqp, QueueKind::Quorum, &in_order)
-                .await
-                .name
+            let queue = TestQueue::on(&Broker::RabbitMq.url(), QueueKind::Quorum, &in_order).await;
+            Broker::RabbitMq.queue(&queue.name)
         };
         let queues = vec![queue().await, queue().await];
         let (mut sandboxes, mut fleets, counts) =
@@ -57,7 +57,7 @@ impl<Db: SoakDatabase> Chain<Db> {
             let sandbox = Db::fresh(2).await;
             Db::install_clock(&sandbox.pool).await;
             let config = Config {
-                service: Some(service),
+                role: Role::Chain(service),
                 database: sandbox.url.clone(),
                 queues: queues.clone(),
                 ..others.clone()
@@ -82,9 +82,9 @@ impl<Db: SoakDatabase> Chain<Db> {
         join_all(lives).await;
     }
 
-    /// Runs the services until every order has a receipt, and adds any violations to `verdict`.
-    pub(crate) async fn drain(mut self, verdict: &mut Verdict) {
-        self.fleets[0].config.service = Some(Service::LastOrders);
+    /// Runs the services until every order has a receipt.
+    pub(crate) async fn drain(&mut self) {
+        self.fleets[0].config.role = Role::Chain(Service::LastOrders);
         let (over, end) = watch::channel(false);
         let lives = join_all(
             self.fleets
@@ -95,6 +95,10 @@ impl<Db: SoakDatabase> Chain<Db> {
             self.until_done().await;
             over.send_replace(true);
         });
+    }
+
+    /// Adds any violations to `verdict`.
+    pub(crate) async fn judge(mut self, verdict: &mut Verdict) {
         for account in ACCOUNTS {
             let [orders, charges, receipts] = [
                 self.ledger(0, account).await,
@@ -120,9 +124,7 @@ impl<Db: SoakDatabase> Chain<Db> {
                 .wrong
                 .push("the chain placed no orders, so it proves nothing".to_owned());
         }
-        verdict
-            .wrong
-            .append(&mut self.counts.now().unexpected_exits);
+        verdict.wrong.append(&mut self.counts.now().violations);
         if !verdict.is_good() {
             self.sandboxes.iter_mut().for_each(Sandbox::keep);
         }

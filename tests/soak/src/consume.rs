@@ -1,20 +1,22 @@
-//! The consumer process, which runs three inboxes with a handler for each dispatch mode.
+//! The consumer process, which runs the inboxes of its [`Role`].
 //!
 //! It reports its [`Tally`] on stdout, and shuts down when stdin is closed.
 
 use std::fs::OpenOptions;
 use std::io::Read as _;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::{FutureExt as _, Shared};
+use futures_util::future::{FutureExt as _, Shared, join_all, try_join_all};
 use inbox_guarantees::child::{die, say};
 use inbox_guarantees::clock::SettableClock as _;
-use inbox_guarantees::recorded::{Record, Recorded};
-use inbox_guarantees::{OrderPlaced, bill, on_each_database, sqlite_pool};
-use inbox_runtime::adapter::Source;
+use inbox_guarantees::recorded::Record;
+use inbox_guarantees::{
+    OrderPlaced, bill, environment, on_each_database, sqlite_pool, unique, with_placeholders,
+    workers,
+};
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
@@ -29,42 +31,74 @@ use tracing_subscriber::filter::{EnvFilter, filter_fn};
 use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::broker::{Broker, Queue};
 use crate::citus::handlers::{self, Isolation};
 use crate::database::Engine;
-use crate::message::{Act, PARCELS, PLACES, Task};
-use crate::rollover::{self, Role};
+use crate::message::{Act, NEEDS_REPLAY, NEIGHBOR, PARCELS, PLACES, Task};
+use crate::rollover;
 use crate::services::{Service, Services};
 use crate::tally::{self, Tally};
 
-/// How often the tally is reported, if it has changed.
+/// How often the tally is reported, if it has changed. Reports start at the first fail point.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a process runs.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Role {
+    /// The main service's handlers for the queues on this broker.
+    Main(Broker),
+    /// Another service in the same tables. It keeps claims for longer, and stored messages not at all.
+    Neighbor,
+    Chain(Service),
+    Rollover(rollover::Role),
+    Citus(Isolation),
+}
 
 /// The configuration of a consumer process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Config {
     pub(crate) engine: Engine,
-    /// The chain service to run, or `None` to run the three inboxes.
-    pub(crate) service: Option<Service>,
-    /// The role in a rollover run, which replaces the three inboxes.
-    pub(crate) rollover: Option<Role>,
-    /// The isolation level in a Citus run, which replaces the three inboxes.
-    pub(crate) citus: Option<Isolation>,
+    pub(crate) role: Role,
+    /// Distinguishes concurrent processes. A process has the same slot as the one that it replaces.
+    pub(crate) slot: usize,
     /// The database's URL or file path.
     pub(crate) database: String,
-    pub(crate) amqp: String,
-    /// The queue names for [`PLACES`] or for the chain, in order.
-    pub(crate) queues: Vec<String>,
+    /// The queues for [`PLACES`] or for the chain, in order.
+    pub(crate) queues: Vec<Queue>,
     /// The simulated dependency is unavailable while this file exists.
     pub(crate) outage_file: PathBuf,
     pub(crate) seed: u64,
     /// The process kills itself with SIGKILL after reaching this many fail points, counted over all messages.
-    pub(crate) dies_at: Option<u32>,
+    pub(crate) dies_at: Option<u64>,
     /// The file that the log is appended to.
     pub(crate) log_file: PathBuf,
     /// The log filter, in `RUST_LOG` syntax.
     pub(crate) log: String,
+}
+
+impl Config {
+    pub(crate) fn new(
+        engine: Engine,
+        role: Role,
+        database: &str,
+        queues: Vec<Queue>,
+        log: &str,
+    ) -> Self {
+        Self {
+            engine,
+            role,
+            slot: 0,
+            database: database.to_owned(),
+            queues,
+            outage_file: PathBuf::from(environment("INBOX_SOAK_SERVERS")).join("outage"),
+            seed: 0,
+            dies_at: None,
+            log_file: std::env::temp_dir().join(unique("inbox-soak") + ".log"),
+            log: log.to_owned(),
+        }
+    }
 }
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -75,37 +109,38 @@ type Stop = Shared<oneshot::Receiver<()>>;
 /// The state that all tasks of this process share.
 struct Process {
     config: Config,
-    /// The number of fail points reached.
-    steps: AtomicU32,
     records: Mutex<Vec<Record>>,
 }
 
 impl Process {
-    /// Returns the source for `PLACES[place]`.
-    fn source(&self, place: usize) -> impl Source + use<> {
-        let queue = &self.config.queues[place];
-        let (source, record) = Recorded::new(RabbitMq::new(&self.config.amqp).queue(queue));
-        self.records().push(record);
-        source
-    }
-
-    /// Returns a builder with the sources whose names match `takes`.
+    /// Returns a builder with a source for each of these indexes into [`PLACES`].
     fn inbox<Db: InboxDatabase>(
         &self,
         pool: &sqlx::Pool<Db>,
-        takes: fn(&str) -> bool,
+        places: impl IntoIterator<Item = usize>,
     ) -> InboxBuilder<Db> {
         let mut builder = Inbox::builder(pool.clone());
-        for (index, place) in PLACES.iter().enumerate() {
-            if takes(place.name) {
-                builder = builder.source(place.name, self.source(index));
-            }
+        for place in places {
+            let queue = &self.config.queues[place];
+            let record;
+            (builder, record) = queue.add_to(builder, PLACES[place].name, self.config.slot);
+            self.records().push(record);
         }
         builder
             .shutdown_timeout(SHUTDOWN_TIMEOUT)
-            .poll_interval(Duration::from_millis(200))
+            .poll_interval(Duration::from_millis(400))
             // Short, so that a frozen process can lose its leases.
             .lease(Duration::from_secs(3))
+    }
+
+    /// Returns the default retention. One process of each service purges often.
+    fn retention(&self) -> Retention {
+        let seconds = match (self.config.role, self.config.slot) {
+            (Role::Main(Broker::Redis), 0) => 4,
+            (Role::Neighbor, 0) => 10,
+            _ => 60,
+        };
+        Retention::default().purge(PurgePolicy::default().interval(Duration::from_secs(seconds)))
     }
 
     fn records(&self) -> std::sync::MutexGuard<'_, Vec<Record>> {
@@ -120,8 +155,10 @@ impl Process {
         }
     }
 
-    fn tell(&self, tally: &Tally) {
-        if let Ok(json) = serde_json::to_string(tally) {
+    fn tell(&self) {
+        // Otherwise, another thread could print a newer tally first.
+        let _stdout = std::io::stdout().lock();
+        if let Ok(json) = serde_json::to_string(&self.tally()) {
             say(format_args!("{json}"));
         }
     }
@@ -145,9 +182,9 @@ impl Process {
     }
 
     fn reach(&self, step: FailPoint, id: &str) {
-        let reached = self.steps.fetch_add(1, Ordering::Relaxed) + 1;
+        let reached = tally::FAIL_POINTS.fetch_add(1, Ordering::Relaxed) + 1;
         if self.config.dies_at == Some(reached) {
-            self.tell(&self.tally());
+            self.tell();
             tracing::info!(?step, id, "killing this process");
             die();
         }
@@ -175,6 +212,11 @@ on_each_database! {
             undone.rollback().await?;
         }
         bill!(Db, booking, id, tx);
+        if task.act == Act::NeedsReplay {
+            let sql = "SELECT 1 FROM inbox_dead_letters WHERE message_id = $1 AND consumer_name = $2 AND replays > 0";
+            let replay = sqlx::query(with_placeholders::<Db>(sql)).bind(id.as_str()).bind(consumer);
+            replay.fetch_optional(&mut *tx).await?.ok_or_else(|| HandlerError::reject(NEEDS_REPLAY))?;
+        }
         task.act.end(attempt)
     }
 
@@ -252,46 +294,83 @@ on_each_database! {
         Ok(())
     }
 
+    #[inbox_handler(consumer = "archiving", max_attempts = 8, mode = "stored")]
+    async fn archiving(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+        perform("archiving", &task, &id, Some(attempt.0), tx).await
+    }
+
+    #[inbox_handler(consumer = "indexing", max_attempts = 8)]
+    async fn indexing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+        perform("indexing", &task, &id, Some(attempt.0), tx).await
+    }
+
     pub(super) async fn run(pool: sqlx::Pool<Db>, process: Arc<Process>, stop: Stop) {
-        if let Some(service) = process.config.service {
-            return serve::<Db>(service, pool, process, stop).await;
+        match process.config.role {
+            Role::Main(broker) => run_main(broker, pool, process, stop).await,
+            Role::Neighbor => run_neighbor(pool, process, stop).await,
+            Role::Chain(service) => serve::<Db>(service, pool, process, stop).await,
+            role => unreachable!("{role:?} needs PostgreSQL"),
         }
-        let several = async {
-            let builder = process.inbox(&pool, |name| !["transfers", PARCELS].contains(&name));
-            process
-                .configure(builder)
-                .register(billing::handler())
-                .register(audit::handler())
-                .register(refunding::handler())
-                .register(bookkeeping::handler())
-                .register(metering::handler())
-                .register(statistics::handler())
-                .register(printing::handler())
-                .register(filing::handler())
-                .register(posting::handler())
-                .register(peril::handler())
-                .messages_per_transaction(8)
-                .skip_slow_start()
-                .prefetch(24)
-                .retention(Retention::default().purge(PurgePolicy::default().interval(Duration::from_secs(1))))
-                .build()
-                .await
-        };
-        let plain = process.inbox(&pool, |name| name == "transfers");
-        let plain = process.configure(plain).register(clearing::handler()).build();
-        let patient = process
-            .inbox(&pool, |name| name == PARCELS)
-            .register(shipping::handler())
-            .state(process.config.outage_file.clone())
+    }
+
+    async fn run_neighbor(pool: sqlx::Pool<Db>, process: Arc<Process>, stop: Stop) {
+        let inbox = process
+            .configure(process.inbox(&pool, [NEIGHBOR]))
+            .register(archiving::handler())
+            .register(indexing::handler())
             .concurrency(1)
-            .build();
-        match tokio::try_join!(several, plain, patient) {
-            Ok((several, plain, patient)) => {
-                let until = || stop.clone().map(drop);
-                tokio::join!(several.run_until(until()), plain.run_until(until()), patient.run_until(until()));
-            }
-            Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
+            .prefetch(8)
+            .retention(process.retention().processed(Duration::from_hours(30 * 24)).stored(Duration::ZERO));
+        run_until([inbox], stop.map(drop)).await;
+    }
+
+    async fn run_main(broker: Broker, pool: sqlx::Pool<Db>, process: Arc<Process>, stop: Stop) {
+        let places = (0..NEIGHBOR).filter(|place| process.config.queues[*place].broker == broker);
+        let is_separate = |place: &usize| ["transfers", PARCELS].contains(&PLACES[*place].name);
+        let (separate, shared): (Vec<_>, Vec<_>) = places.partition(is_separate);
+        let inbox = |places: &[usize]| {
+            let inbox = process.inbox(&pool, places.iter().copied()).concurrency(workers::<Db>(3));
+            places.iter().fold(inbox, |inbox, place| register(inbox, PLACES[*place].name))
+        };
+        let shared = process
+            .configure(inbox(&shared))
+            .messages_per_transaction(8)
+            .skip_slow_start()
+            .prefetch(24)
+            .retention(process.retention());
+        let separate = separate.into_iter().map(|place| match PLACES[place].name {
+            PARCELS => inbox(&[place]).state(process.config.outage_file.clone()).concurrency(1),
+            _ => process.configure(inbox(&[place])),
+        });
+        run_until(separate.chain([shared]), stop.map(drop)).await;
+    }
+
+    fn register(inbox: InboxBuilder<Db>, source: &str) -> InboxBuilder<Db> {
+        match source {
+            "orders" => inbox.register(billing::handler()).register(audit::handler()),
+            "refunds" => inbox.register(refunding::handler()),
+            "payments" => inbox.register(bookkeeping::handler()),
+            "readings" => inbox.register(metering::handler()),
+            "events" => inbox.register(statistics::handler()),
+            "transfers" => inbox.register(clearing::handler()),
+            "perils" => inbox.register(peril::handler()),
+            PARCELS => inbox.register(shipping::handler()),
+            "invoices" => inbox.register(printing::handler()).register(filing::handler()),
+            "postings" => inbox.register(posting::handler()),
+            _ => unreachable!("`{source}` has no handler"),
         }
+    }
+}
+
+/// Runs inboxes until `stop`. Returns early if one of them cannot be built.
+async fn run_until<Db: InboxDatabase>(
+    inboxes: impl IntoIterator<Item = InboxBuilder<Db>>,
+    stop: impl Future<Output = ()>,
+) {
+    let stop = stop.shared();
+    match try_join_all(inboxes.into_iter().map(InboxBuilder::build)).await {
+        Ok(inboxes) => _ = join_all(inboxes.into_iter().map(|it| it.run_until(stop.clone()))).await,
+        Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
     }
 }
 
@@ -302,55 +381,38 @@ async fn serve<Db: Services>(
     process: Arc<Process>,
     stop: Stop,
 ) {
-    let Config { amqp, queues, .. } = &process.config;
-    let inbox = process.configure(process.inbox(&pool, |_| false));
-    let inbox = match Db::configure(service, inbox, amqp, queues).build().await {
-        Ok(inbox) => inbox,
-        Err(error) => {
-            return tracing::warn!(error = &error as &dyn std::error::Error, "build failed");
-        }
-    };
+    let queues = &process.config.queues;
+    let inbox = process.configure(process.inbox(&pool, []));
     let until_stopped = async {
         tokio::select! {
             _ = stop => {}
-            () = Db::place_orders(&pool, &queues[0]), if service == Service::Orders => {}
+            () = Db::place_orders(&pool, &queues[0].name), if service == Service::Orders => {}
         }
     };
-    inbox.run_until(until_stopped).await;
+    run_until([Db::configure(service, inbox, queues)], until_stopped).await;
 }
 
 /// Runs a process of a rollover run.
-async fn roll_over(role: Role, pool: sqlx::PgPool, process: Arc<Process>, stop: Stop) {
-    if role == Role::Owner {
+async fn roll_over(role: rollover::Role, pool: sqlx::PgPool, process: Arc<Process>, stop: Stop) {
+    if role == rollover::Role::Owner {
+        // The fleet waits for a first report, and this process handles no messages.
+        process.tell();
         let dies = process.config.dies_at.is_some();
         return tokio::select! {
             _ = stop => {}
             Err(error) = rollover::maintain(pool, dies) => tracing::warn!(?error, "maintenance failed"),
         };
     }
-    let inbox = process
-        .inbox(&pool, |_| false)
-        .source("orders", process.source(0));
-    match rollover::register(process.configure(inbox)).build().await {
-        Ok(inbox) => _ = inbox.run_until(stop.map(drop)).await,
-        Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
-    }
+    let inbox = process.configure(process.inbox(&pool, [0]));
+    run_until([rollover::register(inbox)], stop.map(drop)).await;
 }
 
 /// Runs a process of a Citus run.
 async fn on_citus(isolation: Isolation, pool: sqlx::PgPool, process: Arc<Process>, stop: Stop) {
-    let Config { amqp, queues, .. } = &process.config;
-    let inbox = process
-        .configure(process.inbox(&pool, |_| false))
-        .source("orders", process.source(0))
-        .relay(RabbitMq::new(amqp).publisher());
-    match handlers::register(inbox, isolation, &queues[0])
-        .build()
-        .await
-    {
-        Ok(inbox) => _ = inbox.run_until(stop.map(drop)).await,
-        Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
-    }
+    let Queue { url, name, .. } = &process.config.queues[0];
+    let inbox = process.configure(process.inbox(&pool, [0]));
+    let inbox = inbox.relay(RabbitMq::new(url).publisher());
+    run_until([handlers::register(inbox, isolation, name)], stop.map(drop)).await;
 }
 
 /// Runs the consumer process until it shuts down.
@@ -377,16 +439,15 @@ pub(crate) fn consume(config: &str) -> Result<(), Failure> {
     std::panic::set_hook(Box::new(move |panic| {
         tracing::warn!(pid, %panic, "panicked");
     }));
-    tracing::info!(pid, dies_at = config.dies_at, "starting a consumer");
+    tracing::info!(pid, role = ?config.role, dies_at = config.dies_at, "starting a consumer");
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(4)
+        .worker_threads(2)
         // Puts the process id in each line of the log, which several processes share.
         .thread_name(pid.to_string())
         .enable_all()
         .build()?;
     runtime.block_on(work(Arc::new(Process {
         config,
-        steps: AtomicU32::new(0),
         records: Mutex::default(),
     })))
 }
@@ -400,8 +461,8 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
             loop {
                 tokio::time::sleep(REPORT_INTERVAL).await;
                 let tally = process.tally();
-                if tally != told {
-                    process.tell(&tally);
+                if tally != told && tally.fail_points > 0 {
+                    process.tell();
                     told = tally;
                 }
             }
@@ -417,10 +478,10 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
                     .max_connections(14)
                     .acquire_timeout(Duration::from_secs(5));
                 let pool = options.connect_lazy(&process.config.database)?;
-                match (process.config.rollover, process.config.citus) {
-                    (Some(role), _) => roll_over(role, pool, process, stop).await,
-                    (_, Some(isolation)) => on_citus(isolation, pool, process, stop).await,
-                    (None, None) => postgres::run(pool, process, stop).await,
+                match process.config.role {
+                    Role::Rollover(role) => roll_over(role, pool, process, stop).await,
+                    Role::Citus(isolation) => on_citus(isolation, pool, process, stop).await,
+                    _ => postgres::run(pool, process, stop).await,
                 }
             }
             Engine::MySql => {
@@ -442,9 +503,7 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     telling.abort();
-    // Wait for the task, so that an older tally is not printed after the final one.
-    let _ = telling.await;
-    process.tell(&process.tally());
+    process.tell();
     Ok(())
 }
 

@@ -1,7 +1,9 @@
 //! The event counts of the run on one database.
 
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::message::Key;
 use crate::tally::Tally;
 
 #[derive(Debug, Default)]
@@ -15,6 +17,8 @@ pub(crate) struct Happened {
     pub(crate) published: usize,
     /// Processes that were killed, or killed themselves at a fail point.
     pub(crate) kills: usize,
+    /// Those of the kills that hit a process at a fail point, or right after it reported progress.
+    pub(crate) kills_at_work: usize,
     /// Processes that a message crashed.
     pub(crate) aborts: usize,
     pub(crate) shutdowns: usize,
@@ -27,8 +31,24 @@ pub(crate) struct Happened {
     pub(crate) cuts: usize,
     /// The sum of all processes' reports.
     pub(crate) tally: Tally,
-    /// Unexpected process exits.
-    pub(crate) unexpected_exits: Vec<String>,
+    /// What the operator, the neighbor and each broker did during the kills. A zero fails the run.
+    pub(crate) during_kills: BTreeMap<String, u64>,
+    /// Purges that the operator completed during the kills.
+    pub(crate) purges: usize,
+    /// Messages whose dead letter the operator discarded.
+    pub(crate) discarded: HashSet<Key>,
+    /// Whether the discarded messages were published again, after which they need an outcome too.
+    pub(crate) is_resent: bool,
+    /// Messages that the operator dead-lettered.
+    pub(crate) canceled: HashSet<Key>,
+    /// Violations that were seen during the run, such as unexpected process exits.
+    pub(crate) violations: Vec<String>,
+}
+
+impl Happened {
+    pub(crate) fn add_during_kills(&mut self, label: &str, count: u64) {
+        *self.during_kills.entry(label.to_owned()).or_default() += count;
+    }
 }
 
 impl Counts {

@@ -38,10 +38,10 @@ pub(crate) trait SoakDatabase: TestDatabase {
     const ENGINE: Engine;
     /// The server's name in `tests/services`.
     const SERVER: Option<&'static str>;
-    /// The number of concurrent consumer processes.
-    const PROCESSES: usize;
     /// Adds a column to the table that handlers read with `SELECT *`.
     const ADD_COLUMN: &str = "ALTER TABLE accounts ADD COLUMN note TEXT";
+    /// Reads the column `payload` inside `concat`.
+    const PAYLOAD_AS_TEXT: &str = "payload";
 
     /// Installs an adjustable clock, if the database has a server.
     async fn install_clock(_pool: &Pool<Self>) {}
@@ -50,7 +50,7 @@ pub(crate) trait SoakDatabase: TestDatabase {
 impl SoakDatabase for Postgres {
     const ENGINE: Engine = Engine::Postgres;
     const SERVER: Option<&'static str> = Some("postgres");
-    const PROCESSES: usize = 3;
+    const PAYLOAD_AS_TEXT: &str = "convert_from(payload, 'UTF8')";
 
     async fn install_clock(pool: &Pool<Self>) {
         clock::install(pool).await;
@@ -60,7 +60,6 @@ impl SoakDatabase for Postgres {
 impl SoakDatabase for MySql {
     const ENGINE: Engine = Engine::MySql;
     const SERVER: Option<&'static str> = Some("mysql");
-    const PROCESSES: usize = 3;
 
     async fn install_clock(pool: &Pool<Self>) {
         clock::install(pool).await;
@@ -70,7 +69,6 @@ impl SoakDatabase for MySql {
 impl SoakDatabase for Sqlite {
     const ENGINE: Engine = Engine::Sqlite;
     const SERVER: Option<&'static str> = None;
-    const PROCESSES: usize = 2;
     // SQLite writers do not queue, so the usual five seconds may not be enough under load.
     const ADD_COLUMN: &str = "PRAGMA busy_timeout = 60000; ALTER TABLE accounts ADD COLUMN note TEXT; PRAGMA busy_timeout = 5000";
 }

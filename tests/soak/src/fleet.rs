@@ -10,17 +10,22 @@ use inbox_guarantees::child::Consumer;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::consume::Config;
+use crate::consume::{Config, Role};
 use crate::counts::Counts;
 use crate::tally::Tally;
 
-/// How a process ends. Each `after` is measured from the start of the process.
+/// How long a kill waits for an idle process to get work.
+const KILL_DELAY: Duration = Duration::from_secs(2);
+
+/// How a process ends. Each `after` is measured from its first work, because startup can take seconds under load.
 #[derive(Debug, Clone, Copy)]
 enum Ending {
+    /// It is killed this long after it was spawned, which is usually during its startup.
+    Early { time: Duration },
     /// It is killed with SIGKILL.
     Kill { after: Duration },
     /// It kills itself at a fail point, or is killed after `LONGEST`.
-    AtStep { step: u32 },
+    AtStep { step: u64 },
     /// It shuts down gracefully.
     ShutDown { after: Duration },
     /// It is frozen for `time`, resumed, and then killed.
@@ -29,18 +34,20 @@ enum Ending {
 
 impl Ending {
     /// How long a process may run without reaching its fail point.
-    const LONGEST: Duration = Duration::from_secs(8);
+    const LONGEST: Duration = Duration::from_secs(6);
 
     fn random(rng: &mut Rng) -> Self {
-        let mut within = |least, most| Duration::from_millis(rng.u64(least..most));
-        let after = within(150, 4_000);
-        let time = within(300, 3_000);
+        // Most lives are short, for many kills. A few are long, so that every kind of work gets done.
+        let length = rng.f64().powi(2);
+        let after = Duration::from_secs(3).mul_f64(length);
+        let time = Duration::from_millis(rng.u64(300..3_000));
         match rng.u32(..100) {
             0..40 => Self::Kill { after },
-            40..75 => Self::AtStep {
-                step: rng.u32(1..400),
+            40..83 => Self::AtStep {
+                step: 1 + (200.0 * length) as u64,
             },
-            75..90 => Self::ShutDown { after },
+            83..88 => Self::Early { time: time / 10 },
+            88..94 => Self::ShutDown { after },
             _ => Self::Freeze { after, time },
         }
     }
@@ -60,6 +67,7 @@ pub(crate) struct Fleet {
 struct Member {
     consumer: Consumer,
     told: Tally,
+    may_kill_itself: bool,
 }
 
 impl Fleet {
@@ -70,6 +78,15 @@ impl Fleet {
             counts,
             killers,
         }
+    }
+
+    /// Returns a fleet for each of `count` concurrent processes with this role.
+    pub(crate) fn slots(&self, role: Role, count: usize) -> impl Iterator<Item = Self> {
+        (0..count).map(move |slot| {
+            let mut fleet = self.clone();
+            (fleet.config.role, fleet.config.slot) = (role, slot);
+            fleet
+        })
     }
 
     pub(crate) fn log_file(&self) -> &Path {
@@ -85,17 +102,29 @@ impl Fleet {
                 _ => None,
             };
             let mut member = self.start(rng.u64(..), dies_at);
+            if !matches!(ending, Ending::Early { .. }) {
+                // A process prints nothing until it has work.
+                tokio::select! {
+                    line = member.consumer.next_line() => {
+                        self.record_report(&mut member.told, &line.unwrap_or_default());
+                    }
+                    _ = end.wait_for(|end| *end) => {}
+                }
+            }
             let until = Instant::now()
                 + match ending {
                     Ending::Kill { after }
+                    | Ending::Early { time: after }
                     | Ending::ShutDown { after }
                     | Ending::Freeze { after, .. } => after,
                     Ending::AtStep { .. } => Ending::LONGEST,
                 };
             if self.until(&mut member, until, &mut end).await.is_dead() {
-                self.record_exit(member, dies_at.is_some()).await;
+                self.record_exit(member).await;
             } else {
                 match ending {
+                    Ending::Early { .. } => self.kill(member, Duration::ZERO).await,
+                    _ if *end.borrow() => self.kill(member, Duration::ZERO).await,
                     Ending::ShutDown { .. } => self.shut_down(member).await,
                     Ending::Freeze { time, .. } => {
                         self.counts.now().freezes += 1;
@@ -105,15 +134,17 @@ impl Fleet {
                         // Other processes may have taken over its messages in the meantime.
                         let until = Instant::now() + Duration::from_millis(rng.u64(0..1_500));
                         if self.until(&mut member, until, &mut end).await.is_dead() {
-                            self.record_exit(member, false).await;
+                            self.record_exit(member).await;
                         } else {
-                            self.kill(member).await;
+                            self.kill(member, KILL_DELAY).await;
                         }
                     }
-                    Ending::Kill { .. } | Ending::AtStep { .. } => self.kill(member).await,
+                    Ending::Kill { .. } | Ending::AtStep { .. } => {
+                        self.kill(member, KILL_DELAY).await
+                    }
                 }
             }
-            tokio::time::sleep(Duration::from_millis(rng.u64(0..300))).await;
+            tokio::time::sleep(Duration::from_millis(rng.u64(0..100))).await;
         }
     }
 
@@ -123,14 +154,14 @@ impl Fleet {
         loop {
             let mut member = self.start(fastrand::u64(..), None);
             if self.until(&mut member, far, &mut end).await.is_dead() {
-                self.record_exit(member, false).await;
+                self.record_exit(member).await;
             } else {
                 return self.shut_down(member).await;
             }
         }
     }
 
-    fn start(&self, seed: u64, dies_at: Option<u32>) -> Member {
+    fn start(&self, seed: u64, dies_at: Option<u64>) -> Member {
         let config = Config {
             seed,
             dies_at,
@@ -139,6 +170,7 @@ impl Fleet {
         Member {
             consumer: Consumer::start(&self.program, &config),
             told: Tally::default(),
+            may_kill_itself: dies_at.is_some(),
         }
     }
 
@@ -168,9 +200,20 @@ impl Fleet {
         }
     }
 
-    async fn kill(&self, member: Member) {
-        self.counts.now().kills += 1;
+    /// Kills a process when it next reports that a message has advanced, or after `limit`.
+    async fn kill(&self, mut member: Member, limit: Duration) {
+        let (before, deadline) = (member.told.fail_points, Instant::now() + limit);
+        while member.told.fail_points == before {
+            match tokio::time::timeout_at(deadline, member.consumer.next_line()).await {
+                Ok(Some(line)) => self.record_report(&mut member.told, &line),
+                Ok(None) => return self.record_exit(member).await,
+                Err(_) => break,
+            }
+        }
         member.consumer.kill().await;
+        let mut counts = self.counts.now();
+        counts.kills += 1;
+        counts.kills_at_work += usize::from(member.told.fail_points > before);
     }
 
     async fn shut_down(&self, mut member: Member) {
@@ -187,17 +230,20 @@ impl Fleet {
     }
 
     /// Records the exit of a process that the test did not stop.
-    async fn record_exit(&self, mut member: Member, may_kill_itself: bool) {
+    async fn record_exit(&self, mut member: Member) {
         let (status, said) = member.consumer.ended().await;
         for line in said {
             self.record_report(&mut member.told, &line);
         }
         let mut counts = self.counts.now();
         match status.signal() {
-            Some(9) if may_kill_itself => counts.kills += 1,
+            Some(9) if member.may_kill_itself => {
+                counts.kills += 1;
+                counts.kills_at_work += 1;
+            }
             Some(6) if self.killers => counts.aborts += 1,
             _ => counts
-                .unexpected_exits
+                .violations
                 .push(format!("a consumer process ended with {status}")),
         }
     }

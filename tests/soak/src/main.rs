@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any failure must fail the run.
 
+mod broker;
 mod chain;
 mod citus;
 mod consume;
@@ -12,6 +13,7 @@ mod database;
 mod failover;
 mod fleet;
 mod message;
+mod operator;
 mod options;
 mod producer;
 mod progress;
@@ -72,9 +74,9 @@ async fn all(options: Options) -> ExitCode {
             let engine = *engine;
             async move {
                 match engine {
-                    Engine::Postgres => run::run::<Postgres>(&options).await,
-                    Engine::MySql => run::run::<MySql>(&options).await,
-                    Engine::Sqlite => run::run::<Sqlite>(&options).await,
+                    Engine::Postgres => Box::pin(run::run::<Postgres>(&options)).await,
+                    Engine::MySql => Box::pin(run::run::<MySql>(&options)).await,
+                    Engine::Sqlite => Box::pin(run::run::<Sqlite>(&options)).await,
                 }
             }
         });
@@ -90,7 +92,10 @@ async fn all(options: Options) -> ExitCode {
     println!("\n{}", table::of(&reports));
     let mut code = ExitCode::SUCCESS;
     for report in reports.iter().filter(|report| !report.verdict.is_good()) {
-        report.verdict.print_violations(report.engine.name());
+        eprintln!(
+            "error: the run on {} found violations",
+            report.engine.name()
+        );
         if let Some(log) = &report.log_file {
             eprintln!("  help: the consumers' log is in {}", log.display());
         }

@@ -13,6 +13,12 @@ pub(crate) const ACCOUNTS: usize = 20;
 /// The message type that the handlers accept.
 pub(crate) const TASK: &str = "Task";
 
+/// The error of [`Act::NeedsReplay`].
+pub(crate) const NEEDS_REPLAY: &str = "needs a replay";
+
+/// A consumer and a message name. The consumer is "" if no handler accepts the message.
+pub(crate) type Key = (String, String);
+
 /// A queue and its consumers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Place {
@@ -33,8 +39,8 @@ impl Place {
     }
 }
 
-/// One queue for each dispatch mode.
-pub(crate) const PLACES: [Place; 10] = [
+/// One queue for each dispatch mode, and the neighbor's.
+pub(crate) const PLACES: [Place; 11] = [
     // Two consumers share each delivery.
     Place::new("orders", &["billing", "audit"]),
     // Each message has its own transaction.
@@ -57,7 +63,17 @@ pub(crate) const PLACES: [Place; 10] = [
     Place::new("invoices", &["printing", "filing"]),
     // Stored, and ordered by account.
     Place::new("postings", &[IN_ORDER]),
+    // The same source name and message ids as the first queue, but other messages. The handlers accept every type.
+    Place::new("orders", &["archiving", "indexing"]),
 ];
+
+/// The index of the queue that belongs to the neighbor: another service that uses the same tables.
+pub(crate) const NEIGHBOR: usize = PLACES.len() - 1;
+
+/// Returns the consumers of both services.
+pub(crate) fn consumers() -> impl Iterator<Item = &'static str> {
+    PLACES.iter().flat_map(|place| place.consumers).copied()
+}
 
 /// The consumer that must preserve order through all faults.
 pub(crate) const IN_ORDER: &str = "posting";
@@ -88,6 +104,8 @@ pub(crate) enum Act {
     },
     Fail,
     Reject,
+    /// Rejects the message until the operator has replayed it.
+    NeedsReplay,
     Panic,
     /// Crashes the process.
     Kill,
@@ -104,7 +122,7 @@ impl Act {
     /// Runs after the ledger row is written, so a failure must roll it back. `attempt` is `None` in a batch.
     pub(crate) fn end(self, attempt: Option<u32>) -> Result<(), HandlerError> {
         match self {
-            Self::Book | Self::Undo | Self::Slow { .. } => Ok(()),
+            Self::Book | Self::Undo | Self::NeedsReplay | Self::Slow { .. } => Ok(()),
             Self::FailFirst { attempts, .. } if attempt.is_none_or(|now| now > attempts) => Ok(()),
             Self::FailFirst {
                 retry_after_ms: Some(ms),
@@ -169,8 +187,8 @@ pub(crate) enum Expected {
     Processed,
     /// Dead-lettered for this reason.
     Dead(&'static str),
-    /// Either processed, or dead-lettered because its attempts ran out.
-    ProcessedOrExhausted,
+    /// Either processed, or dead-lettered for this reason.
+    ProcessedOr(&'static str),
 }
 
 /// A message, which is identical each time it is published.
@@ -183,9 +201,8 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Generates a random message with this sequence number.
-    pub(crate) fn random(rng: &mut Rng, number: usize, killers: bool) -> Self {
-        let index = rng.usize(..PLACES.len());
+    /// Generates a random message for `PLACES[index]` with this sequence number.
+    pub(crate) fn random(rng: &mut Rng, index: usize, number: usize, killers: bool) -> Self {
         let place = PLACES[index];
         let kills = rng.u32(..100) < 3 && place.name == PERILS && killers;
         let (form, act) = match rng.u32(..1000) {
@@ -214,6 +231,7 @@ impl Message {
             200..215 => (Form::Broken, Act::Book),
             215..225 => (Form::NoId, Act::Book),
             225..235 => (Form::UnknownType, Act::Book),
+            235..285 => (Form::Good, Act::NeedsReplay),
             _ => (Form::Good, Act::Book),
         };
         let act = match act {
@@ -250,10 +268,13 @@ impl Message {
         }
     }
 
-    /// Returns the expected outcome for each consumer. The consumer is "" if no handler accepts the message.
-    pub(crate) fn expected(&self) -> impl Iterator<Item = (&'static str, Expected)> {
+    /// Returns the expected outcome for each consumer.
+    pub(crate) fn expected(&self) -> impl Iterator<Item = (Key, Expected)> {
         let nobody: &'static [&'static str] = &[""];
         let (consumers, expected) = match (self.form, self.task.act) {
+            (Form::UnknownType, _) if self.place == NEIGHBOR => {
+                (self.consumers(), Expected::Processed)
+            }
             (Form::UnknownType, _) => (nobody, Expected::Dead("unknown_type")),
             (Form::NoId, _) => (self.consumers(), Expected::Dead("invalid_id")),
             (Form::Broken, _) if self.consumers() == [IN_ORDER] => {
@@ -264,16 +285,17 @@ impl Message {
                 (self.consumers(), Expected::Dead("attempts_exhausted"))
             }
             (Form::Good, Act::Reject) => (self.consumers(), Expected::Dead("rejected")),
-            (Form::Good, Act::Sometimes { .. }) => {
-                (self.consumers(), Expected::ProcessedOrExhausted)
-            }
-            // Being in flight during three external kills looks the same as causing three crashes.
-            (Form::Good, _) if PLACES[self.place].name == PERILS => {
-                (self.consumers(), Expected::ProcessedOrExhausted)
-            }
+            (Form::Good, Act::NeedsReplay) => (self.consumers(), Expected::ProcessedOr("rejected")),
+            (Form::Good, Act::Sometimes { .. }) => (
+                self.consumers(),
+                Expected::ProcessedOr("attempts_exhausted"),
+            ),
             (Form::Good, _) => (self.consumers(), Expected::Processed),
         };
-        consumers.iter().map(move |consumer| (*consumer, expected))
+        let key = |consumer: &str| (consumer.to_owned(), self.task.name.clone());
+        consumers
+            .iter()
+            .map(move |consumer| (key(consumer), expected))
     }
 
     const fn consumers(&self) -> &'static [&'static str] {

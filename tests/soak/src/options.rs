@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::database::Engine;
 
-const KNOWN: &str = "--seconds N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
+const KNOWN: &str = "--seconds N, --kills N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
                      --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs; \
                      tests/soak/run --help";
 
@@ -28,6 +28,8 @@ pub(crate) enum Scenario {
 pub(crate) struct Options {
     /// How long to inject faults, summed over all databases.
     pub(crate) seconds: u64,
+    /// The faults continue until this many kills have hit a process at work, summed over all databases.
+    pub(crate) kills: usize,
     pub(crate) seed: u64,
     pub(crate) databases: Vec<Engine>,
     /// Messages per second.
@@ -46,7 +48,8 @@ impl Options {
         mut arguments: impl Iterator<Item = String>,
     ) -> Result<Self, String> {
         let mut options = Self {
-            seconds: 30,
+            seconds: 18,
+            kills: 1,
             // Short enough to type.
             seed: fastrand::u64(..1_000_000),
             databases: Engine::ALL.to_vec(),
@@ -61,6 +64,7 @@ impl Options {
             match name.as_str() {
                 "--no-killers" => options.killers = false,
                 "--seconds" => options.seconds = within(&name, &value()?, 2, 7 * 24 * 3600)?,
+                "--kills" => options.kills = within(&name, &value()?, 1, 1_000_000)?,
                 "--seed" => options.seed = within(&name, &value()?, 0, u64::MAX)?,
                 "--rate" => options.rate = within(&name, &value()?, 1, 10_000)?,
                 "--failovers" => {
@@ -103,12 +107,17 @@ impl Options {
         Duration::from_secs(self.seconds) / databases.max(1)
     }
 
+    pub(crate) fn kills_for_each(&self) -> usize {
+        self.kills.div_ceil(self.databases.len())
+    }
+
     /// Returns the command that repeats this run on one database.
     pub(crate) fn repeat(&self, database: Engine) -> String {
         let seconds = self.time_for_each().as_secs_f64().ceil();
         let mut command = format!(
-            "tests/soak/run --seed {} --seconds {seconds} --database {} --rate {}",
+            "tests/soak/run --seed {} --seconds {seconds} --kills {} --database {} --rate {}",
             self.seed,
+            self.kills_for_each(),
             database.name(),
             self.rate
         );
@@ -143,10 +152,11 @@ mod tests {
 
     #[test]
     fn the_printed_command_line_reproduces_the_run() {
-        let both = options("--seed 7 --seconds 9 --no-killers --rate 5").unwrap();
+        let both = options("--seed 7 --seconds 9 --kills 20 --no-killers --rate 5").unwrap();
         let repeat = both.repeat(Engine::Sqlite);
         let repeated = options(repeat.trim_start_matches("tests/soak/run")).unwrap();
         assert_eq!(repeated.databases, [Engine::Sqlite]);
+        assert_eq!(repeated.kills, 7);
         assert!(repeated.time_for_each() >= both.time_for_each());
         assert_eq!(
             (repeated.seed, repeated.killers, repeated.rate),

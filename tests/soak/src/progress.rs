@@ -40,14 +40,14 @@ pub(crate) fn done(engine: Engine, happened: &Happened) {
 
 fn line(engine: Engine, elapsed: Duration, happened: &Happened) -> String {
     format!(
-        "{} {:>3} s: {} messages, {} processed, {} duplicates, {} redelivered; {} kills, {} server restarts",
+        "{} {:>3} s: {} messages, {} processed, {} duplicates, {} redelivered; {} kills at work, {} server restarts",
         engine.name(),
         elapsed.as_secs(),
         happened.produced,
         happened.tally.processed,
         happened.tally.duplicates,
         happened.tally.redelivered,
-        happened.kills + happened.aborts,
+        happened.kills_at_work,
         happened.restarts,
     )
 }

@@ -5,34 +5,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use futures_util::future::{join_all, join4};
-use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_guarantees::servers::OwnServer;
-use inbox_guarantees::{Sandbox, environment, unique};
-use inbox_runtime::brokers::QueueKind;
+use futures_util::future::join_all;
+use inbox_guarantees::Sandbox;
+use inbox_runtime::admin::Filter;
 use inbox_runtime::testing::TimeLimit;
+use inbox_runtime::{Admin, Tables};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
+use crate::broker::{Broker, Queue};
 use crate::chain::Chain;
-use crate::consume::Config;
+use crate::consume::{Config, Role};
 use crate::counts::{Counts, Happened};
 use crate::database::{Engine, SoakDatabase};
 use crate::fleet::Fleet;
-use crate::message::{ACCOUNTS, Expected, Message, PLACES, account, account_name};
+use crate::message::{
+    ACCOUNTS, Message, NEIGHBOR, PARCELS, PLACES, account, account_name, consumers,
+};
+use crate::operator::{BY, Operator};
 use crate::options::Options;
 use crate::producer::Producer;
 use crate::progress;
-use crate::servers::{Victim, strike};
-use crate::tally::Tally;
-use crate::verdict::{Verdict, judge, outcomes};
+use crate::servers::strike;
+use crate::verdict::{Verdict, insert_old_claims, judge, judge_messages, waiting};
 use crate::world::World;
 
-/// How long to wait for a new outcome before giving up on the missing ones.
-const LIMIT: Duration = Duration::from_secs(30);
+/// How long to wait for progress before giving up.
+const LIMIT: Duration = Duration::from_secs(120);
 
-/// The processes are considered idle when none has reported for this long.
-const QUIET: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The number of concurrent processes that compete for each queue.
+const PROCESSES: usize = 2;
 
 /// Every nth message is published again after all messages are finished.
 const LONG_AFTER: usize = 8;
@@ -45,6 +48,8 @@ const RATE_IN_THE_WORLD: u32 = 30;
 pub(crate) struct Report {
     pub(crate) engine: Engine,
     pub(crate) happened: Happened,
+    /// Kills that hit a process of the chain at work.
+    pub(crate) chain_kills: usize,
     pub(crate) verdict: Verdict,
     /// The consumers' log, which is only kept if the run failed.
     pub(crate) log_file: Option<PathBuf>,
@@ -52,7 +57,7 @@ pub(crate) struct Report {
 
 struct Run<Db: SoakDatabase> {
     sandbox: Sandbox<Db>,
-    queues: Vec<TestQueue>,
+    admin: Admin<Db>,
     producer: Producer,
     fleet: Fleet,
     counts: Arc<Counts>,
@@ -61,54 +66,38 @@ struct Run<Db: SoakDatabase> {
 /// Injects faults while messages are handled, drains the backlog, and checks every message's outcome.
 pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     let counts = Arc::<Counts>::default();
-    let folder = environment("INBOX_SOAK_SERVERS");
-    let lend = |name| Arc::new(OwnServer::lent(name, &folder));
-    let broker = lend("rabbitmq");
-    let amqp = broker.url("AMQP_URL");
-
-    let mut run = Run::<Db>::prepare(options, &amqp, &counts).await;
-    let chain = Chain::<Db>::prepare(&run.fleet.config).await;
+    let mut run = Run::<Db>::prepare(options, &counts).await;
+    let mut chain = Chain::<Db>::prepare(&run.fleet.config).await;
     let log_file = run.fleet.log_file().to_owned();
     let progress = tokio::spawn(progress::show(Db::ENGINE, Arc::clone(&counts)));
 
-    // The broker takes seconds to restart and nothing runs without it, so its first fault comes later.
-    let time = options.time_for_each();
-    let mut victims = vec![Victim {
-        server: broker,
-        peace: (time / 2).min(Duration::from_secs(8))..(time * 3 / 4).min(Duration::from_secs(15)),
-    }];
-    victims.extend(Db::SERVER.map(|name| Victim {
-        server: lend(name),
-        peace: Duration::from_millis(500)..Duration::from_secs(4),
-    }));
     let outage_file = &run.fleet.config.outage_file;
     std::fs::write(outage_file, "").expect("failed to start the outage");
-    let (over, end) = watch::channel(false);
-    let blows = async {
-        let mut messages = run.under_fire(options, victims).await;
-        run.in_the_world(options, &mut messages).await;
-        over.send_replace(true);
-        messages
-    };
-    let (messages, ()) = tokio::join!(blows, chain.live_and_die(options.seed, end));
+    let mut messages = run.under_fire(options, &chain).await;
+    messages.extend(run.in_the_world(options).await);
     std::fs::remove_file(outage_file).expect("failed to end the outage");
-    let mut left = run.drain(&messages).await;
-    let mut verdict = judge(&run.sandbox, &messages).await;
-    if left.is_empty() && verdict.is_good() {
-        run.producer
-            .publish(messages.iter().step_by(LONG_AFTER))
-            .await;
-        left = run.drain(&messages).await;
-        verdict = judge(&run.sandbox, &messages).await;
+    run.admin.purge(BY, drop).await.expect("the purge failed");
+    // After a long outage, the next attempt may be minutes away.
+    let retried = run
+        .admin
+        .messages()
+        .retry_now(&Filter::new(), BY, drop)
+        .await;
+    retried.expect("the delays can be ended");
+    let (mut verdict, ()) = tokio::join!(run.drain(&messages), chain.drain());
+    if verdict.is_good() {
+        run.resend(&messages).await;
+        verdict = run.drain(&messages).await;
     }
-    chain.drain(&mut verdict).await;
-    verdict.wrong.append(&mut left);
-    verdict.wrong.append(&mut counts.now().unexpected_exits);
+    let chain_kills = chain.counts.now().kills_at_work;
+    chain.judge(&mut verdict).await;
+    verdict.wrong.append(&mut counts.now().violations);
     Db::assert_clean(&run.sandbox.pool).await;
 
     progress.abort();
     let happened = counts.now().clone();
     progress::done(Db::ENGINE, &happened);
+    verdict.print_violations(Db::ENGINE.name());
     let log_file = if verdict.is_good() {
         let _ = std::fs::remove_file(log_file);
         None
@@ -119,16 +108,17 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     Report {
         engine: Db::ENGINE,
         happened,
+        chain_kills,
         verdict,
         log_file,
     }
 }
 
 impl<Db: SoakDatabase> Run<Db> {
-    async fn prepare(options: &Options, amqp: &str, counts: &Arc<Counts>) -> Self {
+    async fn prepare(options: &Options, counts: &Arc<Counts>) -> Self {
         let sandbox = Db::fresh(4).await;
         Db::install_clock(&sandbox.pool).await;
-        for consumer in PLACES.iter().flat_map(|place| place.consumers) {
+        for consumer in consumers() {
             let rows: Vec<String> = (0..ACCOUNTS)
                 .map(|number| format!("('{}', 0)", account(consumer, &account_name(number))))
                 .collect();
@@ -138,153 +128,224 @@ impl<Db: SoakDatabase> Run<Db> {
             );
             Db::run(&sandbox.pool, &sql).await;
         }
-        let queues = join_all(
-            PLACES
-                .iter()
-                .map(|_| TestQueue::on(amqp, QueueKind::Quorum, &[])),
-        )
-        .await;
-        let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
-        let config = Config {
-            engine: Db::ENGINE,
-            service: None,
-            rollover: None,
-            citus: None,
-            database: sandbox.url.clone(),
-            amqp: amqp.to_owned(),
-            queues: names.clone(),
-            outage_file: PathBuf::from(environment("INBOX_SOAK_SERVERS")).join("outage"),
-            seed: 0,
-            dies_at: None,
-            log_file: std::env::temp_dir()
-                .join(unique("inbox-soak"))
-                .with_extension("log"),
-            log: options.log.clone(),
-        };
+        insert_old_claims(&sandbox).await;
+        // Over five consecutive seeds, each dispatch mode meets each broker.
+        let shift = (options.seed % Broker::ALL.len() as u64) as usize + Db::ENGINE as usize;
+        let mut brokers = Broker::ALL.into_iter().cycle().skip(shift);
+        let brokers = PLACES.map(|place| match place.name {
+            // Other brokers would hold these messages for long retry delays, which nobody can end.
+            PARCELS => Broker::RabbitMq,
+            _ => brokers.next().expect("a cycle has no end"),
+        });
+        let queues = join_all(brokers.map(|broker| Box::pin(broker.create_queue()))).await;
+        let producer = Producer::new(&queues, Arc::clone(counts));
+        let config = Config::new(
+            Db::ENGINE,
+            Role::Neighbor,
+            &sandbox.url,
+            queues,
+            &options.log,
+        );
+        let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await;
         Self {
             sandbox,
-            queues,
-            producer: Producer::new(amqp, names, Arc::clone(counts)),
+            admin: admin.expect("the tables exist"),
+            producer,
             fleet: Fleet::new(config, Arc::clone(counts), options.killers),
             counts: Arc::clone(counts),
         }
     }
 
-    /// Produces while processes and servers are killed. Afterward, all servers are running and all processes have
-    /// ended.
-    async fn under_fire(&self, options: &Options, victims: Vec<Victim>) -> Vec<Message> {
-        let mut rng = Rng::with_seed(options.seed);
-        let time = options.time_for_each();
-        let (over, end) = watch::channel(false);
-        let messages = self.producer.produce(
-            rng.fork(),
-            options.rate,
-            options.killers,
-            0,
-            Instant::now() + time,
-        );
-        let servers = victims
+    fn queues(&self) -> &[Queue] {
+        &self.fleet.config.queues
+    }
+
+    /// Returns a fleet for each concurrent process of both services.
+    fn processes(fleet: &Fleet) -> impl Iterator<Item = Fleet> {
+        let roles = Broker::ALL
+            .map(Role::Main)
             .into_iter()
-            .map(|victim| strike(victim, rng.fork(), Arc::clone(&self.counts), end.clone()));
-        let servers: Vec<_> = servers.collect();
-        let processes =
-            (0..Db::PROCESSES).map(|_| self.fleet.clone().live_and_die(rng.fork(), end.clone()));
-        let timer = async {
-            tokio::time::sleep(time).await;
+            .chain([Role::Neighbor]);
+        roles.flat_map(|role| fleet.slots(role, PROCESSES))
+    }
+
+    /// Produces while processes and servers are killed and the operator works. Afterward, all servers are running and
+    /// all processes have ended.
+    async fn under_fire(&self, options: &Options, chain: &Chain<Db>) -> Vec<Message> {
+        let mut rng = Rng::with_seed(options.seed);
+        let (over, end) = watch::channel(false);
+        let messages =
+            self.producer
+                .produce(rng.fork(), options.rate, options.killers, end.clone());
+        let operator = Operator::new(&self.sandbox, &self.counts).await;
+        let operating = operator.work(rng.fork(), end.clone());
+        let processes = join_all(
+            Self::processes(&self.fleet).map(|fleet| fleet.live_and_die(rng.fork(), end.clone())),
+        );
+        let striking = async {
+            self.strike_servers(options, &chain.counts, rng).await;
+            self.until_all_took_part().await;
             over.send_replace(true);
         };
-        let (messages, _, _, ()) =
-            join4(messages, join_all(servers), join_all(processes), timer).await;
-        messages
+        let chained = chain.live_and_die(options.seed, end);
+        tokio::join!(messages, operating, processes, chained, striking).0
+    }
+
+    /// Injects server faults until both the time and the kills in `options` are reached.
+    async fn strike_servers(&self, options: &Options, chain: &Counts, mut rng: Rng) {
+        let (over, end) = watch::channel(false);
+        let (mut brokers, database) = (Broker::ALL.map(Broker::name), Db::SERVER);
+        // A short run has time for one broker fault on each database.
+        brokers.rotate_left(Db::ENGINE as usize);
+        let mut strike =
+            |servers, peace| strike(servers, peace, rng.fork(), &self.counts, end.clone());
+        let enough = async {
+            tokio::time::sleep(options.time_for_each()).await;
+            let kills = || self.counts.now().kills_at_work + chain.now().kills_at_work;
+            if !until(kills, || async { kills() >= options.kills_for_each() }).await {
+                let violation = format!("no process did any work for {LIMIT:?}");
+                self.counts.now().violations.push(violation);
+            }
+            over.send_replace(true);
+        };
+        let ms = Duration::from_millis;
+        tokio::join!(
+            strike(&brokers, ms(3_000)..ms(6_000)),
+            strike(database.as_slice(), ms(500)..ms(4_000)),
+            enough
+        );
+    }
+
+    /// Waits until the operator, the neighbor and each broker have done something, which takes longer under load.
+    async fn until_all_took_part(&self) {
+        let idle = || {
+            let mut parts = self.counts.now().during_kills.clone();
+            parts.retain(|_, count| *count == 0);
+            Vec::from_iter(parts.into_keys())
+        };
+        until(idle, || async {
+            self.count_processed().await;
+            idle().is_empty()
+        })
+        .await;
+        for part in idle() {
+            let violation = format!("`{part}` is 0, so the run proves nothing about it");
+            self.counts.now().violations.push(violation);
+        }
+    }
+
+    /// Records the ledger rows so far, for each broker and for the neighbor.
+    async fn count_processed(&self) {
+        let accounts = Db::texts(&self.sandbox.pool, "SELECT account FROM ledger").await;
+        let count = |name: &str, has: &dyn Fn(usize) -> bool| {
+            let places = (0..PLACES.len()).filter(|place| has(*place));
+            let rows = places
+                .flat_map(|place| PLACES[place].consumers)
+                .flat_map(|consumer| accounts.iter().filter(move |it| it.starts_with(consumer)));
+            let label = format!("processed during kills: {name}");
+            self.counts
+                .now()
+                .during_kills
+                .insert(label, rows.count() as u64);
+        };
+        count("neighbor", &|place| place == NEIGHBOR);
+        for broker in Broker::ALL {
+            count(broker.name(), &|place| {
+                self.queues()[place].broker == broker
+            });
+        }
     }
 
     /// Produces more messages during the [`World`] faults. No process is killed, because a restart would hide stale
     /// state.
-    async fn in_the_world(&self, options: &Options, messages: &mut Vec<Message>) {
+    async fn in_the_world(&self, options: &Options) -> Vec<Message> {
         let mut fleet = self.fleet.clone();
         let world = World::around(&mut fleet.config, &self.sandbox, &self.counts).await;
         let (over, end) = watch::channel(false);
-        let processes = join_all((0..Db::PROCESSES).map(|_| fleet.clone().live(end.clone())));
-        let producing = async {
-            let mut rng = Rng::with_seed(!options.seed);
-            while !*end.borrow() {
-                let until = Instant::now() + Duration::from_secs(1);
-                let more = self.producer.produce(
-                    rng.fork(),
-                    RATE_IN_THE_WORLD,
-                    false,
-                    messages.len(),
-                    until,
-                );
-                messages.extend(more.await);
-            }
-        };
+        let processes = join_all(Self::processes(&fleet).map(|fleet| fleet.live(end.clone())));
+        let rng = Rng::with_seed(!options.seed);
+        let messages = self.producer.produce(rng, RATE_IN_THE_WORLD, false, end);
         let striking = async {
             world.strike().await;
             over.send_replace(true);
         };
-        tokio::join!(processes, producing, striking);
+        tokio::join!(messages, processes, striking).0
     }
 
-    /// Runs processes until the queues are drained, and stops them. Describes any messages left at the timeout.
-    async fn drain(&mut self, messages: &[Message]) -> Vec<String> {
-        for queue in std::mem::take(&mut self.queues) {
-            // The queue's connection was lost when the broker restarted.
-            self.queues.push(queue.after_restart().await);
+    /// Publishes some finished messages again, and all that the operator discarded.
+    async fn resend(&self, messages: &[Message]) {
+        let discarded = self.counts.now().discarded.clone();
+        let mut again = Vec::from_iter(messages);
+        again.retain(|message| message.expected().any(|(key, _)| discarded.contains(&key)));
+        again.extend(messages.iter().step_by(LONG_AFTER));
+        for some in again.chunks(100) {
+            self.producer.publish(some.iter().copied()).await;
         }
-        let expected = messages
-            .iter()
-            .flat_map(Message::expected)
-            .filter(|(_, expected)| *expected != Expected::Dead("invalid_id"))
-            .count();
-        let mut time_limit = TimeLimit::new(2 * LIMIT);
-        loop {
+        self.counts.now().is_resent = true;
+    }
+
+    /// Runs processes until all messages are finished or progress stops, and then judges the outcomes.
+    async fn drain(&self, messages: &[Message]) -> Verdict {
+        let happened = self.counts.now().clone();
+        let mut time_limit = TimeLimit::new(LIMIT);
+        let left = loop {
             let (over, end) = watch::channel(false);
             let processes =
-                (0..Db::PROCESSES).map(|_| tokio::spawn(self.fleet.clone().live(end.clone())));
-            let processes: Vec<_> = processes.collect();
-            self.until_quiet(expected).await;
-            over.send_replace(true);
-            for process in processes {
-                process.await.expect("a process did not shut down");
+                join_all(Self::processes(&self.fleet).map(|fleet| fleet.live(end.clone())));
+            let (_, is_drained) = tokio::join!(processes, async {
+                let is_drained = self.until_drained(messages, &happened).await;
+                over.send_replace(true);
+                is_drained
+            });
+            // Shutdown nacks or parks any duplicates that were still waiting.
+            let left = join_all(self.queues().iter().map(Queue::left)).await;
+            let is_empty = left.iter().all(|left| *left == 0) && waiting(&self.sandbox).await == 0;
+            if is_empty || !is_drained || !time_limit.has_time_left() {
+                break left;
             }
-            let mut left = Vec::new();
-            for (queue, place) in self.queues.iter().zip(PLACES) {
-                match queue.left().await {
-                    0 => {}
-                    // Shutdown nacks any duplicates that were still waiting.
-                    messages => left.push(format!(
-                        "{messages} messages are left in the queue of {}",
-                        place.name
-                    )),
-                }
-            }
-            if left.is_empty() || !time_limit.has_time_left() {
-                return left;
-            }
+        };
+        let mut verdict = judge(&self.sandbox, messages, &happened).await;
+        for (queue, left) in self.queues().iter().zip(left).filter(|(_, left)| *left > 0) {
+            verdict
+                .wrong
+                .push(format!("{left} messages are left in {queue:?}"));
         }
+        verdict
     }
 
-    /// Waits until all expected outcomes exist, the queues are empty and the processes are idle, or until progress
-    /// stops.
-    async fn until_quiet(&self, expected: usize) {
-        let mut last = (0, Tally::default());
-        let mut since = Instant::now();
-        let mut time_limit = TimeLimit::new(LIMIT);
-        while time_limit.has_time_left() {
-            let now = (outcomes(&self.sandbox).await, self.counts.now().tally);
-            if now != last {
-                (last, since) = (now, Instant::now());
-                time_limit = TimeLimit::new(LIMIT);
-            }
-            let mut ready = 0;
-            for queue in &self.queues {
-                ready += queue.seen().await.ready;
-            }
-            if now.0 >= expected && ready == 0 && since.elapsed() > QUIET {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+    /// Waits until the processes are idle, nothing is waiting and every message has an outcome.
+    async fn until_drained(&self, messages: &[Message], happened: &Happened) -> bool {
+        let tally = || self.counts.now().tally;
+        let finished = || tally().processed + tally().duplicates;
+        until(finished, || async {
+            let before = tally();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            tally() == before
+                && waiting(&self.sandbox).await == 0
+                && judge_messages(&self.sandbox, messages, happened)
+                    .await
+                    .lost
+                    .is_empty()
+                && join_all(self.queues().iter().map(Queue::backlog)).await == [0; PLACES.len()]
+                && tally() == before
+        })
+        .await
     }
+}
+
+/// Waits for `condition`. Returns `false` if `progress` stays the same for [`LIMIT`].
+async fn until<T: PartialEq, F: Future<Output = bool>>(
+    progress: impl Fn() -> T,
+    condition: impl Fn() -> F,
+) -> bool {
+    let (mut last, mut time_limit) = (progress(), TimeLimit::new(LIMIT));
+    while !condition().await {
+        if progress() != last {
+            (last, time_limit) = (progress(), TimeLimit::new(LIMIT));
+        } else if !time_limit.has_time_left() {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
 }

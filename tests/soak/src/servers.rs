@@ -5,17 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use inbox_guarantees::environment;
 use inbox_guarantees::servers::OwnServer;
 use tokio::sync::watch;
 
+use crate::broker::Broker;
 use crate::counts::Counts;
-
-/// A server, and the range of time between its faults.
-#[derive(Debug, Clone)]
-pub(crate) struct Victim {
-    pub(crate) server: Arc<OwnServer>,
-    pub(crate) peace: Range<Duration>,
-}
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -24,32 +19,40 @@ enum Fault {
     Freeze,
 }
 
-/// Injects faults into a server until `end`, starting with a crash. The server is running when this returns.
+/// Injects faults into `servers` in turn until `end`, starting with a crash of each.
+///
+/// The time before the first fault is within `peace`. It grows to five times that, so that a short run has faults and a
+/// long one does not spend its time waiting for servers. All servers are running when this returns.
 pub(crate) async fn strike(
-    victim: Victim,
+    servers: &[&'static str],
+    peace: Range<Duration>,
     mut rng: Rng,
-    counts: Arc<Counts>,
+    counts: &Counts,
     mut end: watch::Receiver<bool>,
 ) {
-    let mut fault = Fault::Crash;
-    loop {
-        let Range {
-            start,
-            end: longest,
-        } = victim.peace;
-        let peace = start + (longest - start).mul_f64(rng.f64());
+    for (turn, &name) in servers.iter().cycle().enumerate() {
+        let server = Arc::new(OwnServer::lent(name, environment("INBOX_SOAK_SERVERS")));
+        let fault = match rng.u32(..4) {
+            // The emulator keeps its messages in memory.
+            _ if name == Broker::Sqs.name() => Fault::Freeze,
+            _ if turn < servers.len() => Fault::Crash,
+            0 => Fault::Crash,
+            1 => Fault::Restart,
+            _ => Fault::Freeze,
+        };
+        let peace = peace.start + (peace.end - peace.start).mul_f64(rng.f64());
         tokio::select! {
-            () = tokio::time::sleep(peace) => {}
+            () = tokio::time::sleep(peace * (turn + 1).min(5) as u32) => {}
             _ = end.wait_for(|end| *end) => return,
         }
-        run_blocking(&victim.server, move |server| match fault {
+        run_blocking(&server, move |server| match fault {
             Fault::Crash => server.crash(),
             Fault::Restart => server.stop(),
             Fault::Freeze => server.pause(),
         })
         .await;
         tokio::time::sleep(Duration::from_millis(rng.u64(0..2_500))).await;
-        run_blocking(&victim.server, move |server| match fault {
+        run_blocking(&server, move |server| match fault {
             Fault::Crash | Fault::Restart => server.again(),
             Fault::Freeze => server.resume(),
         })
@@ -58,11 +61,6 @@ pub(crate) async fn strike(
             Fault::Crash | Fault::Restart => counts.now().restarts += 1,
             Fault::Freeze => counts.now().server_freezes += 1,
         }
-        fault = match rng.u32(..4) {
-            0 => Fault::Crash,
-            1 => Fault::Restart,
-            _ => Fault::Freeze,
-        };
     }
 }
 

@@ -13,8 +13,10 @@ use inbox_runtime::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::broker::Queue;
+
 /// The time between two orders.
-const PAUSE: Duration = Duration::from_millis(60);
+const PAUSE: Duration = Duration::from_millis(150);
 
 pub(crate) const ACCOUNTS: [&str; 2] = ["acc-1", "acc-2"];
 
@@ -30,12 +32,11 @@ pub(crate) enum Service {
 
 /// The services on one database.
 pub(crate) trait Services: InboxDatabase {
-    /// `queues` holds the names of the order queue and the charge queue.
+    /// `queues` holds the order queue and the charge queue.
     fn configure(
         service: Service,
         inbox: InboxBuilder<Self>,
-        amqp: &str,
-        queues: &[String],
+        queues: &[Queue],
     ) -> InboxBuilder<Self>;
 
     /// Places orders forever.
@@ -80,17 +81,17 @@ on_each_database! {
     }
 
     impl Services for Db {
-        fn configure(service: Service, inbox: InboxBuilder<Self>, amqp: &str, queues: &[String]) -> InboxBuilder<Self> {
-            let broker = RabbitMq::new(amqp);
+        fn configure(service: Service, inbox: InboxBuilder<Self>, queues: &[Queue]) -> InboxBuilder<Self> {
+            let broker = RabbitMq::new(&queues[0].url);
             let publisher = broker.publisher().confirm_timeout(Duration::from_secs(5));
             // The setting that the guide recommends for ordered queues.
-            let queue = |n: usize| broker.queue(&queues[n]).delivery_limit(u32::MAX);
+            let queue = |n: usize| broker.queue(&queues[n].name).delivery_limit(u32::MAX);
             let inbox = inbox.concurrency(1).prefetch(1);
             match service {
                 Service::Orders | Service::LastOrders => inbox.relay(publisher),
                 Service::Billing => {
                     let inbox = inbox.source("orders", queue(0)).register(charge::handler());
-                    inbox.state(queues[1].clone()).relay(publisher)
+                    inbox.state(queues[1].name.clone()).relay(publisher)
                 }
                 Service::Receipts => inbox.source("charges", queue(1)).register(write_receipt::handler()),
             }

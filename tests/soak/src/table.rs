@@ -21,6 +21,10 @@ pub(crate) fn of(reports: &[Report]) -> String {
         number(of.happened.published)
     });
     count("processes killed", &|of| number(of.happened.kills));
+    count("  while at work", &|of| number(of.happened.kills_at_work));
+    count("chain processes killed at work", &|of| {
+        number(of.chain_kills)
+    });
     count("processes crashed by a message", &|of| {
         number(of.happened.aborts)
     });
@@ -42,10 +46,17 @@ pub(crate) fn of(reports: &[Report]) -> String {
     count("calls during the outage", &|of| {
         of.happened.tally.outage_calls
     });
+    count("operator: purges completed", &|of| {
+        number(of.happened.purges)
+    });
+    for label in reports[0].happened.during_kills.keys() {
+        count(label, &|of| of.happened.during_kills[label]);
+    }
     count("redeliveries seen", &|of| of.happened.tally.redelivered);
     count("duplicates seen", &|of| of.happened.tally.duplicates);
     count("retries seen", &|of| of.happened.tally.retries);
     count("processed", &|of| number(of.verdict.processed));
+    count("  after a replay", &|of| number(of.verdict.replayed));
     let reasons: BTreeSet<&String> = reports
         .iter()
         .flat_map(|report| report.verdict.dead.keys())

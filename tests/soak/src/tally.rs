@@ -20,6 +20,7 @@ pub(crate) struct Tally {
     pub(crate) wider_rows: u64,
     pub(crate) clock_warnings: u64,
     pub(crate) outage_calls: u64,
+    pub(crate) fail_points: u64,
 }
 
 impl Tally {
@@ -31,6 +32,7 @@ impl Tally {
         self.wider_rows += other.wider_rows;
         self.clock_warnings += other.clock_warnings;
         self.outage_calls += other.outage_calls;
+        self.fail_points += other.fail_points;
     }
 
     /// Returns the increase since an earlier tally of the same process.
@@ -43,6 +45,7 @@ impl Tally {
             wider_rows: self.wider_rows - earlier.wider_rows,
             clock_warnings: self.clock_warnings - earlier.clock_warnings,
             outage_calls: self.outage_calls - earlier.outage_calls,
+            fail_points: self.fail_points - earlier.fail_points,
         }
     }
 }
@@ -52,6 +55,7 @@ static DUPLICATES: AtomicU64 = AtomicU64::new(0);
 static RETRIES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static WIDER_ROWS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_WARNINGS: AtomicU64 = AtomicU64::new(0);
+pub(crate) static FAIL_POINTS: AtomicU64 = AtomicU64::new(0);
 pub(crate) static OUTAGE_CALLS: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the counts of this process, except for redeliveries.
@@ -64,6 +68,7 @@ pub(crate) fn of_this_process() -> Tally {
         wider_rows: WIDER_ROWS.load(Ordering::Relaxed),
         clock_warnings: CLOCK_WARNINGS.load(Ordering::Relaxed),
         outage_calls: OUTAGE_CALLS.load(Ordering::Relaxed),
+        fail_points: FAIL_POINTS.load(Ordering::Relaxed),
     }
 }
 

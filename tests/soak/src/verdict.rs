@@ -2,30 +2,41 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use inbox_guarantees::{Sandbox, TestDatabase};
+use inbox_guarantees::Sandbox;
 
-use crate::message::{ACCOUNTS, Expected, IN_ORDER, Message, PLACES, account, account_name};
+use crate::counts::Happened;
+use crate::database::SoakDatabase;
+use crate::message::{
+    ACCOUNTS, Act, Expected, IN_ORDER, Key, Message, NEIGHBOR, PLACES, account, account_name,
+    consumers,
+};
 
 /// The maximum number of messages listed for each kind of violation.
 const NAMED: usize = 20;
 
-/// A consumer and a message name. The consumer is "" if no handler accepts the message.
-type Key = (String, String);
+/// The id of claims that are older than the main service's retention, but not the neighbor's.
+const OLD: &str = "old";
+
+/// Replaces the reason of a dead letter whose attempts were used up by crashes. This can happen to any message, because
+/// being in flight during several kills looks the same as causing them.
+const KILLED: &str = "killed too often";
 
 /// The violations and totals of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Verdict {
     /// Ledger rows.
     pub(crate) processed: usize,
+    /// Ledger rows that only a replay could write.
+    pub(crate) replayed: usize,
     /// Orders placed by the chain of services.
     pub(crate) chained: usize,
-    /// Dead letters by reason.
+    /// Open dead letters by reason.
     pub(crate) dead: BTreeMap<String, usize>,
     /// Failures that were recorded after a duplicate had already succeeded. They are harmless.
     pub(crate) counted_late: usize,
     /// Messages that were neither processed nor dead-lettered.
     pub(crate) lost: Vec<String>,
-    /// Messages that have more than one ledger row or dead letter in total.
+    /// Messages that have more than one ledger row, or more than one open dead letter.
     pub(crate) doubled: Vec<String>,
     /// All other violations.
     pub(crate) wrong: Vec<String>,
@@ -53,17 +64,43 @@ impl Verdict {
     }
 }
 
-/// The ledger rows and dead letters of one key.
+/// The ledger rows, open dead letters and claim of one key.
 #[derive(Debug, Default)]
 struct Found {
     amounts: Vec<i64>,
     reasons: Vec<String>,
+    is_claimed: bool,
 }
 
-/// Compares the tables with the produced messages. No messages may be in flight.
-pub(crate) async fn judge<Db: TestDatabase>(
+/// Gives each consumer an [`OLD`] claim.
+pub(crate) async fn insert_old_claims<Db: SoakDatabase>(sandbox: &Sandbox<Db>) {
+    let time = Db::in_seconds(-20 * 24 * 3600);
+    for consumer in consumers() {
+        let sql = format!(
+            "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) \
+             VALUES ('{OLD}', '{consumer}', {time})"
+        );
+        Db::run(&sandbox.pool, &sql).await;
+    }
+}
+
+/// Compares the tables with the produced messages. No messages may be in flight, and a purge must have completed.
+pub(crate) async fn judge<Db: SoakDatabase>(
     sandbox: &Sandbox<Db>,
     messages: &[Message],
+    happened: &Happened,
+) -> Verdict {
+    let mut verdict = judge_messages(sandbox, messages, happened).await;
+    verdict.judge_sums(sandbox).await;
+    verdict.judge_order(sandbox, happened).await;
+    verdict
+}
+
+/// Checks only the outcomes and the claims. A message that is in flight counts as lost.
+pub(crate) async fn judge_messages<Db: SoakDatabase>(
+    sandbox: &Sandbox<Db>,
+    messages: &[Message],
+    happened: &Happened,
 ) -> Verdict {
     let mut verdict = Verdict::default();
     let mut found: HashMap<Key, Found> = HashMap::new();
@@ -75,20 +112,28 @@ pub(crate) async fn judge<Db: TestDatabase>(
         *verdict.dead.entry(reason.clone()).or_default() += 1;
         found.entry(key).or_default().reasons.push(reason);
     }
-    let claims = claims(sandbox).await;
+    for key in claims(sandbox).await {
+        found.entry(key).or_default().is_claimed = true;
+    }
 
+    for consumer in consumers() {
+        let key = (consumer.to_owned(), OLD.to_owned());
+        if found.remove(&key).is_some() != PLACES[NEIGHBOR].consumers.contains(&consumer) {
+            verdict.note(
+                &key,
+                format_args!("the purge ignored the owner's retention"),
+            );
+        }
+    }
     for message in messages {
-        for (consumer, expected) in message.expected() {
-            let key = (consumer.to_owned(), message.task.name.clone());
+        for (key, expected) in message.expected() {
             let of_it = found.remove(&key).unwrap_or_default();
-            verdict.judge_one(message, &key, expected, &of_it, claims.contains(&key));
+            verdict.judge_one(message, &key, expected, &of_it, happened);
         }
     }
     for (key, found) in found {
         verdict.note(&key, format_args!("was never produced, but has {found:?}"));
     }
-    verdict.judge_sums(sandbox, &claims).await;
-    verdict.judge_order(sandbox).await;
     verdict
 }
 
@@ -99,53 +144,50 @@ impl Verdict {
         key: &Key,
         expected: Expected,
         found: &Found,
-        is_claimed: bool,
+        happened: &Happened,
     ) {
-        let what = format!("{} ({:?}): {found:?}", named(key), message.task.act);
-        // A first delivery reads no history, so a producer's copy of a dead letter may still be processed.
-        let is_processed_late = matches!(expected, Expected::ProcessedOrExhausted)
-            && found.amounts == [message.task.order.amount]
-            && found.reasons == ["attempts_exhausted"];
-        if is_processed_late && is_claimed {
-            return;
-        }
-        match found.amounts.len() + found.reasons.len() {
-            0 => return self.lost.push(what),
-            1 => {}
-            // Deliveries without an id cannot be deduplicated.
-            _ if found.amounts.is_empty()
-                && found.reasons.iter().all(|why| why == "invalid_id") => {}
-            _ => return self.doubled.push(what),
-        }
-        let is_as_expected = match (expected, found.reasons.first().map(String::as_str)) {
-            (Expected::Processed, None) | (Expected::ProcessedOrExhausted, None) => true,
-            (Expected::ProcessedOrExhausted, Some(reason)) => reason == "attempts_exhausted",
-            (Expected::Dead(expected), Some(reason)) => reason == expected,
-            (Expected::Processed, Some(_)) | (Expected::Dead(_), None) => false,
+        let what = || format!("{} ({:?}): {found:?}", named(key), message.task.act);
+        let (may_succeed, reason) = match expected {
+            Expected::Processed => (true, None),
+            Expected::ProcessedOr(reason) => (true, Some(reason)),
+            Expected::Dead(reason) => (false, Some(reason)),
         };
-        if !is_as_expected {
-            self.wrong.push(format!("{what} instead of {expected:?}"));
+        match (found.amounts.len(), found.reasons.len()) {
+            (0, 0) if happened.is_resent || !happened.discarded.contains(key) => {
+                return self.lost.push(what());
+            }
+            // A first delivery reads no history, so a producer's copy of a dead letter may still be processed.
+            (0 | 1, 0 | 1) => {}
+            // Deliveries without an id cannot be deduplicated.
+            (0, _) if reason == Some("invalid_id") => {}
+            _ => return self.doubled.push(what()),
         }
-        if let Some(amount) = found.amounts.first()
-            && *amount != message.task.order.amount
+        let is_right_amount = |amount: &i64| may_succeed && *amount == message.task.order.amount;
+        let is_right_reason = |why: &String| match (why.as_str(), reason) {
+            (KILLED, _) => true,
+            // The operator cannot name a message that has no id.
+            ("canceled", Some("invalid_id")) => true,
+            ("canceled", _) => happened.canceled.contains(key),
+            // A replay needs no ordering key, so the broken payload reaches the decoder.
+            ("undecodable", Some("no_ordering_key")) => true,
+            (why, reason) => reason == Some(why),
+        };
+        if !found.amounts.iter().all(is_right_amount) || !found.reasons.iter().all(is_right_reason)
         {
-            self.wrong.push(format!("{what} has the wrong amount"));
+            self.wrong
+                .push(format!("{} instead of {expected:?}", what()));
         }
-        if is_claimed != found.reasons.is_empty() {
-            self.wrong.push(format!("{what}, claimed: {is_claimed}"));
+        if found.is_claimed == found.amounts.is_empty() {
+            self.wrong
+                .push(format!("{}: claim and ledger disagree", what()));
+        }
+        if message.task.act == Act::NeedsReplay {
+            self.replayed += found.amounts.len();
         }
     }
 
-    async fn judge_sums<Db: TestDatabase>(&mut self, sandbox: &Sandbox<Db>, claims: &HashSet<Key>) {
-        if claims.len() != self.processed {
-            let claims = claims.len();
-            self.wrong.push(format!(
-                "{claims} claims but {} ledger rows",
-                self.processed
-            ));
-        }
-        let all = PLACES.iter().flat_map(|place| place.consumers);
-        for (consumer, number) in all.flat_map(|all| (0..ACCOUNTS).map(move |n| (all, n))) {
+    async fn judge_sums<Db: SoakDatabase>(&mut self, sandbox: &Sandbox<Db>) {
+        for (consumer, number) in consumers().flat_map(|it| (0..ACCOUNTS).map(move |n| (it, n))) {
             let account = account(consumer, &account_name(number));
             let sum = format!("SELECT sum(amount) FROM ledger WHERE account = '{account}'");
             let (sum, balance) = (
@@ -158,8 +200,7 @@ impl Verdict {
                 ));
             }
         }
-        let waiting = "SELECT count(*) FROM inbox_messages WHERE status NOT IN ('done', 'dead')";
-        let waiting = Db::number(&sandbox.pool, waiting).await;
+        let waiting = waiting(sandbox).await;
         if waiting != 0 {
             self.wrong.push(format!(
                 "{waiting} messages are still waiting in the database"
@@ -172,8 +213,19 @@ impl Verdict {
             usize::try_from(Db::number(&sandbox.pool, late).await).unwrap_or_default();
     }
 
-    /// Checks that each account's messages were processed in the order in which they were stored.
-    async fn judge_order<Db: TestDatabase>(&mut self, sandbox: &Sandbox<Db>) {
+    /// Checks that each account's messages were processed in the order in which they were stored, and that the
+    /// neighbor's retention did not remove their rows.
+    async fn judge_order<Db: SoakDatabase>(&mut self, sandbox: &Sandbox<Db>, happened: &Happened) {
+        let replayed = format!(
+            "SELECT message_id FROM inbox_dead_letters WHERE consumer_name = '{IN_ORDER}' \
+             AND replays > 0 AND message_id IS NOT NULL"
+        );
+        // A replay runs out of order. A discarded dead letter no longer shows whether it was replayed.
+        let mut exempt: HashSet<_> = Db::texts(&sandbox.pool, &replayed)
+            .await
+            .into_iter()
+            .collect();
+        exempt.extend(happened.discarded.iter().map(|(_, name)| name.clone()));
         let sql = format!(
             "SELECT concat(account, '|', msg_id, '|', COALESCE(m.id, 0)) FROM ledger \
              LEFT JOIN inbox_messages m ON message_id = msg_id AND consumer_name = '{IN_ORDER}' \
@@ -185,7 +237,8 @@ impl Verdict {
             let row: i64 = row.parse().expect("the id is not a number");
             if row == 0 {
                 self.wrong.push(format!("{name} has no stored row"));
-            } else if let Some((other, its_row)) = last.insert(account, (name, row))
+            } else if !exempt.contains(name)
+                && let Some((other, its_row)) = last.insert(account, (name, row))
                 && its_row > row
             {
                 self.wrong
@@ -207,14 +260,13 @@ fn named((consumer, name): &Key) -> String {
     }
 }
 
-/// Counts the outcomes so far. Excludes messages without an id, which have one outcome per delivery.
-pub(crate) async fn outcomes<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> usize {
-    let sql = "SELECT (SELECT count(*) FROM ledger) \
-               + (SELECT count(*) FROM inbox_dead_letters WHERE reason <> 'invalid_id')";
-    usize::try_from(Db::number(&sandbox.pool, sql).await).unwrap_or_default()
+/// Counts the unfinished messages in the database.
+pub(crate) async fn waiting<Db: SoakDatabase>(sandbox: &Sandbox<Db>) -> i64 {
+    let sql = "SELECT count(*) FROM inbox_messages WHERE status NOT IN ('done', 'dead')";
+    Db::number(&sandbox.pool, sql).await
 }
 
-async fn bookings<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, i64)> {
+async fn bookings<Db: SoakDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, i64)> {
     let sql = "SELECT concat(account, '|', msg_id, '|', amount) FROM ledger";
     let rows = Db::texts(&sandbox.pool, sql).await;
     rows.iter()
@@ -227,7 +279,7 @@ async fn bookings<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, i64)> {
         .collect()
 }
 
-async fn claims<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> HashSet<Key> {
+async fn claims<Db: SoakDatabase>(sandbox: &Sandbox<Db>) -> HashSet<Key> {
     let sql = "SELECT concat(consumer_name, '|', message_id, '|') FROM inbox_processed_messages";
     let rows = Db::texts(&sandbox.pool, sql).await;
     rows.iter()
@@ -238,34 +290,33 @@ async fn claims<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> HashSet<Key> {
         .collect()
 }
 
-/// Returns the dead letters and their reasons. The name comes from the payload, because some have no id.
-async fn dead_letters<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, String)> {
-    #[derive(serde::Deserialize)]
-    struct Named {
-        name: String,
-    }
-    let rows = "SELECT concat(COALESCE(consumer_name, ''), '|', COALESCE(message_id, ''), '|', reason) \
-                FROM inbox_dead_letters ORDER BY id";
-    let rows = Db::texts(&sandbox.pool, rows).await;
-    let payloads = "SELECT payload FROM inbox_dead_letters ORDER BY id";
-    let payloads = Db::bytes(&sandbox.pool, payloads).await;
+/// Returns the open dead letters and their reasons.
+///
+/// The name comes from the payload, because some have no id. A dead letter whose payload was erased counts as lost.
+async fn dead_letters<Db: SoakDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, String)> {
+    let sql = format!(
+        "SELECT concat(COALESCE(consumer_name, ''), '|', COALESCE(message_id, ''), '|', \
+         CASE WHEN failure LIKE '%the process died%' THEN '{KILLED}' ELSE reason END, '|', {}) \
+         FROM inbox_dead_letters WHERE replayed_at IS NULL",
+        Db::PAYLOAD_AS_TEXT
+    );
+    let rows = Db::texts(&sandbox.pool, &sql).await;
     rows.iter()
-        .zip(payloads)
-        .map(|(row, payload)| {
-            let [consumer, id, reason] = parts(row);
-            let payload: Named =
-                serde_json::from_slice(&payload).expect("a dead letter has an unknown payload");
-            assert!(
-                id.is_empty() || id == payload.name,
-                "{row} has the payload of {}",
-                payload.name
-            );
-            ((consumer.to_owned(), payload.name), reason.to_owned())
+        .map(|row| {
+            let [consumer, id, reason, payload] = parts(row);
+            let payload: serde_json::Value = payload.parse().unwrap_or_default();
+            let name = payload["name"]
+                .as_str()
+                .filter(|name| id.is_empty() || id == *name);
+            (
+                (consumer.to_owned(), name.unwrap_or(row).to_owned()),
+                reason.to_owned(),
+            )
         })
         .collect()
 }
 
-fn parts(row: &str) -> [&str; 3] {
+fn parts<const N: usize>(row: &str) -> [&str; N] {
     let parts: Vec<&str> = row.split('|').collect();
-    parts.try_into().expect("three parts")
+    parts.try_into().expect("the wrong number of columns")
 }

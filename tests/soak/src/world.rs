@@ -12,9 +12,11 @@ use inbox_guarantees::{Sandbox, eventually};
 use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::{Admin, Tables};
 
+use crate::broker::Broker;
 use crate::consume::Config;
 use crate::counts::Counts;
 use crate::database::SoakDatabase;
+use crate::operator::BY;
 use crate::tally::Tally;
 
 /// The number of network failures. The time between them is shorter than a slow handler can take.
@@ -35,7 +37,15 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         sandbox: &'a Sandbox<Db>,
         counts: &'a Counts,
     ) -> Self {
-        let mut proxies = vec![divert(&mut config.amqp).await];
+        let mut proxies = Vec::new();
+        // Kafka's clients would bypass a proxy, because they connect to the address that the broker advertises.
+        for broker in Broker::ALL.into_iter().filter(|it| *it != Broker::Kafka) {
+            let mut url = broker.url();
+            proxies.push(divert(&mut url).await);
+            for queue in config.queues.iter_mut().filter(|it| it.broker == broker) {
+                queue.url.clone_from(&url);
+            }
+        }
         if Db::SERVER.is_some() {
             proxies.push(divert(&mut config.database).await);
         }
@@ -69,13 +79,13 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         }
         let admin = Admin::open(self.sandbox.pool.clone(), &Tables::default()).await;
         let (admin, all) = (admin.expect("the tables exist"), Filter::new());
-        let retried = admin.messages().retry_now(&all, "soak", drop).await;
+        let retried = admin.messages().retry_now(&all, BY, drop).await;
         retried.expect("the delays can be ended");
         let outbox = admin.outbox();
         let waiting = outbox.list(OutboxState::Waiting, &all.limit(1000)).await;
         for entry in waiting.expect("the outbox can be listed").entries {
             // This fails for a message that is only waiting behind another one.
-            let _ = outbox.retry(entry.id, "soak").await;
+            let _ = outbox.retry(entry.id, BY).await;
         }
     }
 

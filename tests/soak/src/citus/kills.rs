@@ -1,7 +1,6 @@
 //! Kills the nodes of a Citus cluster and moves its shards under load, and then accounts for every message.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -11,7 +10,7 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use inbox_guarantees::citus::{self, Layout};
 use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_guarantees::{Sandbox, TestDatabase as _, environment, unique};
+use inbox_guarantees::{Sandbox, TestDatabase as _};
 use inbox_runtime::brokers::QueueKind;
 use inbox_runtime::testing::TimeLimit;
 use sqlx::{PgPool, Postgres};
@@ -21,7 +20,8 @@ use tokio::time::sleep;
 use super::faults::Fault;
 use super::handlers::{BURST, CREATE_JOURNAL, Isolation, KINDS, UNFINISHED, address, message};
 use super::node::Node;
-use crate::consume::Config;
+use crate::broker::Broker;
+use crate::consume::{Config, Role};
 use crate::counts::Counts;
 use crate::database::Engine;
 use crate::fleet::Fleet;
@@ -66,20 +66,9 @@ async fn run_one(
         produced: AtomicUsize::new(0),
         pool: sandbox.pool.clone(),
     });
-    let config = Config {
-        engine: Engine::Postgres,
-        service: None,
-        rollover: None,
-        citus: Some(isolation),
-        database: sandbox.url.clone(),
-        amqp: environment("AMQP_URL"),
-        queues: vec![load.queue.name.clone()],
-        outage_file: PathBuf::new(),
-        seed: 0,
-        dies_at: None,
-        log_file: std::env::temp_dir().join(unique("inbox-soak") + ".log"),
-        log: options.log.clone(),
-    };
+    let queues = vec![Broker::RabbitMq.queue(&load.queue.name)];
+    let role = Role::Citus(isolation);
+    let config = Config::new(Engine::Postgres, role, &sandbox.url, queues, &options.log);
     let (counts, mut verdict) = (Arc::<Counts>::default(), Verdict::default());
     let fleet = Fleet::new(config, Arc::clone(&counts), false);
 
@@ -104,7 +93,7 @@ async fn run_one(
         &mut verdict,
     );
     let happened = counts.now().clone();
-    verdict.wrong.extend(happened.unexpected_exits);
+    verdict.wrong.extend(happened.violations);
     verdict.wrong.extend(sandbox.dead_letter_texts().await);
     let name = format!("{layout}, {isolation:?}");
     println!(

@@ -8,7 +8,6 @@
 mod processes;
 
 use std::collections::{BTreeSet, HashMap};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use inbox_guarantees::clock::{self, JUMP};
 use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_guarantees::{Sandbox, TestDatabase as _, environment, unique};
+use inbox_guarantees::{Sandbox, TestDatabase as _};
 use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::QueueKind;
 use inbox_runtime::testing::TimeLimit;
@@ -28,7 +27,9 @@ use tokio::time::sleep;
 
 use self::processes::{CONSUMERS, KILLED_IN_A_DROP, Order, now};
 pub(crate) use self::processes::{Role, maintain, register};
+use crate::broker::Broker;
 use crate::consume::Config;
+use crate::consume::Role::Rollover;
 use crate::counts::Counts;
 use crate::database::Engine;
 use crate::fleet::Fleet;
@@ -53,31 +54,14 @@ pub(crate) async fn run(options: &Options, rollovers: usize) -> ExitCode {
         Arc::new(TestQueue::new(QueueKind::Quorum).await),
     );
     let (admin, without_ddl) = set_up(&sandbox, &queue).await;
-    let (counts, log_file) = (
-        Arc::<Counts>::default(),
-        std::env::temp_dir().join(unique("inbox-soak") + ".log"),
-    );
-    let fleet = |role, database| {
-        let config = Config {
-            engine: Engine::Postgres,
-            service: None,
-            rollover: Some(role),
-            citus: None,
-            database,
-            amqp: environment("AMQP_URL"),
-            queues: vec![queue.name.clone()],
-            outage_file: PathBuf::new(),
-            seed: 0,
-            dies_at: None,
-            log_file: log_file.clone(),
-            log: options.log.clone(),
-        };
-        Fleet::new(config, Arc::clone(&counts), false)
-    };
-    let (consumers, owners) = (
-        fleet(Role::Consumer, without_ddl),
-        fleet(Role::Owner, sandbox.url.clone()),
-    );
+    let counts = Arc::<Counts>::default();
+    let queues = vec![Broker::RabbitMq.queue(&queue.name)];
+    let role = Rollover(Role::Consumer);
+    let config = Config::new(Engine::Postgres, role, &without_ddl, queues, &options.log);
+    let log_file = config.log_file.clone();
+    let consumers = Fleet::new(config, Arc::clone(&counts), false);
+    let mut owners = consumers.clone();
+    (owners.config.role, owners.config.database) = (Rollover(Role::Owner), sandbox.url.clone());
 
     let (mut rng, mut verdict) = (Rng::with_seed(options.seed), Verdict::default());
     let (end, ended) = watch::channel(false);
@@ -102,7 +86,7 @@ pub(crate) async fn run(options: &Options, rollovers: usize) -> ExitCode {
     account(pool, produced, &mut verdict).await;
     let late = sandbox.dead_letters().await.len();
     let happened = counts.now().clone();
-    verdict.wrong.extend(happened.unexpected_exits);
+    verdict.wrong.extend(happened.violations);
     let log = std::fs::read_to_string(&log_file).expect("no log file");
     println!(
         "\n{dropped} partitions created and dropped, {} kills ({} aimed at a drop), {} freezes\n\
