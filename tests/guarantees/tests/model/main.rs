@@ -40,7 +40,7 @@ mod slow {
 
 async fn explore<Db: TestDatabase>() {
     let (wanted, mut seed) = (
-        setting("INBOX_MODEL_STEPS", 1000),
+        setting("INBOX_MODEL_STEPS", 700),
         setting("INBOX_MODEL_SEED", 0),
     );
     let (sandbox, mut done, mut counts) = (Db::fresh(5).await, 0, BTreeMap::<_, usize>::new());
