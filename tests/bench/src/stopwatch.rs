@@ -127,7 +127,7 @@ pub(crate) fn time_of_ended_programs() -> Result<Duration> {
 
 /// Returns the CPU time of a process and its children. PostgreSQL has one child per connection.
 pub(crate) fn family_time(head: Pid) -> Result<Duration> {
-    let mut ticks = 0;
+    let mut time = Duration::ZERO;
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
         let Some(pid) = entry
@@ -140,12 +140,19 @@ pub(crate) fn family_time(head: Pid) -> Result<Duration> {
         // It may have ended since the listing.
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
         match Stat::parse(&stat) {
-            Some(stat) if Pid(pid) == head => ticks += stat.own + stat.ended,
-            Some(stat) if stat.parent == head => ticks += stat.own,
+            Some(stat) if Pid(pid) == head => time += TICK * (stat.own + stat.ended),
+            Some(stat) if stat.parent == head => time += thread_time(pid).unwrap_or(TICK * stat.own),
             _ => {}
         }
     }
-    Ok(TICK * ticks)
+    Ok(time)
+}
+
+/// Returns the CPU time of a process's main thread. Ticks are too coarse for a connection that uses only a few.
+fn thread_time(pid: u32) -> Option<Duration> {
+    let text = fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+    let nanoseconds = text.split(' ').next()?.parse().ok()?;
+    Some(Duration::from_nanos(nanoseconds))
 }
 
 #[cfg(test)]
