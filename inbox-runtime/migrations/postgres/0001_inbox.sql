@@ -3,11 +3,12 @@
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 -- The columns of fixed size come first, so that rows need no padding.
+-- There are no CHECK constraints, because the server would compile them for every claim.
 CREATE TABLE inbox_processed_messages (
     received_at    timestamptz NOT NULL DEFAULT statement_timestamp(),
     claim_nonce    bigint,
-    message_id     text COLLATE "C" NOT NULL CHECK (message_id <> ''),
-    consumer_name  text COLLATE "C" NOT NULL CHECK (consumer_name <> ''),
+    message_id     text COLLATE "C" NOT NULL,
+    consumer_name  text COLLATE "C" NOT NULL,
     message_type   text,
     correlation_id text,
     payload_hash   bytea,
