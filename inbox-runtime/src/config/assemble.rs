@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config};
 use crate::barrier::Barrier;
-use crate::db::{InboxDatabase, Owners, SessionConfig, TransactionOptions};
+use crate::db::{IDLE_MARGIN, InboxDatabase, Owners, SessionConfig, TransactionOptions};
 use crate::dispatch::{
     Backlog, Breaker, BrokerReceiver, Cursor, DIRECT, Dispatcher, Flag, Job, LaneBacklog,
     Processor, Queue, Route, SourceChecks, Subscriber, UNROUTED_LANE,
@@ -27,9 +27,6 @@ use crate::process::{
 };
 use crate::settings::{Format, SubscriptionCounter};
 use crate::stored::Poller;
-
-/// How long after a handler's timeout the server ends an idle transaction.
-const IDLE_MARGIN: Duration = Duration::from_secs(30);
 
 /// The claim timeout when a client or all other workers are waiting.
 const IMPATIENT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);

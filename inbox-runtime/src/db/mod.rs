@@ -114,6 +114,7 @@ pub(crate) use partitions::period_start;
 pub(crate) use position::{FullPolls, Position};
 pub(crate) use reports::{Report, ReportRows, Timestamped};
 pub(crate) use retention::{Expiry, PurgeBatch, PurgePosition, Purged};
+pub(crate) use session::IDLE_MARGIN;
 pub use session::TransactionOptions;
 pub use statistics::Unfinished;
 pub(crate) use statistics::{StatisticsRows, TableSize};

@@ -14,6 +14,9 @@ use super::dialect::Dialect;
 /// The timeout for canceling a statement from another connection.
 pub(super) const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long after a handler's timeout the server ends an idle transaction.
+pub(crate) const IDLE_MARGIN: Duration = Duration::from_secs(30);
+
 /// The settings that a transaction begins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransactionOptions {

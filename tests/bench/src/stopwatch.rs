@@ -141,7 +141,9 @@ pub(crate) fn family_time(head: Pid) -> Result<Duration> {
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
         match Stat::parse(&stat) {
             Some(stat) if Pid(pid) == head => time += TICK * (stat.own + stat.ended),
-            Some(stat) if stat.parent == head => time += thread_time(pid).unwrap_or(TICK * stat.own),
+            Some(stat) if stat.parent == head => {
+                time += thread_time(pid).unwrap_or(TICK * stat.own)
+            }
             _ => {}
         }
     }

@@ -19,6 +19,8 @@ pub(super) const INDEX_PLANS: [(&str, &str); 2] = [
     ("plan_cache_mode", "force_generic_plan"),
 ];
 
+pub(super) const IDLE_TIMEOUT: &str = "idle_in_transaction_session_timeout";
+
 templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
@@ -42,8 +44,10 @@ pub(crate) struct Statements {
     /// Whether the server cancels a running statement when its connection closes.
     pub(super) checks_connection: bool,
     pub(super) synchronous_commit: String,
-    /// The server's own limit on idle transactions.
-    pub(super) idle_limit: Option<Duration>,
+    /// The server's own limit on idle transactions, or `Duration::MAX`.
+    pub(super) idle_limit: Duration,
+    /// The limit in `set_for_worker`. Transactions that need the same one save a statement.
+    pub(super) worker_idle_limit: Duration,
     /// The server's `server_version_num`.
     pub(super) version: i64,
     pub(super) behind_pooler: bool,

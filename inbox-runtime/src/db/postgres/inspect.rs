@@ -10,12 +10,13 @@ use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 use super::citus::layout::{Layout, check_workers};
 use super::citus::objects;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
-use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements};
+use super::dialect::{IDLE_TIMEOUT, INDEX_PLANS, PostgresSql, SQL_FILES, Statements, milliseconds};
 use super::literals::text;
 use super::{durability, pooler};
 use crate::db::driver::run;
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
+use crate::db::session::IDLE_MARGIN;
 use crate::db::sql::{SharedSql, SqlFiles};
 use crate::db::tables::TableNames;
 
@@ -72,11 +73,13 @@ pub(super) async fn inspect(
     if options.behind_pooler {
         findings.extend(pooler::cache_finding(conn));
     }
-    let worker_settings: &[_] = if probe.is_ok() {
-        &[READ_ONLY, CHECK_CONNECTION]
-    } else {
-        &[READ_ONLY]
-    };
+    let worker_idle_limit = options
+        .max_handler
+        .saturating_add(IDLE_MARGIN)
+        .min(settings.idle_limit);
+    let idle = milliseconds(worker_idle_limit).to_string();
+    let mut worker_settings = vec![READ_ONLY, (IDLE_TIMEOUT, &idle)];
+    worker_settings.extend(probe.is_ok().then_some(CHECK_CONNECTION));
 
     let pool_value = |name| set_by_pool.get(name).map(String::as_str);
     let role = text(&*settings.role).to_string();
@@ -110,6 +113,7 @@ pub(super) async fn inspect(
             checks_connection: probe.is_ok(),
             synchronous_commit: settings.synchronous_commit,
             idle_limit: settings.idle_limit,
+            worker_idle_limit,
             version: settings.version,
             restore_plans: INDEX_PLANS.map(|(name, _)| match pool_value(name) {
                 Some(value) => format!("SET LOCAL {name} = {}", text(value)),
@@ -151,7 +155,7 @@ struct Settings {
     synchronous_commit: String,
     fsync: String,
     prepared_transactions: i64,
-    idle_limit: Option<Duration>,
+    idle_limit: Duration,
     role: String,
 }
 
@@ -176,7 +180,10 @@ impl Settings {
             synchronous_commit: row.try_get(4)?,
             fsync: row.try_get(5)?,
             prepared_transactions: row.try_get(6)?,
-            idle_limit: (idle > 0).then(|| Duration::from_millis(idle.unsigned_abs())),
+            idle_limit: match idle {
+                0 => Duration::MAX,
+                _ => Duration::from_millis(idle.unsigned_abs()),
+            },
             role: row.try_get(8)?,
         })
     }
@@ -225,12 +232,12 @@ impl Settings {
                 self.prepared_transactions
             )));
         }
-        if let Some(limit) = self.idle_limit.filter(|limit| *limit < options.max_handler) {
+        if self.idle_limit < options.max_handler {
             findings.push(Finding::warning(format!(
                 "idle_in_transaction_session_timeout = {} ms is shorter than the longest handler timeout of {} ms: \
                  the server will disconnect a handler that waits that long between statements; raise the setting or \
                  lower the timeout",
-                limit.as_millis(),
+                self.idle_limit.as_millis(),
                 options.max_handler.as_millis()
             )));
         }

@@ -5,7 +5,7 @@ use std::io;
 use futures_util::future::BoxFuture;
 use sqlx::{PgConnection, PgPool, Postgres};
 
-use super::dialect::{Statements, milliseconds};
+use super::dialect::{IDLE_TIMEOUT, Statements, milliseconds};
 use super::durability::commit;
 use super::errors::{DIVISION_BY_ZERO, sqlstate};
 use super::interrupt::Interrupt;
@@ -70,16 +70,15 @@ impl Sessions for Postgres {
     }
 
     fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
-        let idle = statements
-            .idle_limit
-            .map_or(options.idle_limit, |own| own.min(options.idle_limit));
-        format!(
-            "BEGIN ISOLATION LEVEL {level} READ WRITE; SET LOCAL lock_timeout = {wait}; \
-             SET LOCAL idle_in_transaction_session_timeout = {idle}",
+        let begin = format!(
+            "BEGIN ISOLATION LEVEL {level} READ WRITE; SET LOCAL lock_timeout = {wait}",
             level = options.isolation.as_sql(),
             wait = milliseconds(options.claim_timeout),
-            idle = milliseconds(idle),
-        )
+        );
+        match options.idle_limit.min(statements.idle_limit) {
+            idle if idle == statements.worker_idle_limit => begin,
+            idle => format!("{begin}; SET LOCAL {IDLE_TIMEOUT} = {}", milliseconds(idle)),
+        }
     }
 
     async fn begin(
