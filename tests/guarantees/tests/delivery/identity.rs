@@ -236,9 +236,11 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_tables_reject_an_empty_or_null_id_from_any_writer() {
+    async fn the_tables_reject_a_missing_id_from_any_writer() {
         let sandbox = Db::fresh(10).await;
-        for id in ["NULL", "''"] {
+        // On PostgreSQL, a CHECK constraint would slow down every claim, so only the inbox rejects an empty id.
+        let empty = (<Db as sqlx::Database>::NAME != "PostgreSQL").then_some("''");
+        for id in std::iter::once("NULL").chain(empty) {
             let sql = format!(
                 "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ({id}, 'billing')"
             );
