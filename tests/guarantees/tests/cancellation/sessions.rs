@@ -295,7 +295,8 @@ on_each_database! {
                     }
                     assert_each_once(&bench.sandbox, ids).await;
                 }
-                if is_done {
+                // If the server responds within a poll, the work finishes early by chance.
+                if is_done && polls >= 10 {
                     break;
                 }
             }

@@ -249,7 +249,7 @@ on_each_database! {
         }
         running.stop().await;
         sandbox.assert_stored_exactly(ids.map(String::from)).await;
-        assert_eq!(log.text().matches("has no index").count(), 1, "{}", log.text());
+        assert_eq!(log.text().matches("has no index on (").count(), 1, "{}", log.text());
     }
 }
 
