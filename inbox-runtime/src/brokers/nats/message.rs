@@ -68,6 +68,15 @@ pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Header
     envelope
 }
 
+#[derive(serde::Deserialize)]
+#[allow(dead_code)] // Only their presence and their types matter.
+struct RequiredAttributes {
+    specversion: String,
+    id: String,
+    source: String,
+    r#type: String,
+}
+
 /// The NATS binding of CloudEvents 1.0.2 has no headers, so only the required attributes identify an event.
 fn is_unlabelled_event(envelope: &Envelope) -> bool {
     if [CONTENT_TYPE, "ce-id"]
@@ -77,11 +86,11 @@ fn is_unlabelled_event(envelope: &Envelope) -> bool {
         return false;
     }
     let text = std::str::from_utf8(&envelope.payload).unwrap_or_default();
-    // The substring check avoids parsing other messages.
+    let text = text.trim_start_matches('\u{feff}');
+    // The substring check avoids parsing other messages. Serde would also read a struct from an array.
     text.contains(r#""specversion""#)
-        && ["/specversion", "/id", "/source", "/type"]
-            .into_iter()
-            .all(|attribute| envelope.text_at(attribute).is_some())
+        && text.trim_start().starts_with('{')
+        && serde_json::from_str::<RequiredAttributes>(text).is_ok()
 }
 
 /// Returns the headers sorted by name, because the client's map has no stable order.
@@ -285,6 +294,16 @@ mod tests {
         ] {
             let problem = headers(&envelope).unwrap_err();
             assert!(problem.contains(says), "{says}: {problem}");
+        }
+    }
+
+    #[test]
+    fn only_an_object_with_string_attributes_is_an_event() {
+        for payload in [
+            r#"{"specversion":"1.0","id":1,"source":"shop","type":"paid"}"#,
+            r#"["specversion","1","shop","paid"]"#,
+        ] {
+            assert!(!is_unlabelled_event(&Envelope::new(payload)), "{payload}");
         }
     }
 

@@ -333,6 +333,11 @@ mod tests {
         }
     }
 
+    #[test]
+    fn an_array_is_not_a_notification() {
+        assert!(sns::unwrap(r#"["Notification","TopicArn","1",null,null,null]"#).is_none());
+    }
+
     fn notification(other: &str) -> String {
         let attributes = r#""MessageAttributes":{"a":{"Type":"Binary","Value":"/w=="}}"#;
         format!(

@@ -26,8 +26,8 @@ struct Attribute {
 
 /// Returns the original message and its attributes if `body` is an SNS notification.
 pub(super) fn unwrap(body: &str) -> Option<(String, Vec<(String, Bytes)>)> {
-    // This check avoids parsing other messages.
-    if !body.contains(r#""TopicArn""#) {
+    // The substring check avoids parsing other messages. Serde would also read a struct from an array.
+    if !body.contains(r#""TopicArn""#) || !body.trim_start().starts_with('{') {
         return None;
     }
     let wrapper: Wrapper = serde_json::from_str(body).ok()?;
