@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::consume::{Config, Role};
 use crate::counts::Counts;
+use crate::servers::yield_to_restart;
 use crate::tally::Tally;
 
 /// How long a kill waits for an idle process to get work.
@@ -145,6 +146,7 @@ impl Fleet {
                 }
             }
             tokio::time::sleep(Duration::from_millis(rng.u64(0..100))).await;
+            yield_to_restart().await;
         }
     }
 

@@ -1,16 +1,24 @@
 //! Crashes, restarts and freezes servers.
 
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
 use inbox_guarantees::environment;
 use inbox_guarantees::servers::OwnServer;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
 
 use crate::broker::Broker;
 use crate::counts::Counts;
+
+/// How long a restarting server competes with new processes for the CPU. They can delay RabbitMQ by minutes.
+const QUICK_RESTART: Duration = Duration::from_secs(3);
+
+/// Locked while a restart takes longer than [`QUICK_RESTART`].
+static SLOW_RESTART: Mutex<()> = Mutex::const_new(());
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -52,16 +60,24 @@ pub(crate) async fn strike(
         })
         .await;
         tokio::time::sleep(Duration::from_millis(rng.u64(0..2_500))).await;
-        run_blocking(&server, move |server| match fault {
+        let mut restart = pin!(run_blocking(&server, move |server| match fault {
             Fault::Crash | Fault::Restart => server.again(),
             Fault::Freeze => server.resume(),
-        })
-        .await;
+        }));
+        if timeout(QUICK_RESTART, &mut restart).await.is_err() {
+            let _slow = SLOW_RESTART.lock().await;
+            restart.await;
+        }
         match fault {
             Fault::Crash | Fault::Restart => counts.now().restarts += 1,
             Fault::Freeze => counts.now().server_freezes += 1,
         }
     }
+}
+
+/// Waits for any server that is slow to restart.
+pub(crate) async fn yield_to_restart() {
+    drop(SLOW_RESTART.lock().await);
 }
 
 /// Runs `command` on a blocking thread.
