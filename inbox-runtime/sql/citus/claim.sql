@@ -5,9 +5,9 @@
 -- id there.
 
 -- name: claim
-PREPARE {name} (text, text, text, text, text, bigint) AS
+PREPARE {name} (text, text, text, text, bytea, bigint) AS
 INSERT INTO {processed} (tenant, message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
-VALUES ({tenant}($1), $1, $2, $3, $4, decode($5, 'hex'), $6)
+VALUES ({tenant}($1), $1, $2, $3, $4, $5, $6)
 ON CONFLICT (message_id, consumer_name, tenant) DO NOTHING
 RETURNING message_id;
 
@@ -31,7 +31,7 @@ FROM (SELECT (extract(epoch FROM now()) * 1000000)::bigint) AS transaction (star
 -- name: fence
 -- A transaction id means that the handler has written to a table on the coordinator, which needs two-phase commit.
 PREPARE {name} (bigint) AS
-SELECT $1, concat(
+SELECT $1, num_nulls(
     1 / (extract(epoch FROM now()) * 1000000 = $1)::int,
     set_config('role', {role}, false),
     set_config('client_encoding', 'UTF8', false),

@@ -8,15 +8,15 @@
 
 -- name: claim
 -- Claims one message. Inserts no row for a duplicate. It also does the work of `claimed`, which saves a statement.
--- $1 message id, $2 consumer, $3 message type, $4 correlation id, $5 payload hash in hex, $6 nonce.
-PREPARE {name} (text, text, text, text, text, bigint) AS
+-- $1 message id, $2 consumer, $3 message type, $4 correlation id, $5 payload hash, $6 nonce.
+PREPARE {name} (text, text, text, text, bytea, bigint) AS
 INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
-VALUES ($1, $2, $3, $4, decode($5, 'hex'), $6)
+VALUES ($1, $2, $3, $4, $5, $6)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING pg_current_xact_id(), pg_backend_pid(), set_config('lock_timeout', {lock_timeout}, true);
 
 -- name: claim_many
--- Claims several messages of the consumer $2, and returns the ids of those that are new.
+-- Claims several messages of the consumer $2, and returns the ids of those that are new. The hashes are in hex.
 PREPARE {name} (text[], text, text[], text[], text[], bigint) AS
 INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
 SELECT id, $2, type, correlation, decode(hash, 'hex'), $6
@@ -66,9 +66,10 @@ SELECT pg_current_xact_id_if_assigned(), pg_backend_pid(),
 
 -- name: fence
 -- Returns $1 if that is the id of the open transaction. Otherwise it divides by zero, because only an error stops the
--- COMMIT that follows. It also does the work of `guard`.
+-- COMMIT that follows. It also does the work of `guard`. `num_nulls` only evaluates its arguments, which costs less
+-- than a column for each.
 PREPARE {name} (xid8) AS
-SELECT $1, concat(
+SELECT $1, num_nulls(
     1 / (pg_current_xact_id_if_assigned() IS NOT DISTINCT FROM $1)::int,
     set_config('role', {role}, false),
     set_config('client_encoding', 'UTF8', false),

@@ -169,7 +169,7 @@ fn push_insert(
         let hash = Hex(claim.payload_hash.as_bytes());
         return pipeline.execute(
             Prepared::Claim,
-            format_args!("{id},{consumer},{kind},{correlation},'{hash}','{nonce}'"),
+            format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}','{nonce}'"),
         );
     }
     let ids = texts(claims.iter().map(|claim| Some(claim.key.message_id)));

@@ -19,7 +19,8 @@ pub(super) const INDEX_PLANS: [(&str, &str); 2] = [
     ("plan_cache_mode", "force_generic_plan"),
 ];
 
-pub(super) const IDLE_TIMEOUT: &str = "idle_in_transaction_session_timeout";
+/// The names and values of the settings that limit a transaction's waits.
+pub(super) type Timeouts = [(&'static str, String); 2];
 
 templates! {
     /// The statements that are specific to PostgreSQL.
@@ -46,8 +47,8 @@ pub(crate) struct Statements {
     pub(super) synchronous_commit: String,
     /// The server's own limit on idle transactions, or `Duration::MAX`.
     pub(super) idle_limit: Duration,
-    /// The limit in `set_for_worker`. Transactions that need the same one save a statement.
-    pub(super) worker_idle_limit: Duration,
+    /// The timeouts in `set_for_worker`. A transaction sets only those that differ.
+    pub(super) worker_timeouts: Timeouts,
     /// The server's `server_version_num`.
     pub(super) version: i64,
     pub(super) behind_pooler: bool,
@@ -117,6 +118,14 @@ impl Dialect for Postgres {
     fn epoch_microseconds(time: &str) -> String {
         format!("(extract(epoch FROM {time}) * 1000000)::bigint")
     }
+}
+
+pub(super) fn timeouts(lock: Duration, idle: Duration) -> Timeouts {
+    [
+        ("lock_timeout", lock),
+        ("idle_in_transaction_session_timeout", idle),
+    ]
+    .map(|(name, limit)| (name, milliseconds(limit).to_string()))
 }
 
 /// Converts a timeout for use in a setting. The result is at least 1, because 0 means "no limit".

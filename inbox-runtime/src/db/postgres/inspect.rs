@@ -10,7 +10,7 @@ use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
 use super::citus::layout::{Layout, check_workers};
 use super::citus::objects;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
-use super::dialect::{IDLE_TIMEOUT, INDEX_PLANS, PostgresSql, SQL_FILES, Statements, milliseconds};
+use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements, timeouts};
 use super::literals::text;
 use super::{durability, pooler};
 use crate::db::driver::run;
@@ -73,12 +73,10 @@ pub(super) async fn inspect(
     if options.behind_pooler {
         findings.extend(pooler::cache_finding(conn));
     }
-    let worker_idle_limit = options
-        .max_handler
-        .saturating_add(IDLE_MARGIN)
-        .min(settings.idle_limit);
-    let idle = milliseconds(worker_idle_limit).to_string();
-    let mut worker_settings = vec![READ_ONLY, (IDLE_TIMEOUT, &idle)];
+    let idle = options.max_handler.saturating_add(IDLE_MARGIN);
+    let worker_timeouts = timeouts(options.claim_timeout, idle.min(settings.idle_limit));
+    let mut worker_settings = vec![READ_ONLY];
+    worker_settings.extend(worker_timeouts.iter().map(|(name, ms)| (*name, &**ms)));
     worker_settings.extend(probe.is_ok().then_some(CHECK_CONNECTION));
 
     let pool_value = |name| set_by_pool.get(name).map(String::as_str);
@@ -113,7 +111,7 @@ pub(super) async fn inspect(
             checks_connection: probe.is_ok(),
             synchronous_commit: settings.synchronous_commit,
             idle_limit: settings.idle_limit,
-            worker_idle_limit,
+            worker_timeouts,
             version: settings.version,
             restore_plans: INDEX_PLANS.map(|(name, _)| match pool_value(name) {
                 Some(value) => format!("SET LOCAL {name} = {}", text(value)),

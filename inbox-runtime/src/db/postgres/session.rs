@@ -5,7 +5,7 @@ use std::io;
 use futures_util::future::BoxFuture;
 use sqlx::{PgConnection, PgPool, Postgres};
 
-use super::dialect::{IDLE_TIMEOUT, Statements, milliseconds};
+use super::dialect::{Statements, timeouts};
 use super::durability::commit;
 use super::errors::{DIVISION_BY_ZERO, sqlstate};
 use super::interrupt::Interrupt;
@@ -70,15 +70,14 @@ impl Sessions for Postgres {
     }
 
     fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL {level} READ WRITE; SET LOCAL lock_timeout = {wait}",
-            level = options.isolation.as_sql(),
-            wait = milliseconds(options.claim_timeout),
-        );
-        match options.idle_limit.min(statements.idle_limit) {
-            idle if idle == statements.worker_idle_limit => begin,
-            idle => format!("{begin}; SET LOCAL {IDLE_TIMEOUT} = {}", milliseconds(idle)),
-        }
+        let level = options.isolation.as_sql();
+        let idle = options.idle_limit.min(statements.idle_limit);
+        let own_timeouts: String = timeouts(options.claim_timeout, idle)
+            .iter()
+            .filter(|timeout| !statements.worker_timeouts.contains(timeout))
+            .flat_map(|(name, value)| ["; SET LOCAL ", name, " = ", value])
+            .collect();
+        format!("BEGIN ISOLATION LEVEL {level} READ WRITE{own_timeouts}")
     }
 
     async fn begin(

@@ -153,10 +153,10 @@ fn statements(trips: &[RoundTrip]) -> Vec<usize> {
     trips.iter().map(|trip| trip.statements).collect()
 }
 
-/// BEGIN, the lock timeout and the claim.
-const CLAIM: usize = 3;
+/// BEGIN and the claim.
+const CLAIM: usize = 2;
 /// A group also shortens its lock timeout, and identifies its transaction in a separate statement.
-const CLAIMS: usize = 5;
+const CLAIMS: usize = 4;
 /// The fence and COMMIT.
 const COMMIT: usize = 2;
 /// The read of the existing claim, two planner settings before it and two after it, and COMMIT.
@@ -174,7 +174,7 @@ fn claimed(trip: &RoundTrip) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_for_an_idle_worker_costs_two_round_trips_and_five_statements() {
+async fn a_message_for_an_idle_worker_costs_two_round_trips_and_four_statements() {
     let scene = Scene::with(1).await;
     for id in ids(10) {
         scene.publish([&id]);
@@ -190,7 +190,7 @@ async fn a_message_for_an_idle_worker_costs_two_round_trips_and_five_statements(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_under_backlog_costs_one_round_trip_and_five_statements() {
+async fn a_message_under_backlog_costs_one_round_trip_and_four_statements() {
     let scene = Scene::with(1).await;
     let trips = scene.under_backlog(ids(50)).await;
     let mut expected = [OWN, OWN, COMMIT + CLAIM].repeat(51);
@@ -201,7 +201,7 @@ async fn a_message_under_backlog_costs_one_round_trip_and_five_statements() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_seven_statements() {
+async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_six_statements() {
     let scene = Scene::with(16).await;
     // The statements for groups are prepared on first use.
     let warm = (0..32).map(|n| format!("warm-{n}")).collect();
@@ -297,7 +297,7 @@ async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_nex
     // The reset, the driver's transaction count, and the pool's ping.
     assert_eq!(
         statements(&trips),
-        [9 - usize::from(scene.is_13), 1, 0],
+        [10 - usize::from(scene.is_13), 1, 0],
         "{}",
         listed(&trips)
     );
@@ -306,7 +306,7 @@ async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_nex
     // On the pool's other connection, the driver may have to prepare the handler's statements.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
     // The pool's ping, the session setup, and the claim. The claim adds two PREPAREs and ends an empty transaction.
-    let expected = [0, 8 - usize::from(scene.is_13), 3 + CLAIM, OWN, OWN, COMMIT];
+    let expected = [0, 9 - usize::from(scene.is_13), 3 + CLAIM, OWN, OWN, COMMIT];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(2).await;
 }
