@@ -34,6 +34,7 @@ use database::{Database, Path};
 use document::Document;
 use options::{Options, Part};
 use stored::{backlog, end_to_end, wake_up};
+use variant::Variant;
 use workload::Work;
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -81,8 +82,13 @@ async fn bench(options: &Options) -> Result<()> {
              that they change, these transactions meet each other's locks. One that does is rolled back, and its\n  \
              messages run one by one.",
         );
+        let mut variants = Variant::NEW_MESSAGES.to_vec();
+        if options.memory_broker {
+            variants.push(Variant::FrameworkOnMemoryBroker);
+        }
         for (path, concurrency) in each(&paths, &options.concurrency) {
-            let table = messages::new_ones(&mut database, options, path, concurrency).await?;
+            let table =
+                messages::new_ones(&mut database, options, path, concurrency, &variants).await?;
             document.table(&table);
             if concurrency == options.main_concurrency() {
                 document.chart(path, concurrency, table);
@@ -164,6 +170,19 @@ async fn bench(options: &Options) -> Result<()> {
         document.section("Stored mode with a large backlog", backlog::ABOUT);
         for shape in [backlog::Shape::Even, backlog::Shape::Skewed] {
             document.table(&backlog::table(&mut database, options, shape).await?);
+        }
+    }
+    if options.has(Part::Cpu) {
+        document.section(
+            "Server CPU time",
+            "Repeats two rows of \"New messages\", whose server times are too close to tell apart in a few rounds. Use\n\
+             `--only cpu` with 100 rounds or more. Each run opens new connections, and their setup is included.",
+        );
+        let variants = [Variant::Pooled, Variant::FrameworkAlone];
+        for (path, concurrency) in each(&paths, &options.concurrency) {
+            let table =
+                messages::new_ones(&mut database, options, path, concurrency, &variants).await?;
+            document.table(&table);
         }
     }
     if options.write_docs {

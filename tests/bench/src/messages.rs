@@ -21,15 +21,12 @@ pub(crate) async fn new_ones(
     options: &Options,
     path: Path,
     concurrency: usize,
+    variants: &[Variant],
 ) -> Result<Table> {
-    let mut variants = Variant::NEW_MESSAGES.to_vec();
-    if options.memory_broker {
-        variants.push(Variant::FrameworkOnMemoryBroker);
-    }
     let place = Place { path, concurrency };
     let messages = place.calibrated(database, options.seconds).await?;
     let title = format!("{}, concurrency {concurrency}", path.name());
-    Table::of(title, options.rounds, &named(&variants), async |variant| {
+    Table::of(title, options.rounds, &named(variants), async |variant| {
         place
             .run(database, variant, messages * variant.scale(path))
             .await

@@ -18,10 +18,11 @@ pub(crate) enum Part {
     Webhooks,
     Outbox,
     Backlog,
+    Cpu,
 }
 
 impl Part {
-    const ALL: [(&'static str, Self); 9] = [
+    const ALL: [(&'static str, Self); 10] = [
         ("messages", Self::Messages),
         ("duplicates", Self::Duplicates),
         ("sqlite", Self::Sqlite),
@@ -31,6 +32,7 @@ impl Part {
         ("webhooks", Self::Webhooks),
         ("outbox", Self::Outbox),
         ("backlog", Self::Backlog),
+        ("cpu", Self::Cpu),
     ];
 
     fn named(name: &str) -> Result<Self, String> {
