@@ -1,4 +1,4 @@
-//! Sessions on PostgreSQL. Their state belongs to the application, except for the settings in the `guard` statement.
+//! Sessions on PostgreSQL. Their state belongs to the application, except for `guard` and a worker's timeouts.
 
 use std::io;
 
