@@ -175,7 +175,7 @@ async fn bench(options: &Options) -> Result<()> {
     if options.has(Part::Cpu) {
         document.section(
             "Server CPU time",
-            "Repeats two rows of \"New messages\", whose server times are too close to tell apart in a few rounds. Use\n\
+            "Repeats two rows of \"New messages\", whose server times are too close to compare in a few rounds. Use\n\
              `--only cpu` with 100 rounds or more. Each run opens new connections, and their setup is included.",
         );
         let variants = [Variant::Pooled, Variant::FrameworkAlone];
