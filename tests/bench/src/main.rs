@@ -6,6 +6,7 @@
 mod brokers;
 mod by_hand;
 mod chart;
+mod cpu;
 mod database;
 mod document;
 mod framework;
@@ -173,16 +174,9 @@ async fn bench(options: &Options) -> Result<()> {
         }
     }
     if options.has(Part::Cpu) {
-        document.section(
-            "Server CPU time",
-            "Repeats two rows of \"New messages\", whose server times are too close to compare in a few rounds. Use\n\
-             `--only cpu` with 100 rounds or more. Each run opens new connections, and their setup is included.",
-        );
-        let variants = [Variant::Pooled, Variant::FrameworkAlone];
+        document.section("Server CPU time", cpu::ABOUT);
         for (path, concurrency) in each(&paths, &options.concurrency) {
-            let table =
-                messages::new_ones(&mut database, options, path, concurrency, &variants).await?;
-            document.table(&table);
+            document.table(&cpu::table(&mut database, options, path, concurrency).await?);
         }
     }
     if options.write_docs {

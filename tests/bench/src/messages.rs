@@ -71,7 +71,7 @@ pub(crate) async fn duplicates(
     .await
 }
 
-fn named(variants: &[Variant]) -> Vec<(Variant, &'static str)> {
+pub(crate) fn named(variants: &[Variant]) -> Vec<(Variant, &'static str)> {
     variants
         .iter()
         .map(|variant| (*variant, variant.name()))

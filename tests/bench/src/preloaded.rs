@@ -11,21 +11,28 @@ use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
     Source, SourceError,
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::workload::Work;
 
+#[derive(Clone)]
 pub(crate) struct Preloaded {
-    work: Arc<Work>,
+    work: watch::Sender<Arc<Work>>,
     acks: Arc<Acks>,
 }
 
 impl Preloaded {
     pub(crate) fn new(work: &Arc<Work>) -> Self {
         Self {
-            work: Arc::clone(work),
+            work: watch::Sender::new(Arc::clone(work)),
             acks: Arc::new(Acks::of(work.count())),
         }
+    }
+
+    /// Delivers more messages. The earlier ones must have been acked.
+    pub(crate) fn refill(&self, work: Arc<Work>) {
+        self.acks.missing.store(work.count(), Ordering::Relaxed);
+        self.work.send_replace(work);
     }
 
     pub(crate) fn acks(&self) -> Arc<Acks> {
@@ -88,20 +95,24 @@ impl Source for Preloaded {
 
     async fn open(&self, _prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         Ok(Assignment {
-            deliveries: Box::new(InOrder(Arc::clone(&self.work))),
+            deliveries: Box::new(InOrder(self.work.subscribe())),
             settle: Arc::clone(&self.acks) as Arc<dyn Settle>,
         })
     }
 }
 
-struct InOrder(Arc<Work>);
+struct InOrder(watch::Receiver<Arc<Work>>);
 
 #[async_trait]
 impl Deliveries for InOrder {
     async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
-        match self.0.take() {
-            Some(message) => Ok(Some(Delivery::new(message.clone(), SettleToken::new(0)))),
-            None => pending().await,
+        loop {
+            if let Some(message) = self.0.borrow().take() {
+                return Ok(Some(Delivery::new(message.clone(), SettleToken::new(0))));
+            }
+            if self.0.changed().await.is_err() {
+                return pending().await;
+            }
         }
     }
 }

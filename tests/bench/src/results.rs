@@ -56,6 +56,14 @@ impl Table {
         Ok(Self { title, rows })
     }
 
+    /// Adds up every `count` consecutive rounds.
+    pub(crate) fn merge_rounds(mut self, count: usize) -> Self {
+        for row in &mut self.rows {
+            row.runs = row.runs.chunks(count).map(Taken::total).collect();
+        }
+        self
+    }
+
     /// Returns the row's throughput relative to the baseline, computed within each round.
     pub(crate) fn ratio(&self, row: &Row) -> Spread {
         let base = self.rows[0].runs.iter();

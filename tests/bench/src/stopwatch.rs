@@ -31,6 +31,16 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
+    pub(crate) fn total(runs: &[Self]) -> Self {
+        Self {
+            messages: runs.iter().map(|run| run.messages).sum(),
+            elapsed: runs.iter().map(|run| run.elapsed).sum(),
+            client: runs.iter().map(|run| run.client).sum(),
+            server: runs.iter().map(|run| run.server).sum(),
+            allocations: runs.iter().map(|run| run.allocations).sum(),
+        }
+    }
+
     pub(crate) fn per_second(&self) -> f64 {
         self.messages as f64 / self.elapsed.as_secs_f64()
     }
