@@ -19,7 +19,7 @@ use crate::database::{Sandbox, TestDatabase};
 /// Matches COMMIT at the end of a simple query, and in its completion tag.
 const COMMIT: &[u8] = b"COMMIT\0";
 /// Matches a COMMIT that is followed by the next transaction. It commits messages only if a fence precedes it.
-const COMMIT_AND_GO_ON: &[u8] = b"COMMIT; BEGIN";
+const COMMIT_AND_GO_ON: [&[u8]; 2] = [b"COMMIT; BEGIN", b"COMMIT AND CHAIN; "];
 const FENCE: &[u8] = b"EXECUTE inbox_fence";
 /// Appears only once a session has finished its setup and processes messages.
 const WORK: &[u8] = b"EXECUTE inbox_";
@@ -251,7 +251,7 @@ async fn requests(
     let mut work = Finder::of(WORK);
     let mut fence = Finder::of(FENCE);
     let mut last_commit = Finder::of(COMMIT);
-    let mut commit_and_go_on = Finder::of(COMMIT_AND_GO_ON);
+    let [mut begin, mut chain] = COMMIT_AND_GO_ON.map(Finder::of);
     let mut xa_work = Finder::of(XA_WORK);
     let mut xa_commit = Finder::of(XA_COMMIT);
     let mut release = Finder::of(match language {
@@ -273,7 +273,7 @@ async fn requests(
         works &= !release.complete_in(&buffer[..n]);
         fenced |= fence.complete_in(&buffer[..n]);
         let commits_last = last_commit.complete_in(&buffer[..n]) && works;
-        let goes_on = commit_and_go_on.complete_in(&buffer[..n]) && fenced;
+        let goes_on = (begin.complete_in(&buffer[..n]) | chain.complete_in(&buffer[..n])) && fenced;
         let commits = match language {
             Language::Postgres => commits_last || goes_on,
             Language::MySql => xa_commit.complete_in(&buffer[..n]) && works,

@@ -3,9 +3,9 @@
 //! When there is a backlog, a message costs one round trip in addition to its handler's:
 //!
 //! ```sql
-//! EXECUTE inbox_fence(..); COMMIT;                      -- commit.rs: the previous message
-//! BEGIN .. READ WRITE; SET LOCAL ..; SET LOCAL ..;      -- session.rs
-//! EXECUTE inbox_claim(..)                               -- claim.rs
+//! EXECUTE inbox_fence(..);    -- commit.rs: the previous message
+//! COMMIT AND CHAIN;           -- session.rs: or COMMIT and BEGIN
+//! EXECUTE inbox_claim(..)     -- claim.rs
 //! ```
 //!
 //! The SQL behind each EXECUTE is in `sql/postgres`. `pipeline.rs` and `literals.rs` assemble the round trip.

@@ -14,6 +14,8 @@ use crate::db::durability::Server;
 pub(crate) struct State {
     /// Whether a transaction may be open. The driver cannot tell, because it counts one from checkout to release.
     pub(super) is_open: bool,
+    /// Whether the last transaction began with the modes that COMMIT AND CHAIN may pass on.
+    pub(super) is_chainable: bool,
     pub(super) sent_commit: bool,
     /// The id of the transaction that made the last claims, or 0 if it won none. For distributed claims, it is the
     /// start time instead.
@@ -33,6 +35,7 @@ impl State {
     pub(super) fn new(interrupt: Option<Interrupt>) -> Self {
         Self {
             is_open: false,
+            is_chainable: false,
             sent_commit: false,
             transaction: 0,
             has_read_history: false,
@@ -104,6 +107,15 @@ impl<'s> Pipeline<'s> {
         for statement in statements {
             self.push(statement);
         }
+    }
+
+    /// If the last statement is COMMIT, makes it also begin a transaction with the same modes, and returns `true`.
+    pub(super) fn chain_commit(&mut self) -> bool {
+        let is_commit = self.text.ends_with("; COMMIT");
+        if is_commit {
+            self.text.push_str(" AND CHAIN");
+        }
+        is_commit
     }
 
     /// Adds a PREPARE, unless the session has the statement.

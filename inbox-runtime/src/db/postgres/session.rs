@@ -18,6 +18,10 @@ use crate::db::session::{Sessions, TransactionOptions};
 /// Begins a transaction in which each statement sees all committed data, regardless of the database's default.
 pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
+/// The only BEGIN that COMMIT AND CHAIN replaces. Older minor versions of the server lose a stricter isolation level if
+/// the committed transaction has an unreleased savepoint.
+const CHAINABLE_BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE";
+
 /// Divides by zero if an administrator has made the database read-only, which the inbox's BEGIN READ WRITE would
 /// override. RAISE would be clearer, but loading PL/pgSQL costs a new session as much as several messages.
 const UNLESS_FROZEN: &str = "SELECT 1 / (current_setting('transaction_read_only') = 'off')::int";
@@ -145,14 +149,19 @@ pub(super) fn between_transactions<'s>(
     Ok(pipeline)
 }
 
-/// Adds the statements in `begin`.
+/// Adds the statements in `begin`. After a COMMIT, it uses AND CHAIN instead of BEGIN if it can, which saves the server
+/// about 3% of a small message's cost.
 pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &str) {
     pipeline.state.is_open = true;
     // A pooler gives each transaction a session that it has reset.
     if pipeline.statements.behind_pooler {
         pipeline.extend(&pipeline.statements.set_for_worker);
     }
-    pipeline.extend(begin.split("; "));
+    // Citus forwards the modes of a BEGIN to its worker nodes.
+    let is_chainable = begin.starts_with(CHAINABLE_BEGIN) && pipeline.statements.citus.is_none();
+    let was_chainable = std::mem::replace(&mut pipeline.state.is_chainable, is_chainable);
+    let is_chained = is_chainable && was_chainable && pipeline.chain_commit();
+    pipeline.extend(begin.split("; ").skip(is_chained.into()));
 }
 
 /// Returns a FROM clause that yields a row only on the server session that has the inbox's prepared statements.

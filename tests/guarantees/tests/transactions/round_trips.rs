@@ -161,6 +161,8 @@ const CLAIMS: usize = 4;
 const COMMIT: usize = 2;
 /// The read of the existing claim, two planner settings before it and two after it, and COMMIT.
 const SKIP: usize = 6;
+/// The BEGIN that COMMIT AND CHAIN replaces.
+const BEGIN: usize = 1;
 /// One of the handler's statements.
 const OWN: usize = 1;
 
@@ -190,10 +192,10 @@ async fn a_message_for_an_idle_worker_costs_two_round_trips_and_four_statements(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_under_backlog_costs_one_round_trip_and_four_statements() {
+async fn a_message_under_backlog_costs_one_round_trip_and_three_statements() {
     let scene = Scene::with(1).await;
     let trips = scene.under_backlog(ids(50)).await;
-    let mut expected = [OWN, OWN, COMMIT + CLAIM].repeat(51);
+    let mut expected = [OWN, OWN, COMMIT + CLAIM - BEGIN].repeat(51);
     // The last commit has no next claim.
     expected[51 * 3 - 1] = COMMIT;
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
@@ -201,7 +203,7 @@ async fn a_message_under_backlog_costs_one_round_trip_and_four_statements() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_six_statements() {
+async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_five_statements() {
     let scene = Scene::with(16).await;
     // The statements for groups are prepared on first use.
     let warm = (0..32).map(|n| format!("warm-{n}")).collect();
@@ -222,8 +224,8 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_six_st
         let size = messages.unwrap_or(of_handlers / 2);
         assert_eq!(of_handlers, 2 * size, "{}", listed(&trips));
         let claims = match () {
-            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS,
-            () if trip.says("EXECUTE inbox_claim_") => CLAIM,
+            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS - BEGIN,
+            () if trip.says("EXECUTE inbox_claim_") => CLAIM - BEGIN,
             () => 0,
         };
         assert_eq!(trip.statements, COMMIT + claims, "{}", listed(&trips));
@@ -254,8 +256,8 @@ async fn a_duplicate_costs_two_round_trips_and_one_under_backlog() {
         assert_eq!(statements(&trips), [CLAIM, SKIP], "{}", listed(&trips));
     }
     let trips = scene.under_backlog(ids(10)).await;
-    let mut expected = vec![OWN, OWN, COMMIT + CLAIM];
-    expected.extend([SKIP + CLAIM].repeat(9));
+    let mut expected = vec![OWN, OWN, COMMIT + CLAIM - BEGIN];
+    expected.extend([SKIP + CLAIM - BEGIN].repeat(9));
     expected.push(SKIP);
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(12).await;
