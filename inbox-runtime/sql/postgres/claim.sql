@@ -9,11 +9,12 @@
 -- name: claim
 -- Claims one message. Inserts no row for a duplicate. It also does the work of `claimed`, which saves a statement.
 -- $1 message id, $2 consumer, $3 message type, $4 correlation id, $5 payload hash, $6 nonce.
+-- {and_process} adds the process id, on servers that need it to interrupt a handler.
 PREPARE {name} (text, text, text, text, bytea, bigint) AS
 INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
 VALUES ($1, $2, $3, $4, $5, $6)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
-RETURNING pg_current_xact_id(), pg_backend_pid(), set_config('lock_timeout', {lock_timeout}, true);
+RETURNING pg_current_xact_id(){and_process}, set_config('lock_timeout', {lock_timeout}, true);
 
 -- name: claim_many
 -- Claims several messages of the consumer $2, and returns the ids of those that are new. The hashes are in hex.
@@ -66,11 +67,11 @@ SELECT pg_current_xact_id_if_assigned(), pg_backend_pid(),
 
 -- name: fence
 -- Returns $1 if that is the id of the open transaction. Otherwise it divides by zero, because only an error stops the
--- COMMIT that follows. It also does the work of `guard`. `num_nulls` only evaluates its arguments, which costs less
--- than a column for each.
+-- COMMIT that follows. It also does the work of `guard`. No argument of `num_nulls` is ever NULL. The condition only
+-- evaluates them, which costs less than returning them.
 PREPARE {name} (xid8) AS
-SELECT $1, num_nulls(
-    1 / (pg_current_xact_id_if_assigned() IS NOT DISTINCT FROM $1)::int,
+SELECT $1 WHERE 0 = num_nulls(
+    1 / CASE WHEN pg_current_xact_id_if_assigned() = $1 THEN 1 ELSE 0 END,
     set_config('role', {role}, false),
     set_config('client_encoding', 'UTF8', false),
     set_config('synchronous_commit', {synchronous_commit}, false),

@@ -169,7 +169,7 @@ fn push_insert(
         let hash = Hex(claim.payload_hash.as_bytes());
         return pipeline.execute(
             Prepared::Claim,
-            format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}','{nonce}'"),
+            format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}"),
         );
     }
     let ids = texts(claims.iter().map(|claim| Some(claim.key.message_id)));
@@ -198,7 +198,7 @@ impl SentClaims<'_> {
         let process = match identity {
             [row] => {
                 self.mark.transaction = transaction_of(row)?;
-                row.integer(1)?
+                state.interrupt.as_ref().map_or(Ok(0), |_| row.integer(1))?
             }
             [] if self.claimed.is_none() => 0,
             _ => return Err(garbled()),

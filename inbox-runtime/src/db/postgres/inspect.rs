@@ -83,7 +83,10 @@ pub(super) async fn inspect(
     let role = text(&*settings.role).to_string();
     let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
     let functions = objects::functions(&names.plain);
-    let mut files = SqlFiles::new(SQL_FILES, &names).with("role", &role);
+    let and_process = probe.is_err().then_some(", pg_backend_pid()");
+    let mut files = SqlFiles::new(SQL_FILES, &names)
+        .with("role", &role)
+        .with("and_process", and_process.unwrap_or_default());
     for (name, value) in restored.iter().chain(&functions) {
         files = files.with(name, value);
     }
