@@ -13,10 +13,12 @@ use crate::workload::Work;
 use crate::{Result, by_hand, framework};
 
 pub(crate) const ABOUT: &str = "\
-Repeats two rows of \"New messages\", whose server times differ by less than the machine's speed drifts between runs.
-Here the variants take ten turns in each round, so that the drift affects both equally. Both also keep their
-connections, as a running service does. \"New messages\" includes the first use of each connection, which costs the
-framework more.";
+Compares two variants of \"New messages\", whose server times differ by less than the machine's speed drifts between
+runs. Here they take ten turns in each round, so that the drift affects both equally. Use `--rounds 7` or more.
+
+Both variants keep their connections, as a running service does, and share tables that are emptied only at the start.
+\"New messages\" includes the first use of each connection, which costs the framework more. The inbox also polls for
+parked messages during the other variant's turns.";
 
 const TURNS: usize = 10;
 const VARIANTS: [Variant; 2] = [Variant::Pooled, Variant::FrameworkAlone];

@@ -73,14 +73,14 @@ impl Table {
         )
     }
 
-    /// Returns the server's CPU time per message relative to the baseline, as the median of the rounds.
-    fn server_ratio(&self, row: &Row) -> Option<f64> {
+    /// Returns the server's CPU time per message relative to the baseline, computed within each round.
+    fn server_ratio(&self, row: &Row) -> Option<Spread> {
         let cost = |run: &Taken| Some(run.server?.as_secs_f64() / run.messages as f64);
         let rounds = self.rows[0].runs.iter().zip(&row.runs);
         let ratios: Option<Vec<f64>> = rounds
             .map(|(base, run)| Some(cost(run)? / cost(base)?))
             .collect();
-        Some(Spread::of(ratios?.into_iter()).median)
+        Some(Spread::of(ratios?.into_iter()))
     }
 }
 
@@ -112,7 +112,7 @@ impl fmt::Display for Table {
         for row in &self.rows {
             let micros = |time: std::time::Duration| time.as_secs_f64() * 1e6;
             let server_ratio = self.server_ratio(row);
-            let server_ratio = server_ratio.map_or_else(String::new, |it| format!(" ({it:.2})"));
+            let server_ratio = server_ratio.map_or_else(String::new, |it| format!(" ({it})"));
             writeln!(
                 f,
                 "| {} | {} | {:.0} | {} | {} | {}{server_ratio} |",
