@@ -49,7 +49,7 @@ UPDATE {partitioned} SET response = decode('{response}', 'hex')
 WHERE tenant = {tenant}({id}) AND message_id = {id} AND consumer_name = {consumer} AND created_at = {created_at};
 
 -- name: find_copies
--- Leaves the claims to `find_claims`.
+-- Leaves the claims to `find_claims`. The statement that it replaces explains the subqueries.
 SELECT message_id, status, payload FROM {messages}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL

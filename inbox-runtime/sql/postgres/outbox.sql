@@ -5,7 +5,8 @@
 -- The scan starts at the id $1.
 -- The status is a range so that only the index on (status, id) has this order. With `=`, the planner can choose the
 -- primary key and read the sent rows first: 707 pages instead of 3 for 50,000 of them.
--- With EXISTS, it can read the whole table to find the blocked keys: 44 ms instead of 0.5 for 100,000 rows.
+-- With EXISTS and default planner settings, a simplified form of this query reads the whole table to find the blocked
+-- keys: 44 ms instead of 0.5 for 100,000 rows.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, held_key,
