@@ -58,6 +58,16 @@ pub(crate) struct Statements {
 }
 
 impl Statements {
+    /// Returns `true` if COMMIT AND CHAIN can replace a BEGIN.
+    ///
+    /// After an unreleased savepoint, older servers may pass on the modes of another transaction. Citus forwards the
+    /// modes of a BEGIN to its worker nodes. Behind a pooler, the worker's settings precede each BEGIN.
+    pub(super) const fn can_chain(&self) -> bool {
+        matches!(self.version, 150_005..=159_999 | 160_001..)
+            && self.citus.is_none()
+            && !self.behind_pooler
+    }
+
     /// Returns `Some` if the claims are on the worker nodes of a Citus cluster.
     pub(super) fn distributed(&self) -> Option<&Citus> {
         self.tables.tenant.as_ref().and(self.citus.as_ref())

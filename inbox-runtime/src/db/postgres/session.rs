@@ -18,8 +18,7 @@ use crate::db::session::{Sessions, TransactionOptions};
 /// Begins a transaction in which each statement sees all committed data, regardless of the database's default.
 pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
-/// The only BEGIN that COMMIT AND CHAIN replaces. Older minor versions of the server lose a stricter isolation level if
-/// the committed transaction has an unreleased savepoint.
+/// The default BEGIN, which is the only one that COMMIT AND CHAIN replaces.
 const CHAINABLE_BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE";
 
 /// Divides by zero if an administrator has made the database read-only, which the inbox's BEGIN READ WRITE would
@@ -157,8 +156,7 @@ pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &str) {
     if pipeline.statements.behind_pooler {
         pipeline.extend(&pipeline.statements.set_for_worker);
     }
-    // Citus forwards the modes of a BEGIN to its worker nodes.
-    let is_chainable = begin.starts_with(CHAINABLE_BEGIN) && pipeline.statements.citus.is_none();
+    let is_chainable = begin.starts_with(CHAINABLE_BEGIN) && pipeline.statements.can_chain();
     let was_chainable = std::mem::replace(&mut pipeline.state.is_chainable, is_chainable);
     let is_chained = is_chainable && was_chainable && pipeline.chain_commit();
     pipeline.extend(begin.split("; ").skip(is_chained.into()));

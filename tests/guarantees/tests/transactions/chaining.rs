@@ -11,7 +11,7 @@ use inbox_runtime::testing::storage::{
 };
 use sqlx::{Executor as _, Postgres};
 
-/// Processes one message at each level, and claims it together with the previous commit. Every handler ends with `last`.
+/// Processes one message at each level, and claims it with the previous commit. Every handler ends with `last`.
 async fn process_in_a_row(levels: &[Isolation], last: &'static str) {
     let sandbox = Postgres::fresh(2).await;
     let config = Arc::new(inspect(&sandbox.pool).await.unwrap());
@@ -51,7 +51,7 @@ async fn process_in_a_row(levels: &[Isolation], last: &'static str) {
             .await
             .unwrap();
         assert_eq!(level.to_uppercase(), isolation.as_sql(), "m-{number}");
-        sqlx::query("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 100, $1)")
+        sqlx::query("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 0, $1)")
             .bind(&ids[number])
             .execute(session.tx())
             .await

@@ -42,6 +42,8 @@ struct Scene {
     running: Running,
     /// PostgreSQL 13 lacks one of the settings that a worker applies.
     is_13: bool,
+    /// The number of statements that COMMIT AND CHAIN saves. Older servers get a BEGIN instead.
+    chained: usize,
     _tap: Tap,
 }
 
@@ -72,14 +74,15 @@ impl Scene {
             .retention(Retention::forever());
         let running = Running::start(inbox.build().await.unwrap());
         let version = "SELECT current_setting('server_version_num')::bigint / 10000";
-        let is_13 = Postgres::number(&sandbox.pool, version).await == 13;
+        let version = Postgres::number(&sandbox.pool, version).await;
         let scene = Self {
             sandbox,
             broker,
             gate,
             trips,
             running,
-            is_13,
+            is_13: version == 13,
+            chained: usize::from(version >= 15),
             _tap: tap,
         };
         // At startup, the inbox polls for parked messages once. Then the pool pings that connection.
@@ -161,8 +164,6 @@ const CLAIMS: usize = 4;
 const COMMIT: usize = 2;
 /// The read of the existing claim, two planner settings before it and two after it, and COMMIT.
 const SKIP: usize = 6;
-/// The BEGIN that COMMIT AND CHAIN replaces.
-const BEGIN: usize = 1;
 /// One of the handler's statements.
 const OWN: usize = 1;
 
@@ -195,7 +196,7 @@ async fn a_message_for_an_idle_worker_costs_two_round_trips_and_four_statements(
 async fn a_message_under_backlog_costs_one_round_trip_and_three_statements() {
     let scene = Scene::with(1).await;
     let trips = scene.under_backlog(ids(50)).await;
-    let mut expected = [OWN, OWN, COMMIT + CLAIM - BEGIN].repeat(51);
+    let mut expected = [OWN, OWN, COMMIT + CLAIM - scene.chained].repeat(51);
     // The last commit has no next claim.
     expected[51 * 3 - 1] = COMMIT;
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
@@ -224,8 +225,8 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_five_s
         let size = messages.unwrap_or(of_handlers / 2);
         assert_eq!(of_handlers, 2 * size, "{}", listed(&trips));
         let claims = match () {
-            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS - BEGIN,
-            () if trip.says("EXECUTE inbox_claim_") => CLAIM - BEGIN,
+            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS - scene.chained,
+            () if trip.says("EXECUTE inbox_claim_") => CLAIM - scene.chained,
             () => 0,
         };
         assert_eq!(trip.statements, COMMIT + claims, "{}", listed(&trips));
@@ -256,8 +257,8 @@ async fn a_duplicate_costs_two_round_trips_and_one_under_backlog() {
         assert_eq!(statements(&trips), [CLAIM, SKIP], "{}", listed(&trips));
     }
     let trips = scene.under_backlog(ids(10)).await;
-    let mut expected = vec![OWN, OWN, COMMIT + CLAIM - BEGIN];
-    expected.extend([SKIP + CLAIM - BEGIN].repeat(9));
+    let mut expected = vec![OWN, OWN, COMMIT + CLAIM - scene.chained];
+    expected.extend([SKIP + CLAIM - scene.chained].repeat(9));
     expected.push(SKIP);
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     scene.end(12).await;
