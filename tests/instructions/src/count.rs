@@ -5,14 +5,15 @@ use std::process::{Command, Stdio};
 
 use crate::cases::Case;
 
-const FEW: usize = 100;
-const MANY: usize = 300;
-
 /// Returns the number of instructions per message.
 pub(crate) fn for_each_message(case: Case) -> u64 {
-    let few = instructions(case, FEW);
-    let many = instructions(case, MANY);
-    many.saturating_sub(few) / (MANY - FEW) as u64
+    // Background tasks add up to 3 million instructions, depending on how far they get before shutdown. A cheap case
+    // needs more messages to keep that well below the margin.
+    let (few, many) = match case {
+        Case::Ignored => (500, 2500),
+        Case::Handled | Case::Batched => (100, 300),
+    };
+    instructions(case, many).saturating_sub(instructions(case, few)) / (many - few) as u64
 }
 
 fn instructions(case: Case, messages: usize) -> u64 {

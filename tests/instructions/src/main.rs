@@ -3,7 +3,7 @@
 //! Run it with `tests/run --all --test instructions`. The `--renew` argument rewrites the limits.
 //!
 //! Each case runs in two processes with different numbers of messages. The difference between the two counts excludes
-//! startup and shutdown. Instruction counts are not affected by machine load, so the limits can be tight. They do
+//! startup and shutdown. Machine load has little effect on instruction counts, so the limits can be tight. They do
 //! depend on the compiler and dependency versions, so an upgrade may require new limits.
 //!
 //! The program is built without optimization, like the tests. That is enough to show regressions, and a separate
