@@ -73,7 +73,7 @@ impl Scene {
             .report_interval(None)
             .retention(Retention::forever());
         let running = Running::start(inbox.build().await.unwrap());
-        let version = "SELECT current_setting('server_version_num')::bigint / 10000";
+        let version = "SELECT current_setting('server_version_num')::bigint";
         let version = Postgres::number(&sandbox.pool, version).await;
         let scene = Self {
             sandbox,
@@ -81,8 +81,8 @@ impl Scene {
             gate,
             trips,
             running,
-            is_13: version == 13,
-            chained: usize::from(version >= 15),
+            is_13: version < 140_000,
+            chained: usize::from(matches!(version, 150_005..=159_999 | 160_001..)),
             _tap: tap,
         };
         // At startup, the inbox polls for parked messages once. Then the pool pings that connection.
