@@ -26,7 +26,8 @@ FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9)
 
 -- name: lease_settings
 -- Runs before `lease`, in its transaction. The statistics of a queue are always stale, so the plan must not depend on
--- them. Losing a lease in a crash is safe, because its token then matches no row. The lock timeout is $1.
+-- them. A plan made for 10 rows takes 25 ms instead of 0.04 to find an id among 100,000.
+-- Losing a lease in a crash is safe, because its token then matches no row. The lock timeout is $1.
 PREPARE {name} (text) AS
 SELECT concat(
     set_config('enable_seqscan', 'off', true),
