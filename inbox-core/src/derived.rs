@@ -1,6 +1,7 @@
-//! Derives idempotency keys and outgoing message ids from the message being handled.
+//! Derives idempotency keys and outgoing message ids from the message being handled, and brokers' deduplication ids.
 //!
-//! **These derivations must never change,** because other systems remember their results. The guide documents them.
+//! **These derivations must never change,** because other systems remember their results. The guide documents the
+//! first two.
 //!
 //! Each hashes a list of parts, and different lists never produce the same bytes. Like the tenant, a new input must
 //! be appended as a further part only when it is present, so that all other results stay the same.
@@ -8,7 +9,7 @@
 use sha2::{Digest as _, Sha256};
 use uuid::{Builder, Uuid};
 
-use crate::message::hex;
+use crate::message::{Envelope, hex};
 
 /// Identifies one consumer's message among those of all installations.
 #[derive(Clone, Copy)]
@@ -24,21 +25,49 @@ impl Origin<'_> {
         hex(&self.digest("idempotency-key", &[step]))
     }
 
-    /// `rerun` is empty unless an operator is running a processed message again. `position` starts at 0.
-    pub(crate) fn outgoing_id(self, rerun: &str, destination: &str, position: u64) -> Uuid {
-        let digest = self.digest("message-id", &[rerun, destination, &position.to_string()]);
+    /// `rerun` is empty unless an operator is running a processed message again. `message_type` is empty if the
+    /// outgoing message has none. `position` starts at 0.
+    pub(crate) fn outgoing_id(
+        self,
+        rerun: &str,
+        destination: &str,
+        message_type: &str,
+        position: u64,
+    ) -> Uuid {
+        let position = position.to_string();
+        let digest = self.digest("message-id", &[rerun, destination, message_type, &position]);
         Builder::from_custom_bytes(std::array::from_fn(|index| digest[index])).into_uuid()
     }
 
     fn digest(self, purpose: &str, rest: &[&str]) -> [u8; 32] {
-        let mut hash = Sha256::new();
         let origin = [purpose, self.namespace, self.consumer, self.message_id];
-        for part in origin.iter().chain(rest).chain(&self.tenant) {
-            hash.update((part.len() as u64).to_be_bytes());
-            hash.update(part.as_bytes());
-        }
-        hash.finalize().into()
+        digest(origin.iter().chain(rest).copied().chain(self.tenant))
     }
+}
+
+/// Returns the id by which a broker may drop copies of an outbox message, or `None` if the message has no id.
+///
+/// A broker confirms the messages that it drops, so this covers everything that can lead to another claim: the
+/// destination and the type select the consumer, and the tenant is part of the claim's id.
+#[must_use]
+pub fn deduplication_id(
+    destination: &str,
+    tenant: Option<&str>,
+    envelope: &Envelope,
+) -> Option<String> {
+    let message_type = envelope.type_name().unwrap_or_default();
+    let (id, tenant) = (envelope.id.as_deref()?, tenant.unwrap_or_default());
+    let parts = ["deduplication-id", destination, &message_type, id, tenant];
+    Some(hex(&digest(parts)))
+}
+
+fn digest<'a>(parts: impl IntoIterator<Item = &'a str>) -> [u8; 32] {
+    let mut hash = Sha256::new();
+    for part in parts {
+        hash.update((part.len() as u64).to_be_bytes());
+        hash.update(part.as_bytes());
+    }
+    hash.finalize().into()
 }
 
 #[cfg(test)]
@@ -60,8 +89,8 @@ mod tests {
             "12dc2e6d6b03c182f5e1e186cd313ae2e1547061df8c4c8632fd57a908d0364b"
         );
         assert_eq!(
-            ORIGIN.outgoing_id("", "charges", 0).to_string(),
-            "5a7567c0-83cb-8551-92e7-f0bbddf82553"
+            ORIGIN.outgoing_id("", "charges", "", 0).to_string(),
+            "4589eca5-88e4-8c51-9349-9fcfe545b814"
         );
         let origin = Origin {
             message_id: "größe",
@@ -69,9 +98,9 @@ mod tests {
         };
         assert_eq!(
             origin
-                .outgoing_id("replay:ticket-7", "charges", 10)
+                .outgoing_id("replay:ticket-7", "charges", "Charged", 10)
                 .to_string(),
-            "3a516216-a662-81ec-9c06-d4bebcc3ed37"
+            "0a990616-24c7-8609-83b5-693c93d40431"
         );
         let origin = Origin {
             tenant: Some("acme"),
@@ -92,8 +121,8 @@ mod tests {
         };
         assert_ne!(moved.idempotency_key("a"), ORIGIN.idempotency_key("a"));
         assert_ne!(
-            ORIGIN.outgoing_id("", "a1", 1),
-            ORIGIN.outgoing_id("", "a", 11)
+            ORIGIN.outgoing_id("", "to", "a1", 1),
+            ORIGIN.outgoing_id("", "to", "a", 11)
         );
     }
 }

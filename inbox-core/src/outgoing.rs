@@ -13,7 +13,7 @@ use crate::database::Database;
 use crate::database::errors::{ErrorClass, inbox_table_error};
 use crate::database::outbox::{OutboxRow, channel, storable_key};
 use crate::derived::Origin;
-use crate::message::{ConsumerName, Envelope, Headers, MAX_ID_BYTES, MessageId, stored_id};
+use crate::message::{ConsumerName, Envelope, Headers, MAX_ID_BYTES, MessageId, Tenant, stored_id};
 use crate::tables::{TableKind, Tables};
 
 /// The header that holds the id of the message whose handler published this one.
@@ -70,6 +70,10 @@ impl Target {
         }
     }
 
+    pub(crate) fn tenant_header(&self) -> &str {
+        self.tenant_header.as_deref().unwrap_or(TENANT_ID)
+    }
+
     /// Adds a message to the outbox.
     pub(crate) async fn insert<Db: Database>(
         &self,
@@ -79,10 +83,14 @@ impl Target {
         caused_by: Option<&str>,
         delay: Duration,
     ) -> sqlx::Result<()> {
+        // The row has the tenant that the receiver will read, whether that was inherited or set.
+        let tenant = envelope.headers.get_str(self.tenant_header());
+        let tenant = tenant.filter(|name| Tenant::new(name).is_ok());
         let is_delayed = !delay.is_zero();
         // A reminder for next week must not block the messages that are published until then.
         let key = envelope.key.as_deref().filter(|_| !is_delayed);
-        let (key, headers) = (key.map(storable_key), envelope.to_document());
+        let key = key.map(|key| stored_id(key, tenant));
+        let (key, headers) = (key.as_deref().map(storable_key), envelope.to_document());
         let row = OutboxRow {
             table: &self.table,
             channel: self.notifies.then(|| channel(&self.name)),
@@ -92,6 +100,7 @@ impl Target {
             headers: &headers,
             payload: &envelope.payload,
             caused_by,
+            tenant,
             delay_microseconds: is_delayed
                 .then(|| delay.as_micros().try_into().unwrap_or(i64::MAX)),
         };
@@ -204,13 +213,21 @@ pub(crate) struct Causes {
     published: Vec<Sequence>,
 }
 
-/// The index of a cause, and a destination. Each pair counts its positions separately.
-pub(crate) type Sequence = (usize, String);
+/// The messages whose positions are counted together. A message that is published only sometimes shifts no id outside
+/// its own sequence.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Sequence {
+    /// An index into the messages of the call.
+    cause: usize,
+    destination: String,
+    /// Empty for messages without a type.
+    message_type: String,
+}
 
 /// How a published message relates to the message that caused it.
 #[derive(Default)]
 pub(crate) struct Lineage {
-    /// The stored id by which an operator finds the message, unless that is its own id.
+    /// The stored id of the cause, by which an operator finds the message.
     pub(crate) caused_by: Option<Arc<str>>,
     /// If the id was derived, the sequence to [`advance`](Causes::advance) once the message is written.
     pub(crate) sequence: Option<Sequence>,
@@ -245,7 +262,7 @@ impl Causes {
         };
         // The messages of a call have the same tenant, so it is inherited even without a cause.
         let tenant = self.messages.first().and_then(|cause| cause.id.tenant());
-        let header = target.tenant_header.as_deref().unwrap_or(TENANT_ID);
+        let header = target.tenant_header();
         if let Some(tenant) = tenant
             && envelope.headers.get(header).is_none()
         {
@@ -265,13 +282,8 @@ impl Causes {
                 None if self.messages.iter().any(|cause| !cause.headers.is_empty()) => {
                     Err(NO_HEADERS.to_owned())
                 }
-                None => {
-                    let own = envelope.id.as_deref().ok_or(NO_CAUSE)?;
-                    Ok(Lineage {
-                        caused_by: tenant.map(|_| stored_id(own, tenant).into()),
-                        sequence: None,
-                    })
-                }
+                None if envelope.id.is_none() => Err(NO_CAUSE.to_owned()),
+                None => Ok(Lineage::default()),
             };
         };
         cause.propagate(envelope);
@@ -282,7 +294,11 @@ impl Causes {
         if envelope.id.is_some() {
             return Ok(lineage);
         }
-        let sequence = (index, destination.to_owned());
+        let sequence = Sequence {
+            cause: index,
+            destination: destination.to_owned(),
+            message_type: envelope.type_name().unwrap_or_default().into_owned(),
+        };
         let position = self.next_positions.get(&sequence).copied().unwrap_or(0);
         let origin = Origin {
             namespace: &target.namespace,
@@ -290,11 +306,8 @@ impl Causes {
             message_id: cause.id.as_str(),
             tenant,
         };
-        envelope.id = Some(
-            origin
-                .outgoing_id(&cause.rerun, destination, position)
-                .to_string(),
-        );
+        let id = origin.outgoing_id(&cause.rerun, destination, &sequence.message_type, position);
+        envelope.id = Some(id.to_string());
         lineage.sequence = Some(sequence);
         Ok(lineage)
     }

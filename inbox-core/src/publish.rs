@@ -16,7 +16,7 @@ use uuid::Uuid;
 use crate::broker::PublishError;
 use crate::database::Database;
 use crate::error::BoxError;
-use crate::message::{Envelope, MessageId};
+use crate::message::{Envelope, MessageId, Tenant};
 use crate::outgoing::{CREATED_AT, HandlerOutbox, Lineage, Target, default_created_at, rfc_3339};
 use crate::tables::{TableKind, Tables};
 use crate::tx::Tx;
@@ -34,7 +34,7 @@ impl<Db: Database> Tx<Db> {
     /// Published messages inherit the correlation id, `traceparent` and `tracestate` of the message being handled. If
     /// that message has no correlation id, its id is used instead. Its id also becomes the
     /// [`causation-id`](crate::CAUSATION_ID) header. A batch handler names that message with
-    /// [`caused_by`](Publishing::caused_by). Its tenant is inherited in [a header](crate::TENANT_ID).
+    /// [`caused_by`](Publishing::caused_by). Its [tenant](Publishing::tenant) is inherited too.
     ///
     /// See [`Publishing`] for errors and cancel safety.
     ///
@@ -134,9 +134,9 @@ impl<Db: Database> Publish<Db> for Transaction<'_, Db> {
 /// # Message ids
 ///
 /// In a handler, the id is a UUID derived from the inbox's namespace, the consumer, the message being handled, the
-/// destination, and the number of ids that the handler has already derived for that destination. If the handler runs
-/// again after the database was restored, it publishes the same ids, and the receivers recognize the duplicates. The
-/// ids change only when an operator deliberately reruns a processed message.
+/// destination, the [type](Self::message_type), and the number of ids that the handler has already derived for that
+/// destination and type. If the handler runs again after the database was restored, it publishes the same ids, and the
+/// receivers recognize the duplicates. The ids change only when an operator deliberately reruns a processed message.
 ///
 /// Outside a handler, the id is a new UUIDv7. Use [`id`](Self::id) to set your own in either case. The id stays the
 /// same if the relay sends the message more than once.
@@ -220,7 +220,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
 
     /// Sets the message id, instead of the [default](Self#message-ids). It must be a valid [`MessageId`].
     ///
-    /// Receivers drop a message whose id they have seen, and some brokers do so across destinations. Give each message
+    /// Receivers drop a message whose id they have seen for the same [tenant](Self::tenant). Give each message
     /// its own id, built from values that are the same whenever this code runs again. Generated row ids can differ
     /// after a restore. The id is used unchanged, even when an operator reruns the handler.
     ///
@@ -281,10 +281,30 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         self
     }
 
+    /// Sets the tenant, within which the message's id and ordering key apply. Erasing the tenant erases the message.
+    ///
+    /// In a handler, this defaults to the tenant of the message being handled. Elsewhere, it defaults to no tenant.
+    ///
+    /// The tenant is the value of the header in which the handler's inbox reads tenants, or else of
+    /// [`tenant-id`](crate::TENANT_ID). If the receiver reads another [`header`](Self::header), add that one as well.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, tenant: inbox_core::Tenant) -> sqlx::Result<()> {
+    /// tx.publish("shipments", &1001).id("order-1001-shipped").tenant(&tenant).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn tenant(mut self, tenant: &Tenant) -> Self {
+        let header = self.target.tenant_header();
+        self.envelope.headers.set(header, tenant.to_string());
+        self
+    }
+
     /// Sets the ordering key, which is also passed to the broker. By default, a message has no key.
     ///
-    /// Messages with the same key are sent in order, even if their destinations differ. Concurrent transactions have no
-    /// defined order unless one waits for the other, so update the affected row before you publish.
+    /// Messages with the same key and tenant are sent in order, even if their destinations differ. Concurrent
+    /// transactions have no defined order unless one waits for the other, so update the affected row before you publish.
     ///
     /// # Examples
     ///
@@ -347,7 +367,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     ///
     /// ```no_run
     /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
-    /// tx.publish("orders", &order).header("x-tenant", "acme").await?;
+    /// tx.publish("orders", &order).header("x-region", "eu").await?;
     /// # Ok(()) }
     /// ```
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
@@ -394,6 +414,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         self.problem = self.problem.or(tables.check().err().map(Into::into));
         self.target = Arc::new(Target {
             notifies: self.target.notifies,
+            tenant_header: self.target.tenant_header.clone(),
             ..Target::new::<Db>(tables)
         });
         self

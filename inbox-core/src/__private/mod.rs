@@ -16,6 +16,7 @@ pub use crate::tx::Tx;
 pub use crate::database::Backend;
 pub use crate::database::errors::{self, ErrorClass};
 pub use crate::database::outbox::{channel, storable_key};
+pub use crate::derived::deduplication_id;
 pub use crate::error::{chain, with_causes};
 pub use crate::fault::StatementFault;
 pub use crate::handler::{

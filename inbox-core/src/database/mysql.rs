@@ -29,7 +29,7 @@ impl Backend for MySql {
         conn: &mut MySqlConnection,
         row: &OutboxRow<'_>,
     ) -> sqlx::Result<u64> {
-        let sql = row.insert_sql("?, ?, ?, ?, ?, ?, UTC_TIMESTAMP(6) + INTERVAL ? MICROSECOND");
+        let sql = row.insert_sql("?, ?, ?, ?, ?, ?, ?, UTC_TIMESTAMP(6) + INTERVAL ? MICROSECOND");
         let insert = sqlx::query(AssertSqlSafe(sql))
             .bind(row.message_id.map(str::as_bytes))
             .bind(row.destination)
@@ -37,6 +37,7 @@ impl Backend for MySql {
             .bind(row.headers)
             .bind(row.payload)
             .bind(row.caused_by.map(str::as_bytes))
+            .bind(row.tenant.map(str::as_bytes))
             .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }

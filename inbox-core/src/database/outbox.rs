@@ -23,6 +23,7 @@ pub struct OutboxRow<'a> {
     pub(crate) headers: &'a str,
     pub(crate) payload: &'a [u8],
     pub(crate) caused_by: Option<&'a str>,
+    pub(crate) tenant: Option<&'a str>,
     pub(crate) delay_microseconds: Option<i64>,
 }
 
@@ -32,8 +33,8 @@ impl OutboxRow<'_> {
     pub(super) fn insert_sql(&self, values: &str) -> String {
         let status = self.delay_microseconds.map_or("pending", |_| "delayed");
         format!(
-            "INSERT INTO {} (message_id, destination, ordering_key, headers, payload, caused_by, next_attempt_at, \
-             status) VALUES ({values}, '{status}')",
+            "INSERT INTO {} (message_id, destination, ordering_key, headers, payload, caused_by, tenant, \
+             next_attempt_at, status) VALUES ({values}, '{status}')",
             self.table,
         )
     }

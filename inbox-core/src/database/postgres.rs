@@ -30,7 +30,7 @@ impl Backend for Postgres {
 
     async fn insert_outbox_row(conn: &mut PgConnection, row: &OutboxRow<'_>) -> sqlx::Result<u64> {
         let mut sql = row.insert_sql(
-            "$1, $2, $3, $4, $5, $6, statement_timestamp() + $7 * interval '1 microsecond'",
+            "$1, $2, $3, $4, $5, $6, $7, statement_timestamp() + $8 * interval '1 microsecond'",
         );
         if let Some(channel) = &row.channel {
             sql += &format!(" RETURNING pg_notify('{channel}', '')");
@@ -42,6 +42,7 @@ impl Backend for Postgres {
             .bind(row.headers)
             .bind(row.payload)
             .bind(row.caused_by)
+            .bind(row.tenant)
             .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }

@@ -26,8 +26,8 @@ impl Backend for Sqlite {
         row: &OutboxRow<'_>,
     ) -> sqlx::Result<u64> {
         let sql = row.insert_sql(
-            "$1, $2, $3, $4, $5, $6, \
-             iif($7 IS NULL, NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $7 / 1e6)))",
+            "$1, $2, $3, $4, $5, $6, $7, \
+             iif($8 IS NULL, NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $8 / 1e6)))",
         );
         let insert = sqlx::query(AssertSqlSafe(sql))
             .bind(row.message_id)
@@ -36,6 +36,7 @@ impl Backend for Sqlite {
             .bind(row.headers)
             .bind(row.payload)
             .bind(row.caused_by)
+            .bind(row.tenant)
             .bind(row.delay_microseconds);
         Ok(insert.execute(conn).await?.rows_affected())
     }

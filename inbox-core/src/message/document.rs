@@ -11,8 +11,8 @@ use super::headers::Headers;
 use super::json::without_values;
 
 impl Envelope {
-    /// Serializes everything except the payload as JSON. The result is always ASCII, even if headers contain binary
-    /// data.
+    /// Serializes everything except the payload and the deduplication id as JSON. The result is always ASCII, even if
+    /// headers contain binary data.
     #[must_use]
     pub fn to_document(&self) -> String {
         let published_at = self
@@ -55,6 +55,7 @@ impl Envelope {
             .and_then(|at| SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(at)));
         Ok(Self {
             id: read.id,
+            deduplication_id: None,
             message_type: read.message_type,
             content_type: read.content_type,
             correlation_id: read.correlation_id,
@@ -163,6 +164,7 @@ mod tests {
                 <[Option<String>; 5]>::try_from(texts).unwrap();
             let envelope = Envelope {
                 id,
+                deduplication_id: None,
                 message_type,
                 content_type,
                 correlation_id,

@@ -30,6 +30,11 @@ use super::headers::Headers;
 pub struct Envelope {
     /// The broker's message id property, such as AMQP's `message-id`. It has not been validated.
     pub id: Option<String>,
+    /// The id by which a broker that deduplicates may drop copies. Without one, a publisher uses the message id.
+    ///
+    /// The relay derives it from the message's id, tenant, destination and type. Set it yourself if you call a
+    /// [`Publisher`](crate::Publisher) with different messages that share an id. The inbox neither reads nor stores it.
+    pub deduplication_id: Option<String>,
     /// The broker's message type property, such as AMQP's `type`.
     pub message_type: Option<String>,
     /// The media type of the payload.

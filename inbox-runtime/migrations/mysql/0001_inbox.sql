@@ -139,10 +139,12 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
+-- `tenant` is also part of `ordering_key` and `held_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE IF NOT EXISTS inbox_outbox (
     id               BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     message_id       VARBINARY(255) NOT NULL,
+    tenant           VARBINARY(255),
     caused_by        VARBINARY(510),
     destination      TEXT NOT NULL,
     ordering_key     VARBINARY(255),

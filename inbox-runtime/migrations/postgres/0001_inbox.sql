@@ -165,10 +165,12 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
+-- `tenant` is also part of `ordering_key` and `held_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE inbox_outbox (
     id               bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     message_id       text COLLATE "C" NOT NULL,
+    tenant           text COLLATE "C",
     caused_by        text COLLATE "C",
     destination      text NOT NULL,
     ordering_key     text COLLATE "C",

@@ -141,10 +141,12 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
+-- `tenant` is also part of `ordering_key` and `held_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE inbox_outbox (
     id               INTEGER PRIMARY KEY AUTOINCREMENT,
     message_id       TEXT NOT NULL,
+    tenant           TEXT,
     caused_by        TEXT,
     destination      TEXT NOT NULL,
     ordering_key     TEXT,

@@ -11,7 +11,7 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, held_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.held_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready
+        THEN 1 ELSE 0 END AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
@@ -22,7 +22,7 @@ ORDER BY status, id LIMIT {limit};
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, held_key,
-    1 AS is_ready
+    1 AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
 ORDER BY next_attempt_at LIMIT {limit};
@@ -34,7 +34,7 @@ SELECT * FROM (
         (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
         length(payload) AS bytes, held_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= statement_timestamp())
-            THEN 1 ELSE 0 END AS is_ready
+            THEN 1 ELSE 0 END AS is_ready, tenant
     FROM {outbox} WHERE held_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;

@@ -7,7 +7,7 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, held_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.held_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready
+        THEN 1 ELSE 0 END AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
@@ -17,7 +17,7 @@ ORDER BY status, id LIMIT {limit};
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, held_key,
-    1 AS is_ready
+    1 AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE {except}
@@ -31,7 +31,7 @@ SELECT * FROM (
         length(payload) AS bytes, held_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
                 AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE)
-            THEN 1 ELSE 0 END AS is_ready
+            THEN 1 ELSE 0 END AS is_ready, tenant
     FROM {outbox} WHERE held_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;

@@ -431,10 +431,11 @@ pub(super) fn outbox(entries: &[(&'static str, OutboxEntry)]) -> Table {
             ("state", state),
             ("written", Time(entry.created_at)),
             ("destination", Cell::text(&entry.destination)),
+            ("tenant", entry.tenant.as_ref().into()),
             ("holds key", entry.held_key.as_ref().into()),
             ("attempts", Number(entry.attempts.into())),
             ("failure", entry.failure.as_ref().into()),
         ]
     });
-    Table::new("Outbox", "No unsent messages.", rows)
+    Table::new("Outbox", "No unsent messages.", rows).without_empty("tenant")
 }

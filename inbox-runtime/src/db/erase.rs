@@ -161,9 +161,10 @@ impl Erasable {
     ) -> Query<'f, Db> {
         let tables = Db::table_names(statements);
         let (table, has_content) = self.table_and_content(tables);
+        let of_outbox = outbox_tenants::<Db>();
         let (from, tenant) = match self {
             Self::DeadLetters => (table.to_owned(), "tenant"),
-            Self::Outbox => (outbox_by_cause(tables), Db::TENANT_OF_ID),
+            Self::Outbox => (outbox_by_cause(tables), &*of_outbox),
             _ => (table.to_owned(), Db::TENANT_OF_ID),
         };
         filter.query(tenant, |matches| {
@@ -176,7 +177,12 @@ impl Erasable {
 pub(super) fn outbox_by_cause(tables: &TableNames) -> String {
     format!(
         "(SELECT COALESCE(caused_by, message_id) AS message_id, message_id AS published_id, id, destination, status, \
-         headers, failure, created_at, sent_at FROM {}) AS published",
+         tenant, headers, failure, created_at, sent_at FROM {}) AS published",
         tables.outbox
     )
+}
+
+/// Lists the tenants whose data a row of [`outbox_by_cause`] can hold: that of its cause, and its own.
+pub(super) fn outbox_tenants<Db: Dialect>() -> String {
+    format!("{}, tenant", Db::TENANT_OF_ID)
 }

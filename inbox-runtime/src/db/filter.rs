@@ -313,7 +313,7 @@ impl Filter {
 
     /// Builds a query with the conditions on text columns. `sql` gets them as text, each preceded by ` AND `.
     ///
-    /// `tenant` is the expression for a row's tenant.
+    /// `tenant` is the expression for a row's tenant, or a list of them, of which one must match.
     pub(super) fn query<Db: Dialect>(
         &self,
         tenant: &str,
@@ -326,7 +326,6 @@ impl Filter {
         };
         for (column, value) in [
             ("consumer_name", self.consumer.as_deref()),
-            (tenant, self.tenant.as_deref()),
             ("source", self.source.as_deref()),
             ("reason", self.reason.map(DeadLetterReason::as_str)),
             ("cause", self.cause.as_deref()),
@@ -335,6 +334,9 @@ impl Filter {
             if let Some(value) = value {
                 conditions += &format!(" AND {column} = {}", bind(value));
             }
+        }
+        if let Some(name) = &self.tenant {
+            conditions += &format!(" AND {} IN ({tenant})", bind(name));
         }
         if let Some(ids) = &self.message_ids {
             let parameters = list(ids.keys(), |id| bind(id));

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use super::dialect::Dialect;
 use super::driver::{Row, run};
-use super::erase::{HAS_PAYLOAD, outbox_by_cause};
+use super::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants};
 use super::filter::Filter;
 use super::stored::WaitingState;
 use super::tables::TableNames;
@@ -99,6 +99,7 @@ struct Select<'a> {
     condition: &'a str,
     kind: &'a str,
     time: &'a str,
+    /// One expression or a list. A filter matches any of them, and the first that is not NULL is shown.
     tenant: &'a str,
     consumer: &'a str,
     id: &'a str,
@@ -251,6 +252,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         let kind = "CASE WHEN status = 'sent' THEN 'sent' ELSE 'unsent' END";
         let select = Select {
             condition,
+            tenant: &outbox_tenants::<Db>(),
             consumer: "NULL",
             id: "id",
             detail: "destination",
@@ -267,7 +269,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             select.kind,
             &Db::epoch_microseconds(select.time),
             "message_id",
-            select.tenant,
+            &format!("COALESCE({}, NULL)", select.tenant),
             select.consumer,
             select.id,
             select.message_type,

@@ -261,10 +261,8 @@ async fn call(
     destination: String,
     messages: Vec<OutboxMessage>,
 ) -> Vec<Attempt> {
-    let readable = messages
-        .iter()
-        .filter_map(|message| message.envelope.as_ref().ok());
-    let mut envelopes = Vec::from_iter(readable.cloned());
+    let readable = messages.iter().filter_map(OutboxMessage::to_published);
+    let mut envelopes = Vec::from_iter(readable);
     // Brokers expire messages by this time, so the time in the outbox must not count.
     let now = Some(SystemTime::now());
     envelopes

@@ -339,6 +339,7 @@ fn is_marker(record: &Message) -> bool {
     let header = |name: &str| Some(record.headers.as_ref()?.get(name)?.as_str());
     record.payload.is_empty()
         && header(message::MESSAGE_ID).is_none()
+        && header(message::DEDUPLICATION_ID).is_none()
         && (header("Nats-Marker-Reason").is_some()
             || matches!(header("KV-Operation"), Some("DEL" | "PURGE")))
 }

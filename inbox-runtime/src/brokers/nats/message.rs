@@ -9,10 +9,11 @@ use inbox_core::{CLOUD_EVENTS_JSON, Envelope, Headers};
 
 use crate::brokers::common::property;
 
-/// The header that JetStream uses for its own short-term deduplication.
-pub(super) const MESSAGE_ID: &str = "Nats-Msg-Id";
+/// The header that JetStream uses for its own short-term deduplication. Most producers put their message id there.
+pub(super) const DEDUPLICATION_ID: &str = "Nats-Msg-Id";
 
 /// NATS has no message properties, so they travel in headers.
+pub(super) const MESSAGE_ID: &str = "message-id";
 const TYPE: &str = "type";
 const CONTENT_TYPE: &str = "content-type";
 const CORRELATION_ID: &str = "correlation-id";
@@ -54,7 +55,10 @@ impl Delivered {
 
 pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Headers) -> Envelope {
     let mut envelope = Envelope::new(payload).key(subject);
-    envelope.id = property(&headers, MESSAGE_ID);
+    let id_header = headers
+        .get(MESSAGE_ID)
+        .map_or(DEDUPLICATION_ID, |_| MESSAGE_ID);
+    envelope.id = property(&headers, id_header);
     envelope.message_type = property(&headers, TYPE);
     envelope.content_type = property(&headers, CONTENT_TYPE);
     envelope.correlation_id = property(&headers, CORRELATION_ID);
@@ -136,7 +140,9 @@ pub(super) fn headers(envelope: &Envelope) -> Result<HeaderMap, String> {
         Ok::<(), String>(())
     };
     for (name, value) in envelope.headers.iter() {
-        add(name, value)?;
+        if envelope.deduplication_id.is_none() || name != DEDUPLICATION_ID {
+            add(name, value)?;
+        }
     }
     for (name, property) in [
         (MESSAGE_ID, &envelope.id),
@@ -148,10 +154,26 @@ pub(super) fn headers(envelope: &Envelope) -> Result<HeaderMap, String> {
             add(name, value.as_bytes())?;
         }
     }
-    if headers.get_all(MESSAGE_ID).count() > 1 {
-        return Err(format!(
-            "its header `{MESSAGE_ID}` differs from the message id; set only one of them"
-        ));
+    // A forwarded message keeps the deduplication id that it arrived with.
+    let is_forwarded = [MESSAGE_ID, DEDUPLICATION_ID]
+        .iter()
+        .all(|name| envelope.headers.get(name).is_some());
+    let default = envelope.id.as_ref().filter(|_| !is_forwarded);
+    if let Some(id) = envelope.deduplication_id.as_ref().or(default) {
+        add(DEDUPLICATION_ID, id.as_bytes())?;
+    }
+    let conflict =
+        |name| format!("its header `{name}` differs from the message id; set only one of them");
+    if let Some(id) = &envelope.id
+        && envelope
+            .headers
+            .get_all(MESSAGE_ID)
+            .any(|other| other != id.as_bytes())
+    {
+        return Err(conflict(MESSAGE_ID));
+    }
+    if headers.get_all(DEDUPLICATION_ID).count() > 1 {
+        return Err(conflict(DEDUPLICATION_ID));
     }
     Ok(headers)
 }
@@ -257,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_published_message_round_trips() {
-        let sent = Envelope::new("{}")
+        let mut sent = Envelope::new("{}")
             .id("m-1")
             .message_type("T")
             .content_type("text/plain")
@@ -265,8 +287,10 @@ mod tests {
             .key("orders.placed")
             .header("x", "ä")
             .header("x", "2");
+        sent.deduplication_id = Some("d-1".to_owned());
         let back = envelope("orders.placed", "{}", read(&headers(&sent).unwrap()));
         assert_eq!(back.id, sent.id);
+        assert_eq!(back.headers.get_str(DEDUPLICATION_ID), Some("d-1"));
         assert_eq!(back.message_type, sent.message_type);
         assert_eq!(back.content_type, sent.content_type);
         assert_eq!(back.correlation_id, sent.correlation_id);
@@ -289,6 +313,10 @@ mod tests {
             (
                 Envelope::new("").id("m-1").header(MESSAGE_ID, "m-2"),
                 MESSAGE_ID,
+            ),
+            (
+                Envelope::new("").id("m-1").header(DEDUPLICATION_ID, "m-2"),
+                DEDUPLICATION_ID,
             ),
             (Envelope::new("").id("m-1\n"), MESSAGE_ID),
         ] {

@@ -20,9 +20,9 @@ use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, connected_within};
 /// subject, publishing fails with [`Unroutable`](PublishError::Unroutable). An unconfirmed message counts as not
 /// published, although the stream may have stored it.
 ///
-/// The message id is sent in the `Nats-Msg-Id` header. The server confirms and drops messages that repeat an id within
-/// the stream's `duplicate_window`, which defaults to two minutes. The type, content type and correlation id are sent
-/// in the `type`, `content-type` and `correlation-id` headers.
+/// The id, type, content type and correlation id are sent in the `message-id`, `type`, `content-type` and
+/// `correlation-id` headers. The [deduplication id](Envelope::deduplication_id) is sent in `Nats-Msg-Id`. The server
+/// confirms and drops messages that repeat it within the stream's `duplicate_window`, which defaults to two minutes.
 ///
 /// The publisher connects on first use, and reconnects on the next publish after a lost connection or a timeout.
 /// After a timeout, it starts with the next server in the list of URLs. Clones share the connection.

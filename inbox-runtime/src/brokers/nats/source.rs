@@ -57,7 +57,7 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 ///
 /// | Field | Value |
 /// |---|---|
-/// | id | A CloudEvent's `source` and `id`, or else the `Nats-Msg-Id` header |
+/// | id | A CloudEvent's `source` and `id`, or else the `message-id` header, or else `Nats-Msg-Id` |
 /// | key | The subject |
 /// | type | The `type` header or the CloudEvents type, or else the subject |
 /// | content type, correlation id | The `content-type` and `correlation-id` headers |
@@ -332,7 +332,11 @@ impl Source for JetStreamSource {
     }
 
     fn id_places(&self) -> Vec<Place> {
-        vec![Place::CloudEventId, Place::header(message::MESSAGE_ID)]
+        vec![
+            Place::CloudEventId,
+            Place::header(message::MESSAGE_ID),
+            Place::header(message::DEDUPLICATION_ID),
+        ]
     }
 
     fn queue_name(&self) -> Option<String> {

@@ -124,9 +124,10 @@ pub(super) fn entry(
         // A message without an id gets a random one, so that SQS never drops it as a duplicate.
         let id = envelope.id.as_deref().filter(|id| !id.trim().is_empty());
         let id = id.map_or_else(|| fastrand::u128(..).to_string(), fifo_name);
+        let deduplication_id = envelope.deduplication_id.as_deref();
         entry = entry
             .message_group_id(key.map_or_else(|| id.clone(), fifo_name))
-            .message_deduplication_id(id);
+            .message_deduplication_id(deduplication_id.map_or(id, fifo_name));
     }
     if let Some(key) = key.filter(|_| key != entry.get_message_group_id().as_deref()) {
         attributes.insert(KEY.to_owned(), attribute(key.as_bytes())?);

@@ -56,9 +56,9 @@ const MAX_REQUESTS: usize = 8;
 ///
 /// # FIFO queues
 ///
-/// The key becomes the message group id. A message without a key gets its own group. The message id becomes the
-/// deduplication id, so for five minutes SQS confirms and drops any message with the same id, **even if it has a
-/// different type or payload**. Keys and ids that SQS would reject are hashed.
+/// The key becomes the message group id. A message without a key gets its own group. For five minutes, SQS confirms
+/// and drops any message that repeats a [deduplication id](Envelope::deduplication_id), **even if it has a different
+/// payload**. Keys and ids that SQS would reject are hashed.
 ///
 /// Messages are sent in order, but a failed message does not stop the following ones.
 #[derive(Debug, Clone)]

@@ -9,6 +9,7 @@ use super::rows::{OutboxRows, OutboxState};
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row, changed};
 use crate::db::filter::Filter;
+use crate::db::tenant::without_tenant;
 use crate::db::time::moment;
 
 /// An unsent outbox message, without its payload.
@@ -32,6 +33,8 @@ pub struct OutboxEntry {
     pub id: i64,
     /// The message id that it is published with.
     pub message_id: String,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
     /// The destination, such as a topic or a queue.
     pub destination: String,
     /// The ordering key whose later messages wait for this one.
@@ -46,11 +49,13 @@ pub struct OutboxEntry {
 
 impl OutboxEntry {
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        let (held_key, tenant) = (row.optional_text(3)?, row.optional_text(7)?);
         Ok(Self {
             id: row.integer(0)?,
             message_id: row.text(1)?,
             destination: row.text(2)?,
-            held_key: row.optional_text(3)?,
+            held_key: held_key.map(|key| without_tenant(&key, tenant.as_deref())),
+            tenant,
             created_at: moment(row.integer(4)?),
             attempts: row.integer(5)?,
             failure: row.optional_text(6)?,
@@ -67,7 +72,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<Vec<OutboxEntry>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
         let select = Query::<Db>::new(format!(
-            "SELECT id, message_id, destination, held_key, {}, attempts, failure FROM {} WHERE {} LIMIT $2",
+            "SELECT id, message_id, destination, held_key, {}, attempts, failure, tenant FROM {} WHERE {} LIMIT $2",
             Db::epoch_microseconds("created_at"),
             self.table,
             state.oldest_first("AND id > $1"),

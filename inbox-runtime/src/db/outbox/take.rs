@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
+use inbox_core::__private::deduplication_id;
 use inbox_core::{Envelope, InvalidDocument};
 
 use super::rows::OutboxRows;
@@ -26,7 +27,8 @@ const SMALL: usize = BYTES / ROWS;
 pub(crate) struct OutboxMessage {
     pub(crate) row: i64,
     pub(crate) destination: String,
-    /// The ordering key.
+    tenant: Option<String>,
+    /// The ordering key, joined with the tenant.
     pub(crate) key: Option<String>,
     /// The message, or an error if its stored headers were corrupted.
     pub(crate) envelope: Result<Envelope, InvalidDocument>,
@@ -43,11 +45,20 @@ pub(crate) struct OutboxMessage {
 }
 
 impl OutboxMessage {
+    /// Returns the envelope to publish, or `None` if its stored headers were corrupted.
+    pub(crate) fn to_published(&self) -> Option<Envelope> {
+        let mut envelope = self.envelope.as_ref().ok()?.clone();
+        envelope.deduplication_id =
+            deduplication_id(&self.destination, self.tenant.as_deref(), &envelope);
+        Some(envelope)
+    }
+
     /// Reads a row of one of the `take_` statements.
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             row: row.integer(0)?,
             destination: row.text(1)?,
+            tenant: row.optional_text(10)?,
             key: row.optional_text(2)?,
             envelope: Envelope::from_document(&row.text(3)?, row.bytes(4)?),
             is_new: false,

@@ -175,6 +175,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
         columns: vec![
             ("id", Integer(8), WithSerial),
             ("message_id", MESSAGE_ID, Always),
+            ("tenant", Id(MAX_ID_BYTES), Sometimes),
             ("caused_by", Id(2 * MAX_ID_BYTES), Sometimes),
             ("destination", NOTE, Always),
             ("ordering_key", Id(MAX_ID_BYTES), Sometimes),

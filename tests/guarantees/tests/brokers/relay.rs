@@ -1,13 +1,16 @@
 //! Messages travel from an outbox through each broker to another inbox, and keep their ids, creation times, trace
 //! context and order. A message that the broker can never accept does not block others.
 
+use std::time::Duration;
+
 use inbox_guarantees::{
     Running, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
 };
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Nats, Publisher, QueueKind, RabbitMq, Redis, Sqs};
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, Publish as _, Retention, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, MessageId, Place, Publish as _, Retention, Tenant, Tx,
+    inbox_handler,
 };
 use serde_json::json;
 use sqlx::Sqlite;
@@ -150,6 +153,84 @@ async fn sqs() {
         &impossible,
     )
     .await;
+}
+
+#[inbox_handler(consumer = "shipping", on = "Shipped")]
+async fn ship(number: i64, tx: &mut Tx<Sqlite>, id: MessageId, tenant: Tenant) -> sqlx::Result<()> {
+    let booking =
+        sqlx::query("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', ?, ?)");
+    booking
+        .bind(number)
+        .bind(format!("{tenant}/{id}"))
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+/// Relays four messages with one id, of which only the last is a copy. `stored` counts the messages in the broker.
+async fn drops_only_copies(
+    publisher: impl Publisher + 'static,
+    destination: &str,
+    source: impl Source,
+    stored: impl Future<Output = u64>,
+) {
+    let sandbox = Sqlite::fresh(3).await;
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    for (tenant, message_type) in [
+        ("acme", "Packed"),
+        ("acme", "Shipped"),
+        ("globex", "Shipped"),
+        ("globex", "Shipped"),
+    ] {
+        let publishing = tx.publish(destination, &1).id("order-1001").key("1001");
+        let tenant = Tenant::new(tenant).unwrap();
+        publishing
+            .message_type(message_type)
+            .tenant(&tenant)
+            .await
+            .unwrap();
+    }
+    tx.commit().await.unwrap();
+    let relay = Inbox::builder(sandbox.pool.clone()).relay(publisher);
+    let relay = Running::start(relay.build().await.unwrap());
+    let sent = "SELECT count(*) FROM inbox_outbox WHERE status = 'sent'";
+    eventually("all are sent", || async {
+        Sqlite::number(&sandbox.pool, sent).await == 4
+    })
+    .await;
+    relay.stop().await;
+    assert_eq!(stored.await, 3);
+
+    let inbox = Inbox::builder(sandbox.pool.clone())
+        .source("shipments", source)
+        .tenant(Place::header("tenant-id"))
+        .register(ship::handler())
+        .ignore(["Packed"])
+        .retention(Retention::forever());
+    let inbox = Running::start(inbox.build().await.unwrap());
+    eventually("both have shipped", || async {
+        sandbox.ledger_total().await == 2
+    })
+    .await;
+    inbox.stop().await;
+    let shipped = Sqlite::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY 1").await;
+    assert_eq!(shipped, ["acme/order-1001", "globex/order-1001"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nats_keeps_messages_that_share_only_their_id() {
+    let url = environment("NATS_URL");
+    let window = json!({ "duplicate_window": nats::nanoseconds(Duration::from_mins(2)) });
+    let stream = nats::TestStream::on(&url, window, json!({})).await;
+    let (publisher, stored) = (Nats::new(url).publisher(), stream.last_sequence());
+    drops_only_copies(publisher, &stream.subject(), stream.source(), stored).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sqs_keeps_messages_that_share_only_their_id() {
+    let queue = sqs::TestQueue::new(&[("FifoQueue", "true")]).await;
+    let publisher = Sqs::new(queue.client.clone()).publisher();
+    drops_only_copies(publisher, &queue.url, queue.source(), queue.left()).await;
 }
 
 mod slow {

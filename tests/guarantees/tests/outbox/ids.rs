@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use inbox_guarantees::{OrderPlaced, TestDatabase, all_acked, eventually, on_each_database, order};
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::{
-    Admin, Attempt, Batch, HandlerError, IdempotencyKey, InboxBuilder, MessageId, Publish as _,
-    State, Tables, Tx, inbox_handler,
+    Admin, Attempt, Batch, HandlerError, IdempotencyKey, Inbox, InboxBuilder, MessageId, Outcome,
+    Publish as _, State, Tables, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 
@@ -114,6 +114,37 @@ on_each_database! {
         admin.dead_letters().replay(1, "ada").await.unwrap();
         assert_eq!(sent(&scene).await, (3, 3));
         running.stop().await;
+    }
+
+    /// The second order takes the last item.
+    #[inbox_handler(consumer = "stock")]
+    async fn reserve(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
+        Db::bill(tx, &order, id.as_str()).await?;
+        let reserved: i64 = sqlx::query_scalar("SELECT count(*) FROM ledger").fetch_one(&mut *tx).await?;
+        if reserved == 2 {
+            tx.publish("stock", "sold out").message_type("SoldOut").await?;
+        }
+        tx.publish("stock", &order).message_type("Reserved").await.map(drop)
+    }
+
+    #[inbox_handler(consumer = "shipping", on = "Reserved")]
+    async fn ship(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
+        Db::bill(tx, &order, id.as_str()).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_conditional_message_does_not_shift_the_ids_of_other_types() {
+        let scene = Scene::<Db>::new().await;
+        for ids in [["m-1", "m-2"], ["m-2", "m-1"]] {
+            deliver(&scene, scene.inbox().register(reserve::handler()).concurrency(1), &ids).await;
+            scene.run("DELETE FROM ledger").await;
+        }
+        let shipping = Inbox::builder(scene.sandbox.another_pool(8).await).register(ship::handler());
+        let shipping = shipping.ignore(["SoldOut"]).build().await.unwrap();
+        for (_, message) in scene.post.arrived() {
+            assert!(shipping.process(message).await.unwrap() <= Outcome::Processed);
+        }
+        assert_eq!(scene.sandbox.ledger_total().await, 2);
     }
 
     #[inbox_handler(consumer = "billing")]

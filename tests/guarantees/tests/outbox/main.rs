@@ -18,4 +18,6 @@ mod relay;
 #[cfg(feature = "servers")]
 mod steps;
 #[cfg(feature = "servers")]
+mod tenants;
+#[cfg(feature = "servers")]
 mod waking;

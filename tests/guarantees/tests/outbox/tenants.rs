@@ -1,0 +1,50 @@
+//! An outbox row has its tenant, whether it was inherited or set, and wherever it was published.
+
+use inbox_guarantees::{OrderPlaced, all_acked, on_each_database, order};
+use inbox_runtime::admin::{Filter, OutboxState};
+use inbox_runtime::{Admin, AdminError, Place, Publish as _, Tables, Tenant, Tx, inbox_handler};
+
+use crate::post::Fault;
+use crate::scene::{Scene, start};
+
+on_each_database! {
+    #[inbox_handler(consumer = "billing")]
+    async fn transfer(_: OrderPlaced, tx: &mut Tx<Db>) -> sqlx::Result<()> {
+        tx.publish("events", "debited").key("1001").await?;
+        tx.publish("events", "credited").key("1001").header("x-tenant", "globex").await?;
+        tx.publish("events", "fee").key("1001").tables(&Tables::default()).tenant(&Tenant::new("bank").unwrap()).await?;
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn ordering_keys_and_erasing_apply_within_a_tenant() {
+        let scene = Scene::<Db>::new().await;
+        scene.post.fail_these(&["debited"], Fault::Invalid);
+        scene.broker.publish("orders", order("m-1").header("x-tenant", "acme"));
+        let inbox = scene.inbox().tenant(Place::header("x-tenant")).register(transfer::handler());
+        let running = start(inbox.relay(scene.post.clone())).await;
+        all_acked(&scene.broker).await;
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        for name in ["acme", "globex"] {
+            tx.publish("events", name).key("1001").tenant(&Tenant::new(name).unwrap()).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        scene.until_rows(3, "status = 'sent'").await;
+        scene.until_rows(2, "held_key IS NOT NULL").await;
+        scene.post.expect(&["credited", "fee", "globex"]).await;
+
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        let dead = admin.outbox().list(OutboxState::Dead, &Filter::new()).await.unwrap().entries.remove(0);
+        assert_eq!((dead.tenant.as_deref(), dead.held_key.as_deref()), (Some("acme"), Some("1001")));
+        let erase = async |tenant| admin.erase(&Filter::new().tenant(tenant), "ada").await;
+        assert_eq!(erase("globex").await.unwrap(), 2);
+        assert!(matches!(erase("acme").await, Err(AdminError::Unfinished { records }) if records.len() == 2));
+
+        scene.post.recover();
+        admin.outbox().retry(dead.id, "ada").await.unwrap();
+        scene.until_rows(5, "status = 'sent'").await;
+        running.stop().await;
+        // This includes the fee, which was made from this tenant's message.
+        assert_eq!(erase("acme").await.unwrap(), 3);
+    }
+}
