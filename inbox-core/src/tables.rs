@@ -138,7 +138,8 @@ impl Tables {
 
     /// Sets the prefix of all table names, so that a second inbox can use the same schema.
     ///
-    /// The tables are then named `{prefix}_processed`, `{prefix}_outbox` and so on.
+    /// The tables are then named `{prefix}_processed`, `{prefix}_outbox` and so on. The prefix `inbox` gives the
+    /// default names.
     ///
     /// The prefix can have up to 35 bytes. It replaces a name that was set with [`processed`](Self::processed).
     ///
@@ -152,7 +153,12 @@ impl Tables {
     #[must_use]
     pub fn prefix(mut self, prefix: &str) -> Self {
         for (name, kind) in self.names.iter_mut().zip(TableKind::ALL) {
-            *name = format!("{prefix}_{}", kind.names().1).into();
+            let (default, suffix) = kind.names();
+            *name = match prefix {
+                // Otherwise this inbox would share most of the default tables, but not their claims.
+                "inbox" => default.into(),
+                _ => format!("{prefix}_{suffix}").into(),
+            };
         }
         self.prefix = Some(prefix.to_owned());
         self

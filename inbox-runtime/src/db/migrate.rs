@@ -63,6 +63,15 @@ pub enum MigrationError {
         /// The schema's name.
         schema: String,
     },
+    /// The inbox's tables exist without the table of claims. Only MySQL and MariaDB return this.
+    #[error(
+        "the inbox tables exist without the table of claims {table:?}, and an empty one would let messages be applied \
+         twice: restore that table, or set its actual name with `.processed(..)` or `--processed-table`"
+    )]
+    NoClaimsTable {
+        /// The configured name of the table.
+        table: String,
+    },
     /// A statement of a migration failed.
     #[error("migration {version} of the inbox tables failed")]
     Failed {

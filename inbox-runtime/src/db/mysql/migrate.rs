@@ -10,6 +10,7 @@ use super::dialect::lock_name;
 use super::inspect::resolve_database;
 use crate::db::driver::{Query, run};
 use crate::db::migrate::{Files, MigrationError, apply, pending};
+use crate::db::schema::Catalog as _;
 
 pub(super) const FILES: Files = [include_str!("../../../migrations/mysql/0001_inbox.sql")];
 
@@ -50,6 +51,15 @@ async fn migrate_locked(
     if tables.schema_name().is_some() {
         let create = format!("CREATE DATABASE IF NOT EXISTS {}", MySql::quoted(database));
         run::<MySql>(conn, create).await?;
+    }
+    // The table of claims is created first, so an interrupted migration cannot have left the others without it.
+    let [claims, consumers] =
+        [TableKind::Processed, TableKind::Consumers].map(|it| tables.name(it));
+    if MySql::describe(conn, database, consumers).await?.is_some()
+        && MySql::describe(conn, database, claims).await?.is_none()
+    {
+        let table = claims.to_owned();
+        return Err(MigrationError::NoClaimsTable { table });
     }
     apply::<MySql>(conn, FILES, tables, database).await?;
     // The pool may have turned autocommit off.

@@ -111,6 +111,21 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_migration_never_puts_an_empty_table_of_claims_beside_the_other_tables() {
+        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
+        for tables in [Tables::default(), Tables::default().prefix("inbox")] {
+            broker.publish("orders", order("m-1"));
+            let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", broker.queue("orders"));
+            let inbox = inbox.serve(charge::handler()).tables(tables).migrate_on_start();
+            inbox.build().await.unwrap().run_until(all_acked(&broker)).await;
+        }
+        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
+
+        Db::run(&sandbox.pool, "DROP TABLE _inbox_migrations").await;
+        migrate_tables(&sandbox.pool, &Tables::default().processed("claims")).await.unwrap_err();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_can_use_the_default_table_names_for_its_own_tables() {
         let sandbox = Db::fresh(10).await;
         let tables = Tables::default().prefix("mine").processed("mine");
