@@ -197,7 +197,7 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
--- Only PostgreSQL uses `partitioned_from` and `partition_secs`.
+-- Only PostgreSQL uses `partitioned_from`, `partition_secs` and `partition_ranges`.
 -- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE IF NOT EXISTS inbox_consumers (
     consumer_name            VARBINARY(255) NOT NULL PRIMARY KEY,
@@ -209,6 +209,7 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
     watermark                DATETIME(6),
     partitioned_from         DATETIME(6),
     partition_secs           BIGINT,
+    partition_ranges         TEXT,
     brokers                  TEXT,
     breaker_closed_at        DATETIME(6),
     paused_at                DATETIME(6),

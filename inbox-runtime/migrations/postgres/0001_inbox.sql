@@ -224,6 +224,7 @@ CREATE TABLE inbox_reports (
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Messages that were created at or after `partitioned_from` are claimed in partitions of `partition_secs` each.
+-- `partition_ranges` is a JSON array with the periods that have had a partition, so that a lost one is noticed.
 -- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE inbox_consumers (
     consumer_name            text COLLATE "C" NOT NULL PRIMARY KEY,
@@ -235,6 +236,7 @@ CREATE TABLE inbox_consumers (
     watermark                timestamptz,
     partitioned_from         timestamptz,
     partition_secs           bigint,
+    partition_ranges         text,
     brokers                  text,
     breaker_closed_at        timestamptz,
     paused_at                timestamptz,

@@ -199,7 +199,7 @@ CREATE TABLE inbox_reports (
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
--- Only PostgreSQL uses `partitioned_from` and `partition_secs`.
+-- Only PostgreSQL uses `partitioned_from`, `partition_secs` and `partition_ranges`.
 -- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE inbox_consumers (
     consumer_name            TEXT NOT NULL PRIMARY KEY,
@@ -211,6 +211,7 @@ CREATE TABLE inbox_consumers (
     watermark                TEXT,
     partitioned_from         TEXT,
     partition_secs           INTEGER,
+    partition_ranges         TEXT,
     brokers                  TEXT,
     breaker_closed_at        TEXT,
     paused_at                TEXT,

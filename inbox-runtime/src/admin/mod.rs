@@ -11,6 +11,7 @@ mod erase;
 mod error;
 mod find;
 mod handle;
+mod lost_partitions;
 mod messages;
 mod outbox;
 mod partitions;

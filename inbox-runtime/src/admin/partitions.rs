@@ -110,6 +110,17 @@ impl<Db: InboxDatabase> Admin<Db> {
         let action = format!("start partitioning consumer `{consumer}`");
         self.audited(by, action, work, |_| "done".to_owned()).await
     }
+
+    pub(super) async fn partition_alerts(&self) -> Result<Vec<String>, AdminError> {
+        let mut alerts = Vec::new();
+        for record in self.consumers().await? {
+            if record.partitioned_from.is_some() {
+                alerts
+                    .extend(partitions::alert(&self.pool, self.statements(), &record.name).await?);
+            }
+        }
+        Ok(alerts)
+    }
 }
 
 /// Fails if a replay may have missed one of the claims that it deleted, because their partition is detached. The purge

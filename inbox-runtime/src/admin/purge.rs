@@ -118,9 +118,10 @@ impl<Db: InboxDatabase> Admin<Db> {
                 }
                 removed += sweep.removed;
             }
-            for (expiry, _) in cutoffs.iter().filter(|(expiry, _)| expiry.has_partitions) {
-                removed += partitions::drop_and_index(&self.pool, self.statements(), &expiry.owner)
-                    .await?;
+            for (expiry, cutoff) in cutoffs.iter().filter(|(expiry, _)| expiry.has_partitions) {
+                removed +=
+                    partitions::drop_and_index(&self.pool, self.statements(), expiry, *cutoff)
+                        .await?;
             }
             Ok(removed)
         };

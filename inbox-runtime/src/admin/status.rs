@@ -184,6 +184,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             status.find_alerts(),
             missing,
             paused,
+            self.partition_alerts().await?,
             self.waiting_alerts().await?,
         ]
         .concat();

@@ -59,6 +59,7 @@ pub(super) enum Action {
     ResetOutboxRetention,
     StartPartitioning(String),
     CreatePartitions(Duration),
+    AcceptLostPartitions(String, Option<SystemTime>),
     Erase(Filter),
     Purge,
 }
@@ -174,6 +175,14 @@ impl Action {
                 "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
             ),
             Self::ResetOutboxRetention => "reset the retention of sent messages".to_owned(),
+            Self::AcceptLostPartitions(name, before) => format!(
+                "permanently give up the claims in the lost partitions of `{name}`, and dead-letter their messages \
+                 that were created before {}",
+                before.map_or_else(
+                    || "an hour from now (see --created-before)".to_owned(),
+                    format::timestamp
+                )
+            ),
             Self::StartPartitioning(name) => format!(
                 "permanently partition the claims of `{name}`, which applies messages twice if an instance without \
                  `created_at` is still running"
@@ -308,6 +317,10 @@ impl Action {
                     1,
                     format!("messages created at or after {start} are claimed in partitions"),
                 )
+            }
+            Self::AcceptLostPartitions(name, before) => {
+                let was_lost = admin.accept_lost_partitions(name, *before, by).await?;
+                total(was_lost.into(), "accepted")
             }
             Self::CreatePartitions(ahead) => {
                 total(admin.create_partitions(*ahead, by).await?, "created")

@@ -6,7 +6,9 @@ use inbox_core::CreatedAt;
 
 use super::dialect::{Dialect, list, time_literal};
 use super::driver::Query;
+use super::periods::Periods;
 use super::retention::{Expiry, PurgeTarget};
+use super::tables::TableNames;
 use super::time::moment;
 
 /// How long nothing is purged after a retention was reset. Every running process records its own several times in
@@ -26,6 +28,8 @@ pub(crate) struct ConsumerRow {
     pub(crate) partitioned_from: Option<SystemTime>,
     /// The period that each new partition covers.
     pub(crate) partition_period: Option<Duration>,
+    /// The periods that have had a partition. They outlive their tables, so that a lost partition is noticed.
+    pub(crate) partition_ranges: Periods,
     pub(crate) paused_at: Option<SystemTime>,
     pub(crate) paused_by: Option<String>,
 }
@@ -47,7 +51,10 @@ pub(crate) struct ConsumerRows<'c, Db: Dialect> {
 
 impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let tables = Db::table_names(statements);
+        Self::in_tables(conn, Db::table_names(statements))
+    }
+
+    pub(super) fn in_tables(conn: &'c mut Db::Connection, tables: &'c TableNames) -> Self {
         Self {
             conn,
             table: &tables.consumers,
@@ -59,7 +66,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     pub(crate) async fn all(&mut self) -> sqlx::Result<Vec<ConsumerRow>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs, \
-             {}, paused_by, {}, {}, partition_secs FROM {} ORDER BY consumer_name",
+             {}, paused_by, {}, {}, partition_secs, partition_ranges FROM {} ORDER BY consumer_name",
             Db::epoch_microseconds("paused_at"),
             Db::epoch_microseconds("watermark"),
             Db::epoch_microseconds("partitioned_from"),
@@ -84,6 +91,9 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                 watermark: row.optional_integer(7)?.map(moment),
                 partitioned_from: row.optional_integer(8)?.map(moment),
                 partition_period: time(9)?,
+                partition_ranges: Periods::from_json(
+                    row.optional_text(10)?.as_deref().unwrap_or("[]"),
+                )?,
             });
         }
         Ok(all)
@@ -126,6 +136,10 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     /// [Locks](Self::lock) a consumer's row and returns it.
     pub(crate) async fn locked(&mut self, name: &str) -> sqlx::Result<ConsumerRow> {
         self.lock(name).await?;
+        self.get(name).await
+    }
+
+    pub(super) async fn get(&mut self, name: &str) -> sqlx::Result<ConsumerRow> {
         let mut rows = self.all().await?.into_iter();
         rows.find(|row| row.name == name)
             .ok_or(sqlx::Error::RowNotFound)
@@ -148,9 +162,21 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         name: &str,
         time: SystemTime,
     ) -> sqlx::Result<()> {
+        self.raise(name, "partitioned_from", time).await
+    }
+
+    /// Sets or raises a consumer's watermark. It must commit no later than the removal of the claims below it.
+    pub(crate) async fn raise_watermark(
+        &mut self,
+        name: &str,
+        time: SystemTime,
+    ) -> sqlx::Result<()> {
+        self.raise(name, "watermark", time).await
+    }
+
+    async fn raise(&mut self, name: &str, column: &str, time: SystemTime) -> sqlx::Result<()> {
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET partitioned_from = {time} WHERE consumer_name = $1 \
-             AND (partitioned_from IS NULL OR partitioned_from < {time})",
+            "UPDATE {} SET {column} = {time} WHERE consumer_name = $1 AND ({column} IS NULL OR {column} < {time})",
             self.table,
             time = time_literal::<Db>(time),
         ));
@@ -160,6 +186,21 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             .execute(self.conn)
             .await
             .map(drop)
+    }
+
+    /// Replaces the periods that have had a partition. The row must be locked.
+    pub(crate) async fn set_partition_ranges(
+        &mut self,
+        name: &str,
+        ranges: &Periods,
+    ) -> sqlx::Result<()> {
+        let json = ranges.to_json();
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET partition_ranges = $1 WHERE consumer_name = $2",
+            self.table
+        ));
+        let update = update.uncached().text(&*json).id(name);
+        update.execute(self.conn).await.map(drop)
     }
 
     /// Returns the retentions that a purge may apply, sorted by table. Rows without one never expire.

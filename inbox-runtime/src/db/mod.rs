@@ -20,7 +20,7 @@
 //! | `consumers` | each consumer's retention, id rules and pause |
 //! | `namespace` | the installation's namespace |
 //! | `retention` | the purge and its watermark |
-//! | `partitions` | listing, creating and dropping partitions of claims |
+//! | `partitions`, `periods` | listing, creating and dropping partitions of claims |
 //! | `filter`, `audit` | the operator's filters and the audit log |
 //! | `find`, `erase` | finding a message in all tables, and erasing its content |
 //! | `reports`, `statistics` | monitoring reports and table statistics |
@@ -59,6 +59,7 @@ mod mysql;
 mod namespace;
 mod outbox;
 mod partitions;
+mod periods;
 mod position;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -110,7 +111,8 @@ pub(crate) use outbox::{
     OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, Round, RoundBegin,
 };
 pub use partitions::Partition;
-pub(crate) use partitions::period_start;
+pub(crate) use partitions::{Coverage, period_start};
+pub(crate) use periods::Periods;
 pub(crate) use position::{FullPolls, Position};
 pub(crate) use reports::{Report, ReportRows, Timestamped};
 pub(crate) use retention::{Expiry, PurgeBatch, PurgePosition, Purged};

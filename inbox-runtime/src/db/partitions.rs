@@ -2,6 +2,9 @@
 //!
 //! One rule places a claim: in a partition if its message was created at or after the consumer's `partitioned_from`,
 //! and otherwise in the unpartitioned table. Each message therefore has one place, in which all its copies meet.
+//!
+//! A period gets its partition only once. If anything but the purge removes it, the partition is *lost*: claims for its
+//! period fail until an operator restores it or accepts the loss.
 
 use std::future::ready;
 use std::ops::Range;
@@ -9,6 +12,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::consumers::ConsumerRow;
 use super::dialect::Dialect;
+use super::periods::Periods;
+use super::retention::Expiry;
 use super::time::seconds;
 
 /// A table with one consumer's claims for one period. Returned by [`Admin::partitions`](crate::Admin::partitions).
@@ -31,6 +36,17 @@ pub struct Partition {
     pub expires_at: Option<SystemTime>,
     /// Whether the partition accepts claims. This is `false` once the purge has begun to drop it.
     pub is_attached: bool,
+}
+
+/// How a consumer's partitions compare with its record.
+#[derive(Debug, Default)]
+pub(crate) struct Coverage {
+    /// The periods that have a table.
+    pub(crate) existing: Periods,
+    /// The periods whose table is gone, although the purge did not drop it.
+    pub(crate) lost: Periods,
+    /// The names of the tables that are detached, although the purge is not dropping them.
+    pub(crate) detached: Vec<String>,
 }
 
 /// Manages partitions. The defaults are for a database that has none.
@@ -64,6 +80,23 @@ pub(crate) trait Partitioning: Dialect {
         ready(Ok(Vec::new()))
     }
 
+    /// Compares a consumer's partitions with its record, without taking a lock.
+    fn coverage(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+        _consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<Coverage>> + Send {
+        ready(Ok(Coverage::default()))
+    }
+
+    /// Waits briefly for the transactions that have read partitioned claims. Returns `false` if one is still open.
+    fn wait_for_readers(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        ready(Ok(true))
+    }
+
     /// Creates some of the [`missing`] partitions, and returns how many. Call it until it returns zero.
     fn create_partitions(
         _conn: &mut Self::Connection,
@@ -83,12 +116,13 @@ pub(crate) trait Partitioning: Dialect {
         ready(Ok(()))
     }
 
-    /// Drops the oldest partition if it is below the watermark, and returns its estimated number of rows. Call it
+    /// Drops the oldest partition if it ends by `cutoff`, and returns its estimated number of rows. Call it
     /// until it returns `None`.
     fn drop_partition(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,
-        _consumer: &str,
+        _expiry: &Expiry,
+        _cutoff: SystemTime,
     ) -> impl Future<Output = sqlx::Result<Option<u64>>> + Send {
         ready(Ok(None))
     }
@@ -100,12 +134,9 @@ pub(crate) fn period_start(time: SystemTime, period: Duration) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(seconds - seconds % period.as_secs().max(1))
 }
 
-/// Returns the periods that need a partition, oldest first. `existing` is sorted, and may have had another period.
-///
-/// None ends at or below the watermark. An empty partition there would make every old copy look new.
+/// Returns the unexpired periods that have never had a partition, oldest first.
 pub(super) fn missing(
     record: &ConsumerRow,
-    existing: &[Range<SystemTime>],
     now: SystemTime,
     ahead: Duration,
 ) -> Vec<Range<SystemTime>> {
@@ -113,10 +144,10 @@ pub(super) fn missing(
         return Vec::new();
     };
     let expired = now.checked_sub(record.retention.processed.unwrap_or_default());
-    let expired = expired.max(record.watermark).unwrap_or(from);
+    let expired = expired.unwrap_or(from);
     let (period, second) = (period.max(Duration::from_secs(1)), Duration::from_secs(1));
     let mut start = period_start(expired, period).max(period_start(from, second));
-    let (mut existing, mut missing) = (existing.iter().peekable(), Vec::new());
+    let (mut existing, mut missing) = (record.partition_ranges.iter().peekable(), Vec::new());
     while start <= now + ahead {
         if let Some(partition) = existing.next_if(|partition| partition.start <= start) {
             start = start.max(partition.end);
@@ -137,32 +168,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_partitions_fill_the_gaps_above_the_watermark() {
+    fn missing_partitions_fill_the_gaps_within_the_retention() {
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let ranges = |all: &[(u64, u64)]| Vec::from_iter(all.iter().map(|it| at(it.0)..at(it.1)));
         // It is 100 seconds after 1970. A partition has 10 seconds, and the retention is 25.
-        for (from, watermark, existing, expected) in [
-            (
-                0,
-                0,
-                &[][..],
-                &[(70, 80), (80, 90), (90, 100), (100, 110)][..],
-            ),
-            (0, 90, &[], &[(90, 100), (100, 110)]),
-            (95, 0, &[], &[(95, 100), (100, 110)]),
-            (110, 0, &[], &[]),
-            (0, 0, &[(0, 84), (86, 104)], &[(84, 86), (104, 110)]),
-            (0, 88, &[(86, 200)], &[]),
+        for (from, existing, expected) in [
+            (0, &[][..], &[(70, 80), (80, 90), (90, 100), (100, 110)][..]),
+            (95, &[], &[(95, 100), (100, 110)]),
+            (110, &[], &[]),
+            (0, &[(0, 84), (86, 104)], &[(84, 86), (104, 110)]),
+            (0, &[(73, 200)], &[]),
         ] {
             let mut record = ConsumerRow {
                 partitioned_from: Some(at(from)),
-                watermark: Some(at(watermark)),
+                partition_ranges: Periods::from_iter(ranges(existing)),
                 partition_period: Some(Duration::from_secs(10)),
                 ..ConsumerRow::default()
             };
             record.retention.processed = Some(Duration::from_secs(25));
-            let found = missing(&record, &ranges(existing), at(100), Duration::from_secs(5));
-            assert_eq!(found, ranges(expected), "{from}, {watermark}, {existing:?}");
+            let found = missing(&record, at(100), Duration::from_secs(5));
+            assert_eq!(found, ranges(expected), "{from}, {existing:?}");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::consumers::ConsumerRows;
 use super::dialect::{Dialect, time_literal};
 use super::driver::{Query, one_row};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
@@ -179,7 +180,12 @@ pub(super) async fn finish_batch<Db: Dialect>(
     next: Option<PurgePosition>,
 ) -> sqlx::Result<Purged> {
     match batch.expiry.rows {
-        PurgeTarget::Claims => raise_watermark::<Db>(conn, tables, batch, removed).await?,
+        // Consumers without a creation time get a watermark too, so that they can add `created_at` later.
+        PurgeTarget::Claims if removed > 0 => {
+            ConsumerRows::<Db>::in_tables(conn, tables)
+                .raise_watermark(&batch.expiry.owner, batch.watermark)
+                .await?;
+        }
         PurgeTarget::Stored if examined < batch.limit.into() => {
             examined += erase_replayed::<Db>(conn, tables, batch).await?
         }
@@ -190,28 +196,6 @@ pub(super) async fn finish_batch<Db: Dialect>(
         removed,
         next,
     })
-}
-
-/// Raises the consumer's watermark for a batch of claims. It must commit together with the batch.
-///
-/// Consumers without a creation time get one too, so that they can add `created_at` later.
-async fn raise_watermark<Db: Dialect>(
-    conn: &mut Db::Connection,
-    tables: &TableNames,
-    batch: &PurgeBatch<'_>,
-    removed: u64,
-) -> sqlx::Result<()> {
-    // If the retention was raised in the meantime, only claims that are already gone justify the cutoff.
-    let update = Query::<Db>::new(format!(
-        "UPDATE {consumers} SET watermark = {cutoff} WHERE consumer_name = $1 \
-         AND (watermark IS NULL OR watermark < {cutoff}) AND ({removed} > 0 OR processed_retention_secs <= $2)",
-        consumers = tables.consumers,
-        cutoff = time_literal::<Db>(batch.watermark),
-    ));
-    let update = update
-        .id(&*batch.expiry.owner)
-        .integer(batch.expiry.retention.as_secs());
-    update.uncached().execute(conn).await.map(drop)
 }
 
 /// Erases a batch of the owner's expired replayed dead letters, and returns their number.

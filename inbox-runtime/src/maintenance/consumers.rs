@@ -153,7 +153,7 @@ impl ConsumerRecords {
         partitioned.filter_map(|row| self.by_name.get_key_value(&row.name))
     }
 
-    /// A failure is only logged, because the existing partitions may last for days. A missing one raises an alert.
+    /// A failure is only logged, because the existing partitions may last for days. An alert precedes their end.
     async fn create_partitions<Db: InboxDatabase>(&self, cx: &Context<Db>, rows: &[ConsumerRow]) {
         let (pool, statements) = (&cx.pool, cx.session_config.statements());
         for (consumer, _) in Vec::from_iter(self.partitioned(rows)) {
@@ -164,6 +164,14 @@ impl ConsumerRecords {
             if let Err(error) = created {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(consumer, error, "partitions could not be created");
+            }
+            match partitions::alert(pool, statements, consumer).await {
+                Ok(None) => {}
+                Ok(Some(alert)) => {
+                    tracing::error!("{alert}");
+                    cx.monitor.set_fault(alert);
+                }
+                Err(error) => tracing::warn!(consumer, %error, "partitions could not be checked"),
             }
         }
     }

@@ -1,14 +1,18 @@
 //! Creates and drops partitions of claims, for a running inbox and for `Admin`. All functions are cancel safe.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use sqlx::Pool;
 
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
-use crate::db::InboxDatabase;
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited, read};
+use crate::db::{Coverage, Expiry, InboxDatabase};
+use crate::wording::{in_words, list};
 
 /// How far ahead an inbox creates partitions.
 pub(crate) const AHEAD: Duration = Duration::from_hours(48);
+
+/// How far ahead partitions must exist to avoid an alert.
+const MIN_AHEAD: Duration = Duration::from_hours(24);
 
 /// How long one change may take. Detaching a partition waits for the running handlers.
 const CHANGE_LIMIT: Duration = Duration::from_secs(60);
@@ -23,6 +27,51 @@ pub(super) async fn may_change<Db: InboxDatabase>(
     let may_change = limited(STATEMENT_LIMIT, "reading the privileges", reading).await?;
     conn.done();
     Ok(may_change)
+}
+
+/// Compares a consumer's partitions with its record.
+pub(crate) async fn coverage<Db: InboxDatabase>(
+    pool: &Pool<Db>,
+    statements: &Db::Statements,
+    consumer: &str,
+) -> sqlx::Result<Coverage> {
+    let reading = read(pool, statements, |conn, statements| {
+        Box::pin(Db::coverage(conn, *statements, consumer))
+    });
+    limited(STATEMENT_LIMIT, "reading the partitions", reading).await
+}
+
+/// Describes the most urgent problem with a consumer's partitions, if there is one.
+pub(crate) async fn alert<Db: InboxDatabase>(
+    pool: &Pool<Db>,
+    statements: &Db::Statements,
+    consumer: &str,
+) -> sqlx::Result<Option<String>> {
+    let Coverage {
+        existing,
+        lost,
+        detached,
+    } = coverage(pool, statements, consumer).await?;
+    let soon = SystemTime::now() + MIN_AHEAD;
+    Ok(if !lost.is_empty() {
+        Some(format!(
+            "partitions with claims of `{consumer}` were removed, so their messages wait; restore them, or run \
+             `inbox partitions accept-loss {consumer}`"
+        ))
+    } else if !detached.is_empty() {
+        Some(format!(
+            "partitions with claims of `{consumer}` were detached, so their messages wait; attach {} again",
+            list(detached.iter().map(String::as_str))
+        ))
+    } else if existing.end().is_some_and(|end| end < soon) {
+        Some(format!(
+            "the partitions of `{consumer}` reach less than {} ahead, and later messages will wait; run \
+             `inbox partitions create` as the owner of the tables",
+            in_words(MIN_AHEAD)
+        ))
+    } else {
+        None
+    })
 }
 
 /// Creates a consumer's missing partitions, and returns how many.
@@ -45,15 +94,17 @@ pub(crate) async fn create<Db: InboxDatabase>(
     Ok(total)
 }
 
-/// Drops a consumer's partitions below its watermark, and indexes finished ones. Returns the estimated rows dropped.
+/// Drops a consumer's expired partitions, and indexes finished ones. Returns the estimated rows dropped.
 pub(crate) async fn drop_and_index<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
-    consumer: &str,
+    expiry: &Expiry,
+    cutoff: SystemTime,
 ) -> sqlx::Result<u64> {
+    let consumer = expiry.owner.as_str();
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
     loop {
-        let dropping = Db::drop_partition(&mut conn.conn, statements, consumer);
+        let dropping = Db::drop_partition(&mut conn.conn, statements, expiry, cutoff);
         match limited(CHANGE_LIMIT, "dropping a partition", dropping).await? {
             None => break,
             Some(rows) => total += rows,

@@ -171,7 +171,8 @@ impl<Db: InboxDatabase> Purge<Db> {
         let (pool, statements) = (&self.cx.pool, self.cx.session_config.statements());
         for expiry in expiries.iter().filter(|expiry| expiry.has_partitions) {
             if partitions::may_change(pool, statements).await? {
-                partitions::drop_and_index(pool, statements, &expiry.owner).await?;
+                let cutoff = self.cx.clock.cutoff(expiry.retention);
+                partitions::drop_and_index(pool, statements, expiry, cutoff).await?;
             }
         }
         Ok(())

@@ -60,7 +60,7 @@ pub struct Health {
     pub are_commits_stalled: bool,
     /// The reason why the inbox has waited for its [standbys](crate::Durability) for two seconds or more.
     pub standby_problem: Option<String>,
-    /// The latest error in the last minute that keeps a message waiting until an operator fixes it.
+    /// The latest error in the last minute that keeps messages waiting, or soon will, until an operator fixes it.
     ///
     /// Examples are a missing table, a missing privilege, and a dead letter that cannot be stored.
     pub fault: Option<String>,

@@ -56,6 +56,16 @@ async fn a_consumer_is_moved_to_partitions_after_a_confirmation() {
     assert!(started.contains(first["start"].as_str().unwrap()), "{size}");
     assert_eq!(size["next_drop"], first["expires"]);
     assert!(inbox(url, "size", 0).await.contains("Next drop: due in "));
+
+    let admin = build(&sandbox, Retention::default()).await.admin();
+    let name = &admin.partitions().await.unwrap()[0].name;
+    Postgres::run(&sandbox.pool, &format!("DROP TABLE {name}")).await;
+    let accept = "partitions accept-loss billing";
+    assert!(inbox(url, accept, 1).await.contains("permanently"));
+    assert_eq!(
+        asked(url, &format!("{accept} --yes"), 0).await["changed"],
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -178,6 +178,14 @@ pub(super) enum Partitions {
         #[arg(long, default_value = "7d", value_parser = days_or_hours, value_name = "DURATION")]
         ahead: Duration,
     },
+    /// Replace partitions that were dropped by mistake with empty ones. Their messages become late. Cannot be undone
+    AcceptLoss {
+        consumer: String,
+        /// Promise that all lost claims are of messages created before this time, such as 2026-12-24T02:00Z. Later
+        /// messages run normally. Defaults to an hour from now, which is always safe
+        #[arg(long, value_parser = parse_time, value_name = "TIME")]
+        created_before: Option<SystemTime>,
+    },
 }
 
 #[derive(Debug, Subcommand)]

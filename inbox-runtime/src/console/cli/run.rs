@@ -304,6 +304,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 Action::StartPartitioning(consumer)
             }
             CliCommand::Partitions(Partitions::Create { ahead }) => Action::CreatePartitions(ahead),
+            CliCommand::Partitions(Partitions::AcceptLoss {
+                consumer,
+                created_before,
+            }) => Action::AcceptLostPartitions(consumer, created_before),
             CliCommand::Purge => Action::Purge,
             // These need no tables, and were handled earlier.
             CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {

@@ -6,7 +6,7 @@
 //! Citus cannot detach a distributed partition concurrently, so there a drop does block claims for a moment.
 
 use std::ops::Range;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__private::Backend as _;
 use inbox_core::TableKind;
@@ -19,7 +19,9 @@ use super::literals::{text, texts};
 use crate::db::consumers::{ConsumerRow, ConsumerRows};
 use crate::db::dialect::{Hex, time_literal};
 use crate::db::driver::{all_rows, one_row, run};
-use crate::db::partitions::{Partition, Partitioning, missing};
+use crate::db::partitions::{Coverage, Partition, Partitioning, missing, period_start};
+use crate::db::periods::Periods;
+use crate::db::retention::Expiry;
 use crate::db::tables::TableNames;
 use crate::db::time::{moment, seconds};
 
@@ -45,6 +47,12 @@ struct Table {
     period: Range<SystemTime>,
     state: State,
     rows: u64,
+}
+
+impl Table {
+    fn is_being_dropped(&self, record: &ConsumerRow) -> bool {
+        self.state != State::Attached && Some(self.period.end) <= record.watermark
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,6 +124,51 @@ impl Partitioning for Postgres {
         Ok(all)
     }
 
+    async fn coverage(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        consumer: &str,
+    ) -> sqlx::Result<Coverage> {
+        // A partition that is created or dropped meanwhile must not look lost. So the ranges are read before the
+        // tables, and the purge's progress after them.
+        let before = ConsumerRows::<Self>::new(conn, statements)
+            .get(consumer)
+            .await?;
+        let tables = list(conn, &statements.tables, &before).await?;
+        let mut record = ConsumerRows::<Self>::new(conn, statements)
+            .get(consumer)
+            .await?;
+        record.partition_ranges = before.partition_ranges;
+        Ok(compare(&record, &tables))
+    }
+
+    async fn wait_for_readers(
+        conn: &mut PgConnection,
+        statements: &Statements,
+    ) -> sqlx::Result<bool> {
+        let select = format!(
+            "SELECT virtualtransaction FROM pg_locks WHERE relation = {}::regclass \
+             AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+             GROUP BY 1 HAVING bool_and(mode = 'AccessShareLock')",
+            text(&*statements.tables.partitioned)
+        );
+        let (started, mut earlier) = (Instant::now(), None::<Vec<String>>);
+        while started.elapsed() < READER_WAIT {
+            let rows = all_rows::<Postgres>(conn, &select).await?;
+            let mut readers = rows
+                .iter()
+                .map(|row| row.text(0))
+                .collect::<sqlx::Result<Vec<_>>>()?;
+            readers.retain(|reader| earlier.as_ref().is_none_or(|all| all.contains(reader)));
+            if readers.is_empty() {
+                return Ok(true);
+            }
+            earlier = Some(readers);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(false)
+    }
+
     async fn create_partitions(
         conn: &mut PgConnection,
         statements: &Statements,
@@ -123,19 +176,25 @@ impl Partitioning for Postgres {
         ahead: Duration,
     ) -> sqlx::Result<u64> {
         let (names, mut tx) = (&statements.tables, conn.begin_with(BEGIN).await?);
-        let record = ConsumerRows::<Self>::new(&mut tx, statements)
+        let mut record = ConsumerRows::<Self>::new(&mut tx, statements)
             .locked(consumer)
             .await?;
-        let existing = list(&mut tx, names, &record).await?;
-        let existing = Vec::from_iter(existing.into_iter().map(|table| table.period));
+        let existing = list(&mut tx, names, &record).await?.into_iter();
+        record.partition_ranges = record.partition_ranges.with(existing.map(|it| it.period));
         // The local clock is the one that rejects messages from the future.
-        let mut periods = missing(&record, &existing, SystemTime::now(), ahead);
+        let mut periods = missing(&record, SystemTime::now(), ahead);
         periods.truncate(BATCH_SIZE);
         if let Some(citus) = statements.distributed() {
             run::<Self>(&mut tx, citus.sql.sequential_ddl.text()).await?;
         }
         for period in &periods {
             create(&mut tx, names, consumer, period).await?;
+        }
+        if let Some(from) = record.partitioned_from {
+            let ranges = record.partition_ranges.with(periods.clone()).since(from);
+            ConsumerRows::<Self>::new(&mut tx, statements)
+                .set_partition_ranges(consumer, &ranges)
+                .await?;
         }
         tx.commit().await?;
         Ok(periods.len() as u64)
@@ -164,27 +223,30 @@ impl Partitioning for Postgres {
     async fn drop_partition(
         conn: &mut PgConnection,
         statements: &Statements,
-        consumer: &str,
+        expiry: &Expiry,
+        cutoff: SystemTime,
     ) -> sqlx::Result<Option<u64>> {
+        let consumer = expiry.owner.as_str();
         let (names, parent) = (&statements.tables, &statements.tables.partitioned);
         loop {
             let mut tx = conn.begin_with(BEGIN).await?;
             let record = ConsumerRows::<Self>::new(&mut tx, statements)
                 .locked(consumer)
                 .await?;
-            let oldest = list(&mut tx, names, &record).await?.into_iter().next();
-            let oldest_start = oldest.as_ref().map(|table| table.period.start);
-            let Some(table) = oldest.filter(|table| Some(table.period.end) <= record.watermark)
-            else {
+            let tables = list(&mut tx, names, &record).await?;
+            let Some(end) = next_expired(&record, &tables, expiry, cutoff) else {
+                return tx.commit().await.and(Ok(None));
+            };
+            let mut records = ConsumerRows::<Self>::new(&mut tx, statements);
+            let Some(table) = tables.into_iter().find(|it| it.period.end == end) else {
                 // Periods that expired during a downtime have no partition. Their messages must not wait for one.
-                if let Some(watermark) = record.partitioned_from.and(record.watermark) {
-                    let from = oldest_start.map_or(watermark, |start| start.min(watermark));
-                    ConsumerRows::<Self>::new(&mut tx, statements)
-                        .partition_from(consumer, from)
-                        .await?;
+                if record.partitioned_from.is_some_and(|from| from < end) {
+                    records.raise_watermark(consumer, end).await?;
+                    records.partition_from(consumer, end).await?;
                 }
                 return tx.commit().await.and(Ok(None));
             };
+            records.raise_watermark(consumer, end).await?;
             let name = qualified(names, &table.name);
             let detach = format!("ALTER TABLE {parent} DETACH PARTITION {name}");
             let detach = match table.state {
@@ -215,7 +277,9 @@ impl Partitioning for Postgres {
                 }
             };
             tx.commit().await?;
-            if table.state == State::Attached && !wait_for_readers(conn, names).await? {
+            // DETACH hides the partition and then waits for readers such as `pg_dump`, so the messages of its period
+            // would wait for hours too. Transactions that have claimed do not count, because handlers have a timeout.
+            if table.state == State::Attached && !Self::wait_for_readers(conn, statements).await? {
                 tracing::info!(
                     consumer,
                     "a backup or another long transaction is reading the claims, so a drop is postponed"
@@ -264,32 +328,41 @@ async fn size_of_shards(
     Ok(Some((row.integer(0)?, row.integer(1)?)))
 }
 
-/// Returns `false` if a transaction keeps reading the partitioned table, as `pg_dump` does for hours.
-///
-/// DETACH hides the partition and then waits for that transaction, and the messages of its period would wait too.
-/// Transactions that have claimed do not count, because handlers have a timeout.
-async fn wait_for_readers(conn: &mut PgConnection, names: &TableNames) -> sqlx::Result<bool> {
-    let select = format!(
-        "SELECT virtualtransaction FROM pg_locks WHERE relation = {}::regclass \
-         AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
-         GROUP BY 1 HAVING bool_and(mode = 'AccessShareLock')",
-        text(&*names.partitioned)
-    );
-    let (started, mut earlier) = (Instant::now(), None::<Vec<String>>);
-    while started.elapsed() < READER_WAIT {
-        let rows = all_rows::<Postgres>(conn, &select).await?;
-        let mut readers = rows
-            .iter()
-            .map(|row| row.text(0))
-            .collect::<sqlx::Result<Vec<_>>>()?;
-        readers.retain(|reader| earlier.as_ref().is_none_or(|all| all.contains(reader)));
-        if readers.is_empty() {
-            return Ok(true);
-        }
-        earlier = Some(readers);
-        tokio::time::sleep(Duration::from_millis(50)).await;
+fn compare(record: &ConsumerRow, tables: &[Table]) -> Coverage {
+    let existing = Periods::from_iter(tables.iter().map(|it| it.period.clone()));
+    let from = record.partitioned_from.unwrap_or(UNIX_EPOCH);
+    let detached = tables
+        .iter()
+        .filter(|it| it.state != State::Attached && !it.is_being_dropped(record));
+    Coverage {
+        lost: record.partition_ranges.since(from).without(&existing),
+        detached: detached.map(|it| it.name.clone()).collect(),
+        existing,
     }
-    Ok(false)
+}
+
+/// Returns the time up to which the purge may remove a consumer's periods next: the end of the oldest partition, or
+/// of expired periods that never had one because of a downtime.
+fn next_expired(
+    record: &ConsumerRow,
+    tables: &[Table],
+    expiry: &Expiry,
+    cutoff: SystemTime,
+) -> Option<SystemTime> {
+    let end = match tables.first() {
+        Some(oldest) if oldest.is_being_dropped(record) => oldest.period.end,
+        // A deploy has raised the retention since this purge began.
+        _ if record.retention.processed? > expiry.retention => return None,
+        Some(oldest) if oldest.period.end <= cutoff => oldest.period.end,
+        Some(oldest) if oldest.period.start <= cutoff => oldest.period.start,
+        _ => period_start(cutoff, record.partition_period?),
+    };
+    // Beyond a lost partition, its waiting messages would run without the claims that a drop keeps for them.
+    compare(record, tables)
+        .lost
+        .before(end)
+        .is_empty()
+        .then_some(end)
 }
 
 /// Returns a consumer's partitions, oldest first.

@@ -20,8 +20,19 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     /// Dead-letters a message, and advances its ordering key. Returns `false` if the message is no longer waiting, in
     /// which case the transaction must be rolled back.
     pub(crate) async fn cancel(&mut self, message: &StoredMessage) -> sqlx::Result<bool> {
+        self.dead_letter(message, DeadLetterReason::Canceled, CANCELED)
+            .await
+    }
+
+    /// Like [`cancel`](Self::cancel), for any reason.
+    pub(super) async fn dead_letter(
+        &mut self,
+        message: &StoredMessage,
+        reason: DeadLetterReason,
+        why: &str,
+    ) -> sqlx::Result<bool> {
         let (table, id, consumer) = (self.table, message.entry.id, &message.entry.consumer);
-        self.write_letter(message).await?;
+        self.write_letter(message, reason, why).await?;
         self.lock_order(consumer).await?;
         // Since it was read, the row may have ended and been reused for another message with the same id.
         let select = Query::<Db>::new(format!(
@@ -43,7 +54,12 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(true)
     }
 
-    async fn write_letter(&mut self, message: &StoredMessage) -> sqlx::Result<()> {
+    async fn write_letter(
+        &mut self,
+        message: &StoredMessage,
+        reason: DeadLetterReason,
+        why: &str,
+    ) -> sqlx::Result<()> {
         let entry = &message.entry;
         // A dead letter takes only its type from the formatted message.
         let formatted = message
@@ -56,16 +72,11 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             needs_transform: message.needs_transform,
         };
         let text = match &entry.failure {
-            Some(failure) => FailureText::new(format!("{CANCELED}; its last error was: {failure}")),
-            None => FailureText::new(CANCELED),
+            Some(failure) => FailureText::new(format!("{why}; its last error was: {failure}")),
+            None => FailureText::new(why),
         };
         let id = stored_id(&entry.message_id, entry.tenant.as_deref());
-        let mut letter = DeadLetter::new(
-            &message.source,
-            received.content(),
-            DeadLetterReason::Canceled,
-            &text,
-        );
+        let mut letter = DeadLetter::new(&message.source, received.content(), reason, &text);
         if entry.consumer.is_empty() {
             if let Some(replayed) = unrouted_id::letter(&id)
                 && self.letters().reopen(replayed).await?

@@ -9,6 +9,7 @@
 mod cancel;
 mod dead;
 pub(super) mod lease;
+mod lost;
 pub(super) mod notify;
 pub(super) mod order;
 mod owners;

@@ -163,6 +163,8 @@ impl Run {
 async fn forget_purged_claims<Db: TestDatabase>(system: &System<Db>, model: &mut Model) -> usize {
     let (snapshots, mut count) = (system.snapshots(model).await, 0);
     for (service, snapshot) in model.services.iter_mut().zip(snapshots) {
+        let watermark = system.watermark(service.settings.consumer).await;
+        service.watermark = service.watermark.min(watermark);
         for (number, actual) in snapshot.states.iter().enumerate() {
             if service.messages[number].state.is_claimed && !actual.is_claimed {
                 service.forget_claim(number);

@@ -117,7 +117,7 @@ pub(crate) struct Service {
     /// The stored messages, oldest first. A dead letter keeps its position for a replay.
     order: Vec<usize>,
     /// The last day whose claims may have been purged.
-    watermark: Option<u32>,
+    pub(crate) watermark: Option<u32>,
 }
 
 pub(crate) struct Model {

@@ -128,6 +128,13 @@ impl<Db: TestDatabase> System<Db> {
         }
     }
 
+    /// Returns the last day whose messages are below a consumer's watermark.
+    pub(crate) async fn watermark(&self, consumer: &str) -> Option<u32> {
+        let records = self.admin.consumers().await.unwrap();
+        let watermark = records.iter().find(|it| it.name == consumer)?.watermark?;
+        (0..=LAST_DAY).rfind(|&day| UNIX_EPOCH + Duration::from_secs(self.noon(day)) < watermark)
+    }
+
     /// Reads all tables in one statement.
     pub(crate) async fn snapshots(&self, model: &Model) -> [Snapshot; 2] {
         let due = format!(

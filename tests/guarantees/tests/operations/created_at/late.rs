@@ -73,6 +73,27 @@ in_each_layout! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn the_watermark_rises_only_when_claims_are_removed_and_never_falls() {
+        let scene = Scene::<Db>::new(LAYOUT).await;
+        let inbox = |days| scene.inbox().register(charge::handler()).retention(scene.retention.processed(DAY * days));
+        inbox(5).build().await.unwrap();
+        scene.purge().await;
+        let _running = start(inbox(30)).await;
+        let backlog = [created("m-1", scene.now - 20 * DAY)];
+        scene.deliver(backlog.clone()).await;
+        assert_eq!(scene.ledger().await, ["m-1"]);
+
+        // The second purge deletes a claim too, and has an earlier cutoff.
+        scene.expire().await;
+        inbox(30).build().await.unwrap();
+        scene.deliver([scene.recent("m-2")]).await;
+        scene.run(&format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-40 * 86_400))).await;
+        scene.purge().await;
+        scene.deliver(backlog).await;
+        assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn the_claim_of_a_message_from_a_fast_clock_is_kept_until_the_watermark_passes_it() {
         let scene = Scene::<Db>::new(LAYOUT).await;
         let _running = start(scene.inbox().register(charge::handler())).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase as _, accept_ids, environment, eventually,
+    OrderPlaced, Running, TestDatabase as _, accept_ids, all_acked, environment, eventually,
 };
 use inbox_runtime::admin::{Filter, Partition, ReplayRequest};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
@@ -44,11 +44,27 @@ impl Scene<Postgres> {
 
     /// Leaves the partition for old messages as a purge does that is killed after detaching it.
     async fn detach(&self) {
-        let name = self.old_partition().await.unwrap().name;
-        let expire = "UPDATE inbox_consumers SET watermark = now() - interval '1 hour'";
-        let detach = format!("ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}");
-        self.run(expire).await;
-        self.run(&detach).await;
+        let end = self.old_partition().await.unwrap().end;
+        self.run("UPDATE inbox_consumers SET watermark = now() - interval '1 hour'")
+            .await;
+        let all = self.admin.partitions().await.unwrap();
+        for Partition { name, .. } in all.iter().filter(|it| it.end <= end) {
+            self.run(&format!(
+                "ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}"
+            ))
+            .await;
+        }
+    }
+
+    async fn alerts(&self) -> String {
+        self.admin.status().await.unwrap().alerts.concat()
+    }
+
+    /// Leaves the consumer as if it had never had a partition.
+    async fn undo_partitions(&self) {
+        self.drop_all_partitions().await;
+        self.run("UPDATE inbox_consumers SET partition_ranges = NULL")
+            .await;
     }
 
     async fn drop_all_partitions(&self) {
@@ -346,6 +362,111 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_alert_is_raised_before_the_partitions_run_out_and_for_a_detached_one() {
+    let scene = Scene::<Postgres>::new(Some(Partitions::Hourly)).await;
+    let inbox = scene
+        .inbox()
+        .retention(scene.retention.processed(2 * HOUR).stored(HOUR));
+    inbox.register(charge::handler()).build().await.unwrap();
+    assert!(!scene.alerts().await.contains("partition"));
+    scene.undo_partitions().await;
+    scene.admin.create_partitions(HOUR, "ada").await.unwrap();
+    assert!(scene.alerts().await.contains("inbox partitions create"));
+
+    let name = &scene.admin.partitions().await.unwrap()[1].name;
+    scene
+        .run(&format!(
+            "ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}"
+        ))
+        .await;
+    assert!(scene.alerts().await.contains(name));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted() {
+    let scene = Scene::daily().await;
+    let build = || scene.inbox().register(charge::handler()).build();
+    let messages = [scene.old("m-1"), created("m-2", scene.now + HOUR / 2)];
+    build()
+        .await
+        .unwrap()
+        .run_until(scene.deliver(messages.clone()))
+        .await;
+    scene.drop_all_partitions().await;
+
+    let inbox = build().await.unwrap();
+    scene.admin.create_partitions(DAY, "ada").await.unwrap();
+    let alerts = [
+        inbox.monitor().health().alerts().concat(),
+        scene.alerts().await,
+    ];
+    for message in messages.clone() {
+        let outcome = inbox.process(message).await.unwrap();
+        assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
+        assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
+    }
+    assert!(
+        alerts.iter().all(|it| it.contains("accept-loss billing")),
+        "{alerts:?}"
+    );
+
+    let accept = || scene.admin.accept_lost_partitions("billing", None, "ada");
+    assert!(accept().await.unwrap());
+    assert!(!accept().await.unwrap());
+    inbox.run_until(scene.deliver(messages)).await;
+    assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
+    assert_eq!(scene.sandbox.dead_letters().await, ["late"; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_was_stored_while_its_partition_was_lost_does_not_run() {
+    let scene = Scene::daily().await;
+    let _running = start(scene.inbox().register(stored::handler())).await;
+    scene
+        .deliver([scene.old("m-1"), scene.old("rejected")])
+        .await;
+    scene
+        .run("DELETE FROM inbox_messages WHERE status = 'done'")
+        .await;
+    scene.drop_all_partitions().await;
+    scene.broker.publish("orders", scene.old("m-1"));
+    scene.broker.publish("orders", scene.recent("m-2"));
+    all_acked(&scene.broker).await;
+    // The copy must keep waiting even after its period has expired.
+    scene.expire().await;
+
+    let lost_at = Some(scene.now - HOUR / 2);
+    scene
+        .admin
+        .accept_lost_partitions("billing", lost_at, "ada")
+        .await
+        .unwrap();
+    scene.purge().await;
+    scene.until_idle().await;
+    assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
+    assert_eq!(scene.sandbox.dead_letters().await, ["late"; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepting_the_loss_of_one_partition_keeps_the_claims_in_the_others() {
+    let scene = Scene::daily().await;
+    let _running = start(scene.inbox().register(charge::handler())).await;
+    let (older, lost) = (created("m-1", scene.now - 4 * DAY), scene.old("m-2"));
+    scene.deliver([older.clone(), lost.clone()]).await;
+    let name = scene.old_partition().await.unwrap().name;
+    scene.run(&format!("DROP TABLE {name}")).await;
+    scene
+        .admin
+        .accept_lost_partitions("billing", None, "ada")
+        .await
+        .unwrap();
+    scene.purge().await;
+    scene.deliver([older, lost, scene.recent("m-3")]).await;
+    assert_eq!(scene.ledger().await, ["m-1", "m-2", "m-3"]);
+    assert_eq!(scene.sandbox.dead_letters().await, ["late"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_message_from_a_downtime_longer_than_the_retention_does_not_wait_for_a_partition() {
     let scene = Scene::daily().await;
     scene
@@ -354,7 +475,7 @@ async fn a_message_from_a_downtime_longer_than_the_retention_does_not_wait_for_a
         .build()
         .await
         .unwrap();
-    scene.drop_all_partitions().await;
+    scene.undo_partitions().await;
     scene
         .run(
             "UPDATE inbox_consumers SET partitioned_from = partitioned_from - interval '240 hours'",
@@ -442,7 +563,7 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
     assert!(refused.to_string().contains("partition"), "{refused}");
 
     // Five hours pass.
-    scene.drop_all_partitions().await;
+    scene.undo_partitions().await;
     scene
         .run("UPDATE inbox_consumers SET partitioned_from = partitioned_from - interval '5 hours'")
         .await;

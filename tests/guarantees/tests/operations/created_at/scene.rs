@@ -160,7 +160,9 @@ impl<Db: TestDatabase> Scene<Db> {
         self.admin.purge("ada", drop).await.unwrap();
     }
 
+    /// Purges the claims of old messages. It adds one, because the watermark rises only if a claim is deleted.
     pub(super) async fn expire(&self) {
+        self.run("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('expired', 'billing')").await;
         self.age().await;
         self.purge().await;
     }
