@@ -241,7 +241,7 @@ pub(crate) async fn try_commit<Db: InboxDatabase>(
     let envelope = Envelope::new("");
     let claims = Claims {
         begin,
-        claims: &[Claim::new(TRIAL, &envelope).looking_up(HistoryLookup::None)],
+        claims: &[Claim::new(TRIAL, &envelope).looking_up(HistoryLookup::AnyDeadLetter)],
         gives_way: false,
     };
     if let Some(ClaimOutcome::Won { .. }) = session.claim(&claims).await?.pop() {

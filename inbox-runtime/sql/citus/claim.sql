@@ -22,10 +22,13 @@ SELECT {claim}($1, $2, $3, $4, $5, $6, $7);
 -- name: claimed
 -- Identifies the transaction by its start time. Another session can wait for its end by taking the same lock.
 -- If $1 is set, every node has that lock timeout already.
-PREPARE {name} (text) AS
-SELECT started, pg_backend_pid(), concat(
-    pg_advisory_xact_lock_shared(started),
-    CASE WHEN $1 IS NULL THEN {set_timeout}({lock_timeout}) END)
+PREPARE {name} (text, text[], text) AS
+SELECT started,
+    (SELECT true FROM unnest((SELECT $2)) AS claim (id),
+        LATERAL (SELECT FROM {dead_letters} WHERE message_id = claim.id AND consumer_name = $3 LIMIT 1) AS letter
+        LIMIT 1),
+    pg_backend_pid(),
+    concat(pg_advisory_xact_lock_shared(started), CASE WHEN $1 IS NULL THEN {set_timeout}({lock_timeout}) END)
 FROM (SELECT (extract(epoch FROM now()) * 1000000)::bigint) AS transaction (started);
 
 -- name: fence

@@ -2,12 +2,17 @@
 
 -- name: claim
 -- Claims messages, and returns a row for each new one.
--- {rows} has the values of each message. {history} is the expressions below, or four zeros for first deliveries.
+-- {rows} has the values of each message. {history} is `history`, or `any_dead_letter` for first deliveries.
 INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce,
     received_at)
 VALUES {rows}
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING {history}, message_id, (SELECT schema_version FROM pragma_schema_version);
+
+-- name: any_dead_letter
+-- Tells whether a claimed message has a dead letter. The zeros stand for the other columns of `history`.
+0, 0, EXISTS (SELECT 1 FROM {dead_letters}
+    WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name), 0
 
 -- name: history
 -- Finds the failed attempts, the open dead letter and the parked copy of a claimed message. With a single writer

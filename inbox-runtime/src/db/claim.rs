@@ -239,9 +239,9 @@ pub struct Claim<'a> {
 /// How much of a message's history its claim reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HistoryLookup {
-    /// Nothing, for a first delivery. If a producer sent a copy of a failed message, the claim still allows only one
-    /// effect.
-    None,
+    /// Only whether there is a dead letter in any state, for a first delivery. This costs no round trip, but may miss
+    /// one that commits during the claim. If there is one, the outcome has [`StoredAs::Unknown`].
+    AnyDeadLetter,
     /// The attempts and the open dead letter, for a message that was leased from its consumer's own row.
     Failures,
     /// The attempts, the open dead letter and the parked copy.
@@ -320,6 +320,12 @@ impl<'a> Claims<'a> {
             .min_by_key(|key| key.created_at)
     }
 
+    /// Returns `true` if any claim looks up more than [`HistoryLookup::AnyDeadLetter`]. Then all of them do.
+    pub(super) fn reads_history(&self) -> bool {
+        let mut lookups = self.claims.iter().map(|claim| claim.lookup);
+        lookups.any(|lookup| lookup != HistoryLookup::AnyDeadLetter)
+    }
+
     /// Marks the won claims whose messages were created before the watermark.
     pub(super) fn apply_watermark(
         &self,
@@ -372,6 +378,18 @@ pub enum ClaimOutcome {
     Duplicate,
 }
 
+impl ClaimOutcome {
+    /// Returns the outcome of a claim that was won, and whose history was not read.
+    pub(super) fn without_history(mark: ClaimMark, has_dead_letter: bool) -> Self {
+        Self::Won {
+            counted: AttemptCounts::default(),
+            kept: has_dead_letter.then_some(StoredAs::Unknown),
+            is_below_watermark: false,
+            mark,
+        }
+    }
+}
+
 /// A message's counts in the attempts table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -406,6 +424,8 @@ pub enum StoredAs {
     Dead,
     /// A stored message, or one that is parked until its next attempt.
     Parked,
+    /// This message or another of its transaction has a dead letter. Only the full history shows whether it may run.
+    Unknown,
 }
 
 /// The state of a claim after the connection to its transaction was lost.

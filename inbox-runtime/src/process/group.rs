@@ -116,7 +116,9 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
         let mut claim = Claim::new(key, content);
         claim.ordering_key = row.and_then(|row| Some(row.ordering_key.as_ref()?.as_str()));
         claim.looking_up(match row {
-            None if is_first_delivery && !handler.always_reads_history => HistoryLookup::None,
+            None if is_first_delivery && !handler.always_reads_history => {
+                HistoryLookup::AnyDeadLetter
+            }
             Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
             _ => HistoryLookup::All,
         })
@@ -147,6 +149,11 @@ impl<'a> Member<'a> {
 
     pub(super) fn is_below_watermark(&self) -> bool {
         self.won().is_some_and(|won| won.is_below_watermark)
+    }
+
+    pub(super) fn has_unread_history(&self) -> bool {
+        self.won()
+            .is_some_and(|won| won.kept == Some(StoredAs::Unknown))
     }
 
     /// Returns `true` if winning the claim does not prove that the message is new.

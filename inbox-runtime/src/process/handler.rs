@@ -18,8 +18,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) function: Box<dyn HandlerOn<Db>>,
     /// Includes the builder's middleware.
     pub(crate) hooks: Hooks<Db>,
-    /// Whether even a first delivery must not run if its message is a dead letter. Steps make external calls before the
-    /// real claim, and a dead-letter hook has committed the failure.
+    /// Whether even a first delivery must see a parked copy, and a dead letter that commits during its claim. Steps make
+    /// external calls before the real claim, and a dead-letter hook has committed the failure.
     pub(crate) always_reads_history: bool,
     /// The SQL that begins its transactions.
     pub(crate) begin: Arc<str>,

@@ -158,7 +158,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
             while let Some(message) = work.take() {
                 let (id, order) = read(message)?;
                 let key = ClaimKey::new(CONSUMER, id);
-                let claims = [Claim::new(key, message).looking_up(HistoryLookup::None)];
+                let claims = [Claim::new(key, message).looking_up(HistoryLookup::AnyDeadLetter)];
                 let claims = Claims {
                     begin: &begin,
                     claims: &claims,

@@ -230,7 +230,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         let id = MessageId::new(message.id.as_deref().unwrap()).unwrap();
         let key = ClaimKey::new("session", id.as_str());
         if !claimed {
-            let claims = [Claim::new(key, message).looking_up(HistoryLookup::None)];
+            let claims = [Claim::new(key, message).looking_up(HistoryLookup::AnyDeadLetter)];
             let claims = Claims {
                 begin: &begin,
                 claims: &claims,
@@ -251,7 +251,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         };
         let next = messages.get(at + 1).map(|next| {
             let key = ClaimKey::new("session", next.id.as_deref().unwrap());
-            [Claim::new(key, next).looking_up(HistoryLookup::None)]
+            [Claim::new(key, next).looking_up(HistoryLookup::AnyDeadLetter)]
         });
         let next = next.as_ref().map(|claims| Claims {
             begin: &begin,

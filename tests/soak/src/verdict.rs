@@ -156,7 +156,7 @@ impl Verdict {
             (0, 0) if happened.is_resent || !happened.discarded.contains(key) => {
                 return self.lost.push(what());
             }
-            // A first delivery reads no history, so a producer's copy of a dead letter may still be processed.
+            // A producer's copy may be processed if its original is dead-lettered during its claim.
             (0 | 1, 0 | 1) => {}
             // Deliveries without an id cannot be deduplicated.
             (0, _) if reason == Some("invalid_id") => {}

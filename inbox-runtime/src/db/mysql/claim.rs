@@ -9,11 +9,11 @@ use super::dialect::{Statements, binary};
 use super::errors::{ER_DUP_ENTRY, number};
 use super::session::{State, Xid};
 use crate::db::claim::{
-    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim,
-    HistoryLookup, read_history, watermark,
+    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, HistoryLookup,
+    read_history, watermark,
 };
 use crate::db::dialect::{list, time_literal};
-use crate::db::driver::{changed, garbled, run};
+use crate::db::driver::{QueryResults, garbled, run};
 
 /// How many seconds reading a claim waits for the transaction that holds it.
 const FIND_WAIT: u64 = 5;
@@ -26,27 +26,38 @@ impl Claiming for MySql {
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
         let (mark, count) = (ClaimMark::random(), claims.claims.len());
-        let begin = state.begin(conn, claims.begin, Xid(mark.nonce))?;
+        let reads_history = claims.reads_history();
+        let before: &str = match reads_history {
+            true => claims.begin,
+            false => &format!(
+                "{}; {}",
+                claims.begin,
+                any_dead_letter(statements, claims.claims)
+            ),
+        };
+        let begin = state.begin(conn, before, Xid(mark.nonce))?;
         // The claim timeout applies only to the claims.
         let end_wait = set_lock_wait(&state.settings.lock_wait);
         let all = insert(statements, claims.claims, mark);
-        let are_all_won = try_insert(conn, format!("{begin}; {all}; {end_wait}"), count).await?;
+        let sent = QueryResults::to(conn, format!("{begin}; {all}; {end_wait}")).await;
+        let has_dead_letter = !sent.rows.is_empty();
+        let are_all_won = is_inserted(sent, count)?;
         let mut are_won = vec![are_all_won; count];
         // A duplicate fails the whole statement, so find out which messages are new.
         if !are_all_won && count > 1 {
             for (claim, is_won) in claims.claims.iter().zip(&mut are_won) {
                 let one = insert(statements, slice::from_ref(claim), mark);
-                *is_won = try_insert(conn, one, 1).await?;
+                *is_won = is_inserted(QueryResults::to(conn, one).await, 1)?;
             }
             run::<Self>(conn, end_wait).await?;
         }
         // Read the history after all inserts. An earlier snapshot would miss a transaction that one of them waited for.
         let mut results = Vec::with_capacity(count);
         for (claim, is_won) in claims.claims.iter().zip(are_won) {
-            results.push(if is_won {
-                history(conn, statements, claim, mark).await?
-            } else {
-                ClaimOutcome::Duplicate
+            results.push(match is_won {
+                true if reads_history => history(conn, statements, claim, mark).await?,
+                true => ClaimOutcome::without_history(mark, has_dead_letter),
+                false => ClaimOutcome::Duplicate,
             });
         }
         let watermark = watermark::<Self>(conn, statements, claims.timed()).await?;
@@ -115,10 +126,18 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
     statements.sql.claim.fill(&[("rows", &rows)])
 }
 
-/// Runs SQL that inserts `count` claims. Returns `false` if it inserted none, because at least one exists.
-async fn try_insert(conn: &mut MySqlConnection, text: String, count: usize) -> sqlx::Result<bool> {
-    match changed::<MySql>(conn, text).await {
-        Ok(inserted) if inserted == count => Ok(true),
+/// Returns the statement that looks for a dead letter of any of these messages.
+fn any_dead_letter(statements: &Statements, claims: &[Claim<'_>]) -> String {
+    let ids = list(claims, |claim| binary(claim.key.message_id).to_string());
+    let consumer = binary(claims.first().map_or("", |claim| claim.key.consumer)).to_string();
+    let values = [("ids", &*ids), ("consumer", &*consumer)];
+    statements.sql.any_dead_letter.fill(&values)
+}
+
+/// Checks the results of SQL that inserts `count` claims. Returns `false` if it inserted none, because one exists.
+fn is_inserted(results: QueryResults<MySql>, count: usize) -> sqlx::Result<bool> {
+    match results.checked() {
+        Ok(results) if results.rows_affected() == count as u64 => Ok(true),
         Ok(_) => Err(garbled()),
         // A failed statement does not abort the transaction.
         Err(error) if number(&error) == Some(ER_DUP_ENTRY) => Ok(false),
@@ -134,16 +153,8 @@ async fn history(
     mark: ClaimMark,
 ) -> sqlx::Result<ClaimOutcome> {
     let history = match claim.lookup {
-        HistoryLookup::None => {
-            return Ok(ClaimOutcome::Won {
-                counted: AttemptCounts::default(),
-                kept: None,
-                is_below_watermark: false,
-                mark,
-            });
-        }
         HistoryLookup::Failures => &statements.sql.leased_history,
-        HistoryLookup::All => &statements.sql.history,
+        HistoryLookup::AnyDeadLetter | HistoryLookup::All => &statements.sql.history,
     };
     let select = claim.key.query::<MySql>(history.text());
     read_history(&select.one(conn).await?, mark)

@@ -7,7 +7,7 @@
 //! A first delivery costs two round trips in addition to its handler's:
 //!
 //! ```sql
-//! SET ..; XA START ..; INSERT ..; SET ..                   -- claim.rs
+//! SET ..; SELECT ..; XA START ..; INSERT ..; SET ..        -- claim.rs
 //! XA END ..; XA COMMIT .. ONE PHASE; SET ..; SELECT ..     -- commit.rs and session.rs
 //! ```
 

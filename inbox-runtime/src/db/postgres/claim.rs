@@ -1,9 +1,10 @@
 //! Claims on PostgreSQL. BEGIN, the insert and any history lookup share one round trip.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::time::Duration;
 
-use sqlx::{PgConnection, Postgres};
+use sqlx::{PgConnection, Postgres, Row as _};
 
 use super::dialect::Statements;
 use super::durability::{note_server, push_commit};
@@ -132,11 +133,11 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         pipeline.extend(timed.map(|oldest| citus.lock_watermark(oldest)));
     }
     let watermark = timed.map(|key| pipeline.execute(Prepared::Watermark, text(key.consumer)));
-    let lookup = claims.iter().map(|claim| claim.lookup).max();
-    let history = (lookup > Some(HistoryLookup::None)).then(|| {
-        let ids = texts(claims.iter().map(|claim| Some(claim.key.message_id)));
-        let consumer = text(claims.first().map(|claim| claim.key.consumer));
-        let parked = lookup == Some(HistoryLookup::All);
+    let ids = || texts(claims.iter().map(|claim| Some(claim.key.message_id)));
+    let consumer = text(claims.first().map(|claim| claim.key.consumer));
+    let history = group.reads_history().then(|| {
+        let ids = ids();
+        let parked = claims.iter().any(|it| it.lookup != HistoryLookup::Failures);
         pipeline.execute_by_index(Prepared::History, format_args!("{ids},{consumer},{parked}"))
     });
     // Prepare the fence before the handler runs. If the handler drops the prepared statements, its own fence then fails
@@ -148,8 +149,13 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         mark,
         insert,
         history,
-        claimed: (claims.len() > 1 || timed.is_some() || distributed.is_some())
-            .then(|| pipeline.execute(Prepared::Claimed, lock_timeout)),
+        claimed: (claims.len() > 1 || timed.is_some() || distributed.is_some()).then(|| {
+            let ids: &dyn Display = if history.is_some() { &"NULL" } else { &ids() };
+            pipeline.execute(
+                Prepared::Claimed,
+                format_args!("{lock_timeout},{ids},{consumer}"),
+            )
+        }),
     }
 }
 
@@ -195,10 +201,13 @@ impl SentClaims<'_> {
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
         let results = results.checked()?;
         let identity = results.rows_of(self.claimed.unwrap_or(self.insert));
+        let mut has_dead_letter = false;
         let process = match identity {
             [row] => {
                 self.mark.transaction = transaction_of(row)?;
-                state.interrupt.as_ref().map_or(Ok(0), |_| row.integer(1))?
+                has_dead_letter =
+                    self.history.is_none() && row.0.try_get::<Option<bool>, _>(1)? == Some(true);
+                state.interrupt.as_ref().map_or(Ok(0), |_| row.integer(2))?
             }
             [] if self.claimed.is_none() => 0,
             _ => return Err(garbled()),
@@ -206,12 +215,7 @@ impl SentClaims<'_> {
         state.note_claimed(self.mark.transaction, process);
         state.has_read_history = self.history.is_some();
 
-        let won = ClaimOutcome::Won {
-            counted: AttemptCounts::default(),
-            kept: None,
-            is_below_watermark: false,
-            mark: self.mark,
-        };
+        let won = ClaimOutcome::without_history(self.mark, has_dead_letter);
         let mut outcomes = vec![ClaimOutcome::Duplicate; self.group.claims.len()];
         for row in results.rows_of(self.insert) {
             match &mut outcomes[..] {

@@ -8,8 +8,8 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 use super::dialect::Statements;
 use super::session::State;
 use crate::db::claim::{
-    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, HistoryLookup,
-    read_history, watermark,
+    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, read_history,
+    watermark,
 };
 use crate::db::driver::{Query, Row};
 use crate::db::session::Sessions as _;
@@ -28,9 +28,17 @@ impl Claiming for Sqlite {
         Self::begin(conn, statements, state, claims.begin).await?;
         let (mark, known_version) = (ClaimMark::random(), state.schema_version);
         let mut won = HashMap::with_capacity(claims.claims.len());
+        let reads_history = claims.reads_history();
         for chunk in chunks(claims.claims) {
-            for row in insert(statements, chunk, mark).all(conn).await? {
-                won.insert(row.text(4)?, read_history(&row, mark)?);
+            for row in insert(statements, chunk, mark, reads_history)
+                .all(conn)
+                .await?
+            {
+                let outcome = match reads_history {
+                    true => read_history(&row, mark)?,
+                    false => ClaimOutcome::without_history(mark, row.flag(2)?),
+                };
+                won.insert(row.text(4)?, outcome);
                 state.schema_version = row.optional_integer(5)?;
             }
         }
@@ -85,12 +93,13 @@ fn insert<'a>(
     statements: &Statements,
     claims: &'a [Claim<'_>],
     mark: ClaimMark,
+    reads_history: bool,
 ) -> Query<'a, Sqlite> {
     let rows = vec![ROW; claims.len()].join(",");
-    let history = if claims.iter().all(|it| it.lookup == HistoryLookup::None) {
-        "0, 0, 0, 0".to_owned()
-    } else {
+    let history = if reads_history {
         statements.sql.history.text()
+    } else {
+        statements.sql.any_dead_letter.text()
     };
     let values = [("rows", rows.as_str()), ("history", history.as_str())];
     let insert = Query::new(statements.sql.claim.fill(&values));

@@ -59,7 +59,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
             conn.roll_back(*session).await;
             Err(Retry::ProbeFailed { retry_after: None })
         }
-        // This claim may not have looked for a dead letter or a parked copy, so make another.
+        // This claim may not have looked for a parked copy, so make another.
         Abort::Blocked(Blocked::Late, session) => {
             conn.roll_back(*session).await;
             let session = reclaim::reclaim(conn, handler, member).await?;

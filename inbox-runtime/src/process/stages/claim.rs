@@ -12,7 +12,7 @@ use crate::db::{AttemptCounts, InboxDatabase, Session};
 use crate::observe::FailPoint;
 use crate::process::connection::Connection;
 use crate::process::failure::{Abort, Blocked};
-use crate::process::group::Group;
+use crate::process::group::{Group, Member};
 use crate::process::outcome::Retry;
 use crate::process::report::{guarded, statement};
 
@@ -24,6 +24,12 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     wait_for_permit(conn, group).await?;
     let start = starts::count(conn, group).await?;
     let mut session = insert_claims(conn, group, start).await?;
+    // A broker does not flag the copies that a rewind or a producer sends, so a first delivery may have a history.
+    if group.claimed().any(Member::has_unread_history) {
+        conn.roll_back(session).await;
+        group.is_fresh = false;
+        session = insert_claims(conn, group, start).await?;
+    }
     if group.handler.spec.has_steps && Box::pin(is_in_a_call(conn, group, &mut session)).await? {
         conn.roll_back(session).await;
         return Err(Retry::InProgressElsewhere.into());

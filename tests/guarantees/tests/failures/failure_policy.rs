@@ -133,25 +133,6 @@ on_each_database! {
         assert_eq!(sandbox.dead_letters().await, ["collision"], "the other message is gone without a trace");
     }
 
-    /// A first delivery reads no history, so a copy runs although its original is a dead letter.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_producers_copy_of_a_dead_letter_has_at_most_one_effect_and_adds_no_entry() {
-        let sandbox = Db::fresh(6).await;
-        let fails = vec![Step::Fail("not today")];
-        let script = Script::default().first("m-1", [fails.clone(), fails, Vec::new()]);
-        let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
-        for effects in [0, 0, 1, 1] {
-            stage.deliver("m-1").await;
-            assert_eq!(sandbox.ledger_rows("m-1").await, effects);
-            assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-        }
-        let letters = letters(&sandbox).await;
-        let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
-        assert_eq!(letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
-        stage.stop().await;
-        sandbox.assert_stored_once("m-1").await;
-    }
-
     #[inbox_handler(consumer = "billing", on = "Refunded")]
     async fn refund_only(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         Ok(())

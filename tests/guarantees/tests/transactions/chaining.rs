@@ -35,7 +35,7 @@ async fn process_in_a_row(levels: &[Isolation], last: &'static str) {
                 claim_timeout: Duration::from_secs(5),
                 idle_limit: Duration::from_secs(60),
             }),
-            claims: &[Claim::new(keys[number], &message).looking_up(HistoryLookup::None)],
+            claims: &[Claim::new(keys[number], &message).looking_up(HistoryLookup::AnyDeadLetter)],
             gives_way: false,
         };
         let claimed = match number.checked_sub(1).map(done) {

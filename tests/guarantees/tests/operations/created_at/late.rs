@@ -169,11 +169,13 @@ in_each_layout! {
     async fn the_purge_keeps_the_claims_that_dead_letters_and_parked_messages_need() {
         let scene = Scene::<Db>::new(LAYOUT).await;
         let _running = start(scene.inbox().register(charge::handler())).await;
-        let ids = ["delayed", "m-1", "rejected"];
+        let ids = ["delayed-1", "delayed-2", "m-1"];
         scene.deliver(ids.map(|id| scene.old(id))).await;
-        // A first delivery reads no history, so these copies overtake the failed ones.
+        // These copies overtake the parked messages, one of which is then dead-lettered.
         scene.billing.fix();
         scene.deliver(ids.map(|id| scene.old(id))).await;
+        let row = Db::number(&scene.sandbox.pool, "SELECT min(id) FROM inbox_messages").await;
+        scene.admin.messages().dead_letter(row, "ada").await.unwrap();
         assert_eq!(scene.ledger().await, ids);
 
         scene.expire().await;
