@@ -22,6 +22,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
+-- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
@@ -43,6 +44,8 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     payload         LONGBLOB NOT NULL,
     first_failed_at DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     last_failed_at  DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    discarded_at    DATETIME(6),
+    payload_hash    VARBINARY(64),
     replayed_at     DATETIME(6),
     replays         INT NOT NULL DEFAULT 0,
     hook_ran_at     DATETIME(6),

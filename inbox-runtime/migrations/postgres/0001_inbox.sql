@@ -41,6 +41,7 @@ CREATE TABLE inbox_partitioned_claims (
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
+-- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
@@ -62,6 +63,8 @@ CREATE TABLE inbox_dead_letters (
     payload         bytea NOT NULL,
     first_failed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
     last_failed_at  timestamptz NOT NULL DEFAULT statement_timestamp(),
+    discarded_at    timestamptz,
+    payload_hash    bytea,
     replayed_at     timestamptz,
     replays         integer NOT NULL DEFAULT 0,
     hook_ran_at     timestamptz,

@@ -20,6 +20,7 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- goes into the ids of the messages that the handler publishes.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
+-- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
@@ -41,6 +42,8 @@ CREATE TABLE inbox_dead_letters (
     payload         BLOB NOT NULL,
     first_failed_at TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     last_failed_at  TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
+    discarded_at    TEXT,
+    payload_hash    BLOB,
     replayed_at     TEXT,
     replays         INTEGER NOT NULL DEFAULT 0,
     hook_ran_at     TEXT,

@@ -56,6 +56,6 @@ WHERE tenant = {tenant}({id}) AND message_id = {id} AND consumer_name = {consume
 SELECT message_id, status, payload FROM {messages}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL
-SELECT message_id, 'dead', payload FROM {dead_letters}
+SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
     AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at');

@@ -13,7 +13,7 @@ INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id
 VALUES {rows};
 
 -- name: history
--- Finds the failed attempts, the open dead letter and the parked copy of a claimed message.
+-- Finds the failed attempts, the blocking dead letter and the parked copy of a claimed message.
 SELECT
     (SELECT attempts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
     (SELECT starts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),

@@ -37,20 +37,23 @@ ON DUPLICATE KEY UPDATE
 
 -- name: dead_letter
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
--- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
--- An erased entry gets its message back, because it is now the only copy.
+-- failure. For a copy that was not tried, it is that the entry is not open.
+-- An erased or discarded entry gets its message back, because it is now the only copy.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
     handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant, cause)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $13 MICROSECOND,
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)),
     $14, $15)
 ON DUPLICATE KEY UPDATE
-    {dead_letters}.payload = IF({dead_letters}.headers = 'erased', VALUES(payload), {dead_letters}.payload),
-    {dead_letters}.headers = IF({dead_letters}.headers = 'erased', VALUES(headers), {dead_letters}.headers),
+    {dead_letters}.payload = IF({dead_letters}.headers IN ('erased', 'discarded'),
+        VALUES(payload), {dead_letters}.payload),
+    {dead_letters}.headers = IF({dead_letters}.headers IN ('erased', 'discarded'),
+        VALUES(headers), {dead_letters}.headers),
     {dead_letters}.reason = IF({reopens}, VALUES(reason), {dead_letters}.reason),
     {dead_letters}.failure = IF({reopens}, VALUES(failure), {dead_letters}.failure),
     {dead_letters}.cause = IF({reopens}, VALUES(cause), {dead_letters}.cause),
     {dead_letters}.handler = IF({reopens}, VALUES(handler), {dead_letters}.handler),
     {dead_letters}.attempts = IF({reopens}, GREATEST({dead_letters}.attempts, $9), {dead_letters}.attempts),
     {dead_letters}.last_failed_at = IF({reopens}, UTC_TIMESTAMP(6), {dead_letters}.last_failed_at),
-    {dead_letters}.replayed_at = IF({reopens}, NULL, {dead_letters}.replayed_at);
+    {dead_letters}.replayed_at = IF({reopens}, NULL, {dead_letters}.replayed_at),
+    {dead_letters}.discarded_at = NULL;

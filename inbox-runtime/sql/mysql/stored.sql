@@ -1,11 +1,11 @@
 -- Storing messages and leasing them to workers. See ../README.md for the format.
 
 -- name: find_copies
--- Finds the stored messages, open dead letters and claims that the consumer $1 has under these ids.
+-- Finds the stored messages, dead letters and claims that the consumer $1 has under these ids.
 SELECT message_id, status, payload FROM {messages}
 WHERE consumer_name = $1 AND message_id IN ({ids})
 UNION ALL
-SELECT message_id, 'dead', payload FROM {dead_letters}
+SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id IN ({ids})
     AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
 UNION ALL

@@ -98,7 +98,7 @@ SELECT
     set_config('default_transaction_read_only', 'on', false){citus_guard};
 
 -- name: history
--- Finds the failed attempts and the open dead letters of the messages $1 of the consumer $2, and their parked copies if
+-- Finds the failed attempts and blocking dead letters of the messages $1 of the consumer $2, and their parked copies if
 -- $3. It is not part of the claim, because the claim may have waited for the transaction that stored the dead letter,
 -- and only a new snapshot shows it.
 PREPARE {name} (text[], text, boolean) AS

@@ -50,8 +50,8 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 
 -- name: dead_letter
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
--- failure. For a copy that was not tried, it is `replayed_at IS NOT NULL`.
--- An erased entry gets its message back, because it is now the only copy.
+-- failure. For a copy that was not tried, it is that the entry is not open.
+-- An erased or discarded entry gets its message back, because it is now the only copy.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
     handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant, cause)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, to_timestamp($13 / 1e6),
@@ -59,13 +59,16 @@ VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, to_timestamp($13 / 1e
         statement_timestamp()),
     $14, $15)
 ON CONFLICT (entry_key) DO UPDATE SET
-    payload = CASE WHEN {dead_letters}.headers = 'erased' THEN excluded.payload ELSE {dead_letters}.payload END,
-    headers = CASE WHEN {dead_letters}.headers = 'erased' THEN excluded.headers ELSE {dead_letters}.headers END,
+    payload = CASE WHEN {dead_letters}.headers IN ('erased', 'discarded')
+        THEN excluded.payload ELSE {dead_letters}.payload END,
+    headers = CASE WHEN {dead_letters}.headers IN ('erased', 'discarded')
+        THEN excluded.headers ELSE {dead_letters}.headers END,
     reason = excluded.reason,
     failure = excluded.failure,
     cause = excluded.cause,
     handler = excluded.handler,
     attempts = GREATEST({dead_letters}.attempts, $9),
     last_failed_at = statement_timestamp(),
+    discarded_at = NULL,
     replayed_at = NULL
 WHERE {reopens};

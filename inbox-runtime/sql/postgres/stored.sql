@@ -1,12 +1,12 @@
 -- Storing messages and leasing them to workers. See ../README.md for the format.
 
 -- name: find_copies
--- Finds the stored messages, open dead letters and claims that the consumer $1 has under these ids. The subqueries
+-- Finds the stored messages, dead letters and claims that the consumer $1 has under these ids. The subqueries
 -- hide the number of ids. If the planner sees 500, it scans a table of 50,000 claims, which takes 50 ms instead of 3.
 SELECT message_id, status, payload FROM {messages}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL
-SELECT message_id, 'dead', payload FROM {dead_letters}
+SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
     AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
 UNION ALL

@@ -15,7 +15,7 @@ RETURNING {history}, message_id, (SELECT schema_version FROM pragma_schema_versi
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name), 0
 
 -- name: history
--- Finds the failed attempts, the open dead letter and the parked copy of a claimed message. With a single writer
+-- Finds the failed attempts, the blocking dead letter and the parked copy of a claimed message. With a single writer
 -- nothing races, so this can be part of the claim. {new_claim} is the name of the claims table without its schema.
 (SELECT attempts FROM {attempts}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name),

@@ -9,7 +9,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Its `limit` applies to each table, and defaults to 50.
     ///
-    /// An empty result means that the message has not arrived, was dropped or discarded, or is older than the retention
+    /// An empty result means that the message has not arrived, was dropped or forgotten, or is older than the retention
     /// that [`consumers`](Self::consumers) returns.
     ///
     /// Ids are looked up by index, except in the outbox and in the current partition of claims. See

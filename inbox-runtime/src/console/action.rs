@@ -11,6 +11,8 @@ use crate::admin::{
 use crate::db::InboxDatabase;
 use crate::wording::list;
 
+const FORGETTING: &str = "and let later copies run the handler and the dead-letter hook again";
+
 #[derive(Debug)]
 pub(super) enum Action {
     Replay(i64),
@@ -22,6 +24,8 @@ pub(super) enum Action {
     ReplayAll(Filter),
     Discard(i64),
     DiscardAll(Filter),
+    Forget(i64),
+    ForgetAll(Filter),
     RetryNow {
         filter: Filter,
         /// The only message to retry, or `None` for a bulk action.
@@ -89,6 +93,7 @@ impl Action {
     pub(super) fn limit_to(mut self, time: SystemTime) -> Self {
         if let Self::ReplayAll(filter)
         | Self::DiscardAll(filter)
+        | Self::ForgetAll(filter)
         | Self::ReplayProcessed { filter, .. } = &mut self
         {
             *filter = filter.clone().as_of(time);
@@ -125,6 +130,11 @@ impl Action {
             Self::DiscardAll(filter) => {
                 format!("permanently delete {} ({filter})", counted("dead letter"))
             }
+            Self::Forget(id) => format!("permanently delete dead letter {id}, {FORGETTING}"),
+            Self::ForgetAll(filter) => format!(
+                "permanently delete {} ({filter}), {FORGETTING}",
+                counted("dead letter")
+            ),
             Self::RetryNow { id: Some(id), .. } => match admin.messages().get(*id).await?.entry {
                 entry if entry.state == WaitingState::Scheduled => {
                     let due = format::timestamp(entry.next_attempt_at);
@@ -204,7 +214,7 @@ impl Action {
     /// Counts the messages that a bulk action selects.
     async fn count<Db: InboxDatabase>(&self, admin: &Admin<Db>) -> Result<u64, AdminError> {
         match self {
-            Self::ReplayAll(filter) | Self::DiscardAll(filter) => {
+            Self::ReplayAll(filter) | Self::DiscardAll(filter) | Self::ForgetAll(filter) => {
                 admin.dead_letters().count(filter).await
             }
             Self::RetryNow { filter, .. } => admin.messages().count_delayed(filter).await,
@@ -238,6 +248,11 @@ impl Action {
                 .await
                 .map(|()| total(1, "deleted"))?,
             Self::DiscardAll(filter) => letters.discard_all(filter, by, progress).await?.into(),
+            Self::Forget(id) => letters
+                .forget(*id, by)
+                .await
+                .map(|()| total(1, "forgotten"))?,
+            Self::ForgetAll(filter) => letters.forget_all(filter, by, progress).await?.into(),
             Self::RetryNow { filter, id } => {
                 let mut outcome = total(messages.retry_now(filter, by, progress).await?, "due now");
                 if let (0, Some(id)) = (outcome.changed, id) {

@@ -4,7 +4,7 @@ use super::table::Cell::{self, Empty, Id, Span, State, Time};
 use super::table::Table;
 use crate::admin::{ConsumerRecord, MessageRecord, RecordKind, WaitingState};
 
-const NOT_FOUND: &str = "Not found. The message has not arrived or is still in flight, was dropped or discarded, or \
+const NOT_FOUND: &str = "Not found. The message has not arrived or is still in flight, was dropped or forgotten, or \
     is older than the retention.";
 
 pub(super) fn records(title: &'static str, records: &[MessageRecord]) -> Table {
@@ -62,6 +62,7 @@ fn state(kind: RecordKind) -> Cell {
         RecordKind::DeadLettered => State("dead-lettered", false),
         RecordKind::Blocking => State("blocking", false),
         RecordKind::Replayed => Cell::text("replayed"),
+        RecordKind::Discarded => Cell::text("discarded"),
         RecordKind::StepStarted => Cell::text("step started"),
         RecordKind::StepCompleted => Cell::text("step completed"),
         RecordKind::Unsent => Cell::text("published, unsent"),

@@ -420,7 +420,7 @@ impl AttemptCounts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoredAs {
-    /// An open dead letter.
+    /// An open or discarded dead letter.
     Dead,
     /// A stored message, or one that is parked until its next attempt.
     Parked,

@@ -16,11 +16,17 @@ use crate::db::dead_letter::{
     StoredDeadLetter, cause,
 };
 
+/// The condition that a dead letter waits for an operator.
+pub(super) const IS_OPEN_LETTER: &str = "replayed_at IS NULL AND discarded_at IS NULL";
+
+/// The condition that an open or discarded dead letter keeps copies from running. The `sql` folder repeats it.
+pub(super) const IS_BLOCKING: &str = "replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')";
+
 /// The table of dead letters on one connection. Changes run in the caller's transaction.
 pub(crate) struct DeadLetterRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
+    pub(super) conn: &'c mut Db::Connection,
     statements: &'c Db::Statements,
-    table: &'c str,
+    pub(super) table: &'c str,
 }
 
 impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
@@ -41,7 +47,10 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     ) -> sqlx::Result<()> {
         let reopens = match existing {
             ExistingEntry::Reopen => "TRUE",
-            ExistingEntry::Leave => &format!("{}.replayed_at IS NOT NULL", self.table),
+            ExistingEntry::Leave => &format!(
+                "COALESCE({0}.replayed_at, {0}.discarded_at) IS NOT NULL",
+                self.table
+            ),
         };
         let insert = Db::sql(self.statements)
             .dead_letter
@@ -148,18 +157,20 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         select.all(self.conn).await?.iter().map(read).collect()
     }
 
-    /// Returns an entry with its message.
+    /// Returns an entry with its message, unless it was discarded.
     pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<StoredDeadLetter>> {
         let (columns, table) = (columns::<Db>(), self.table);
-        let select = format!("SELECT {columns}, headers, payload FROM {table} WHERE id = $1");
+        let select = format!(
+            "SELECT {columns}, headers, payload FROM {table} WHERE id = $1 AND discarded_at IS NULL"
+        );
         let select = Query::<Db>::new(select).integer(id);
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(None);
         };
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
-            document: row.text(18)?,
-            payload: row.bytes(19)?.into(),
+            document: row.text(19)?,
+            payload: row.bytes(20)?.into(),
         }))
     }
 
@@ -185,14 +196,9 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         key: ClaimKey<'_>,
         id: i64,
     ) -> sqlx::Result<Option<i64>> {
-        // Entries with these reasons block nothing. The `sql` folder repeats this condition.
         let select = key.query::<Db>(format!(
-            "SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND replayed_at IS NULL \
-             AND reason NOT IN ('{}', '{}', '{}') ORDER BY id LIMIT 1",
-            self.table,
-            DeadLetterReason::HandlerCommitted,
-            DeadLetterReason::Collision,
-            DeadLetterReason::InvalidCreatedAt
+"SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND {IS_BLOCKING} AND discarded_at IS NULL \
+             ORDER BY id LIMIT 1", self.table
         ));
         let row = select.integer(id).optional(self.conn).await?;
         row.map(|row| row.integer(0)).transpose()
@@ -208,10 +214,11 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         check_written(update.integer(id).text(by).execute(self.conn).await?)
     }
 
-    /// Reopens an entry whose replay has not run. Returns `false` if the entry was deleted or erased.
+    /// Reopens an entry whose replay has not run. Returns `false` if the entry was discarded or erased.
     pub(super) async fn reopen(self, id: i64) -> sqlx::Result<bool> {
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET replayed_at = NULL, last_failed_at = {} WHERE id = $1 AND {HAS_PAYLOAD}",
+            "UPDATE {} SET replayed_at = NULL, last_failed_at = {} \
+             WHERE id = $1 AND {HAS_PAYLOAD} AND discarded_at IS NULL",
             self.table,
             Db::CURRENT_TIME
         ));
@@ -240,9 +247,10 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     /// Builds a query for the entries that match `filter`. `select` gets the text that follows FROM.
     fn search<'f>(&self, filter: &'f Filter, select: impl FnOnce(&str) -> String) -> Query<'f, Db> {
         let mut conditions = String::from(match filter.state.unwrap_or_default() {
-            DeadLetterState::Open => "replayed_at IS NULL",
-            DeadLetterState::Replayed => "replayed_at IS NOT NULL",
-            DeadLetterState::All => "TRUE",
+            DeadLetterState::Open => IS_OPEN_LETTER,
+            DeadLetterState::Replayed => "replayed_at IS NOT NULL AND discarded_at IS NULL",
+            DeadLetterState::All => "discarded_at IS NULL",
+            DeadLetterState::Discarded => "discarded_at IS NOT NULL",
         });
         let failed = Db::epoch_microseconds("last_failed_at");
         for (operator, time) in [
@@ -261,7 +269,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
 }
 
 /// Fails if no row was written, which happens when a trigger discards the write.
-const fn check_written(rows: u64) -> sqlx::Result<()> {
+pub(super) const fn check_written(rows: u64) -> sqlx::Result<()> {
     match rows {
         0 => Err(sqlx::Error::RowNotFound),
         _ => Ok(()),
@@ -279,8 +287,9 @@ fn columns<Db: Dialect>() -> String {
     .map(Db::epoch_microseconds);
     format!(
         "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
-         replayed_by, attempts, replays, length(payload), {}, tenant, CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END",
-        times.join(", ")
+         replayed_by, attempts, replays, length(payload), {}, tenant, CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END, {}",
+        times.join(", "),
+        Db::epoch_microseconds("discarded_at")
     )
 }
 
@@ -311,6 +320,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         first_failed_at: moment(row.integer(12)?),
         last_failed_at: moment(row.integer(13)?),
         created_at: row.optional_integer(15)?.map(moment),
+        discarded_at: row.optional_integer(18)?.map(moment),
         replayed_at: row.optional_integer(14)?.map(moment),
     })
 }

@@ -103,7 +103,7 @@ impl Erasable {
         let (changes, is_finished) = match self {
             Self::DeadLetters => (
                 "headers = 'erased', payload = $1, failure = '', cause = NULL",
-                "replayed_at IS NOT NULL",
+                "COALESCE(replayed_at, discarded_at) IS NOT NULL",
             ),
             Self::Messages => (
                 "headers = 'erased', payload = $1",

@@ -45,7 +45,7 @@ pub struct Filter {
     pub(super) limit: Option<u32>,
 }
 
-/// Whether a dead letter has been replayed.
+/// Whether a dead letter has been replayed or discarded.
 ///
 /// # Examples
 ///
@@ -57,13 +57,15 @@ pub struct Filter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum DeadLetterState {
-    /// It has not been replayed, or it failed again after a replay.
+    /// It has not been replayed or discarded, or it failed again after a replay.
     #[default]
     Open,
     /// It was replayed and has not failed since.
     Replayed,
-    /// Either state.
+    /// It is open or replayed.
     All,
+    /// It was discarded, and only its record remains.
+    Discarded,
 }
 
 impl Filter {

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use super::dead_letters::IS_OPEN_LETTER;
 use super::dialect::Dialect;
 use super::driver::{Row, run};
 use super::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants};
@@ -82,6 +83,8 @@ pub enum RecordKind {
     Blocking,
     /// The message's dead letter was replayed.
     Replayed,
+    /// The message's dead letter was discarded.
+    Discarded,
     /// An external call has started, and has no result yet.
     StepStarted,
     /// An external call has returned its result.
@@ -171,7 +174,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
     /// Returns the rows that still need their payload.
     pub(crate) async fn unfinished(mut self) -> sqlx::Result<Vec<MessageRecord>> {
         self.messages("status NOT IN ('done', 'dead')").await?;
-        self.dead_letters("replayed_at IS NULL").await?;
+        self.dead_letters(IS_OPEN_LETTER).await?;
         self.outbox("status <> 'sent'").await?;
         Ok(self.records)
     }
@@ -222,8 +225,9 @@ impl<'c, Db: Dialect> Search<'c, Db> {
     }
 
     async fn dead_letters(&mut self, condition: &str) -> sqlx::Result<()> {
-        let kind = "CASE WHEN replayed_at IS NULL THEN 'open' ELSE 'replayed' END";
-        let time = "COALESCE(replayed_at, last_failed_at)";
+        let kind = "CASE WHEN discarded_at IS NOT NULL THEN 'discarded' \
+            WHEN replayed_at IS NULL THEN 'open' ELSE 'replayed' END";
+        let time = "COALESCE(discarded_at, replayed_at, last_failed_at)";
         let select = Select {
             condition,
             tenant: "tenant",
@@ -302,6 +306,7 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
             "open" => RecordKind::DeadLettered,
             "stopped" => RecordKind::Blocking,
             "replayed" => RecordKind::Replayed,
+            "discarded" => RecordKind::Discarded,
             "started" => RecordKind::StepStarted,
             "completed" => RecordKind::StepCompleted,
             "unsent" => RecordKind::Unsent,

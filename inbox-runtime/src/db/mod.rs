@@ -12,6 +12,7 @@
 //! | `commit` | fencing and committing a handler's transaction |
 //! | `durability` | making found rows durable, and reading the positions of standbys |
 //! | `attempts`, `dead_letters` | counting failures and dead-lettering messages |
+//! | `discarded` | the records that discarded dead letters leave |
 //! | `stored/` | messages in the database: storing, parking, ordering, leasing, replaying |
 //! | `outbox/` | reading outgoing messages and recording their outcomes |
 //! | `position` | where scans for due rows resume |
@@ -45,6 +46,7 @@ mod database;
 mod dead_letter;
 mod dead_letters;
 mod dialect;
+mod discarded;
 mod driver;
 mod durability;
 mod erase;

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use super::consumers::ConsumerRows;
 use super::dialect::{Dialect, time_literal};
+use super::discarded;
 use super::driver::{Query, one_row};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
 use super::tables::TableNames;
@@ -180,11 +181,18 @@ pub(super) async fn finish_batch<Db: Dialect>(
     next: Option<PurgePosition>,
 ) -> sqlx::Result<Purged> {
     match batch.expiry.rows {
-        // Consumers without a creation time get a watermark too, so that they can add `created_at` later.
-        PurgeTarget::Claims if removed > 0 => {
-            ConsumerRows::<Db>::in_tables(conn, tables)
-                .raise_watermark(&batch.expiry.owner, batch.watermark)
-                .await?;
+        PurgeTarget::Claims => {
+            let mut forgotten = 0;
+            if examined < batch.limit.into() {
+                forgotten = discarded::purge::<Db>(conn, tables, batch).await?;
+            }
+            examined += forgotten;
+            // Consumers without a creation time get a watermark too, so that they can add `created_at` later.
+            if removed + forgotten > 0 {
+                ConsumerRows::<Db>::in_tables(conn, tables)
+                    .raise_watermark(&batch.expiry.owner, batch.watermark)
+                    .await?;
+            }
         }
         PurgeTarget::Stored if examined < batch.limit.into() => {
             examined += erase_replayed::<Db>(conn, tables, batch).await?
@@ -199,21 +207,17 @@ pub(super) async fn finish_batch<Db: Dialect>(
 }
 
 /// Erases a batch of the owner's expired replayed dead letters, and returns their number.
-///
-/// Dead letters without a consumer expire with the longest recorded retention.
 async fn erase_replayed<Db: Dialect>(
     conn: &mut Db::Connection,
     tables: &TableNames,
     batch: &PurgeBatch<'_>,
 ) -> sqlx::Result<u64> {
     let select = Query::<Db>::new(format!(
-        "SELECT id, message_id FROM {letters} WHERE replayed_at < {cutoff} AND {HAS_PAYLOAD} AND ( \
-             consumer_name = $1 AND (SELECT stored_retention_secs FROM {consumers} WHERE consumer_name = $1) <= $2 \
-             OR consumer_name IS NULL AND (SELECT max(stored_retention_secs) FROM {consumers}) <= $2) \
+        "SELECT id, message_id FROM {letters} WHERE replayed_at < {cutoff} AND {HAS_PAYLOAD} AND {is_in_scope} \
          ORDER BY id LIMIT {limit}",
         limit = batch.limit,
         letters = tables.dead_letters,
-        consumers = tables.consumers,
+        is_in_scope = is_letter_in_scope(PurgeTarget::Stored, tables),
         cutoff = time_literal::<Db>(batch.cutoff),
     ));
     let select = select
@@ -242,13 +246,24 @@ pub(super) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
     )
 }
 
+/// Like [`is_in_scope`] for a dead letter that expires with `rows`, with the owner as `$1` and the seconds as `$2`.
+///
+/// Dead letters without a consumer expire with the longest recorded retention.
+pub(super) fn is_letter_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
+    let (retention, consumers) = (rows.retention_column(), &tables.consumers);
+    format!(
+        "(consumer_name = $1 AND (SELECT {retention} FROM {consumers} WHERE consumer_name = $1) <= $2 \
+         OR consumer_name IS NULL AND (SELECT max({retention}) FROM {consumers}) <= $2)"
+    )
+}
+
 /// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
 /// a consumer counts for every consumer, and an unfinished stored message protects its own row.
 pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
     // A dead letter without a consumer is closed while its replay waits under a made-up id.
     // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
-        "AND (letter.replayed_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
+        "AND (letter.replayed_at IS NULL AND letter.discarded_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
              SELECT count(*) FROM {messages} AS queued \
              WHERE queued.message_id = {OF_LETTER} AND queued.consumer_name = '')))",
         messages = tables.messages,
@@ -259,7 +274,7 @@ pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
         PurgeTarget::Steps => ("", ""),
         PurgeTarget::Claims => (is_open_or_queued.as_str(), "AND waiting.status <> 'done'"),
         _ => (
-            "AND letter.replayed_at IS NULL",
+            "AND letter.replayed_at IS NULL AND letter.discarded_at IS NULL",
             "AND waiting.status <> 'done'",
         ),
     };

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use inbox_core::TableKind;
 
 use super::claim::{self, BY_KEY, ClaimKey};
+use super::dead_letters::IS_OPEN_LETTER;
 use super::dialect::{Dialect, age, count_up_to, time_literal};
 use super::driver::{Query, one_row};
 use super::outbox::{OutboxRows, OutboxSize};
@@ -94,7 +95,7 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             )
         };
         let counts = [
-            format!("{dead_letters} WHERE replayed_at IS NULL"),
+            format!("{dead_letters} WHERE {IS_OPEN_LETTER}"),
             format!("{messages} WHERE status = 'pending'"),
             in_key_index("waiting"),
             in_key_index("stopped"),

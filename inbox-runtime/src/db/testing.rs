@@ -7,6 +7,7 @@ use inbox_core::{TableKind, Tables};
 
 use super::claim::{self, ClaimKey};
 use super::database::InboxDatabase;
+use super::dead_letters::IS_BLOCKING;
 use super::dialect::{Dialect, age, list};
 use super::driver::{Query, one_row, run};
 use super::tables::TableNames;
@@ -79,7 +80,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         const KEY: &str = "WHERE message_id = $1 AND consumer_name = $2";
         let select = Query::<Db>::new(format!(
             "SELECT (SELECT failure FROM {} {KEY} AND replayed_at IS NULL AND reason <> 'invalid_created_at' \
-             ORDER BY id DESC LIMIT 1), \
+             AND (discarded_at IS NULL OR {IS_BLOCKING}) ORDER BY id DESC LIMIT 1), \
              (SELECT last_failure FROM {} {KEY} AND attempts > 0)",
             self.tables.dead_letters, self.tables.attempts,
         ));

@@ -169,7 +169,7 @@ pub enum Outcome {
     Duplicate,
     /// The handler's transaction committed.
     Processed,
-    /// The message is stored as a dead letter, which an operator can replay.
+    /// The message is stored as a dead letter, which an operator can replay or has discarded.
     DeadLettered,
     /// The message is not finished. Deliver it again after this delay.
     Retry(Duration),
@@ -482,7 +482,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             let why = match self.pass(&target, history).await {
                 Ok(Finished::Processed) => return Outcome::Processed,
                 Ok(Finished::Duplicate) => return Outcome::Duplicate,
-                Ok(Finished::DeadLetter(_)) => return Outcome::DeadLettered,
+                Ok(Finished::DeadLetter(_) | Finished::Discarded) => return Outcome::DeadLettered,
                 // A copy is waiting in the database. It has not finished, so the caller cannot rely on it.
                 Ok(Finished::Parked | Finished::Stored) => Retry::InProgressElsewhere,
                 Err(why) => why,

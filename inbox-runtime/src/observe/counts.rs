@@ -34,7 +34,7 @@ const SERIES_GAP: Duration = Duration::from_secs(60);
 pub struct Counts {
     /// Messages that were handled and committed.
     pub processed: u64,
-    /// Deliveries that were skipped as duplicates.
+    /// Deliveries that were skipped as duplicates, including copies of discarded messages.
     pub duplicates: u64,
     /// Messages that were dead-lettered.
     pub dead_letters: u64,

@@ -252,7 +252,7 @@ impl<'a> Member<'a> {
             .propagating(&cx.propagated_headers, &envelope.headers)
     }
 
-    /// Returns the open dead letter or parked copy that keeps this message from running.
+    /// Returns the dead letter or parked copy that keeps this message from running.
     pub(super) fn stored_copy(&self) -> Option<Blocked> {
         match self.won()?.kept? {
             StoredAs::Dead => Some(Blocked::DeadLetter),

@@ -130,6 +130,7 @@ impl<'a> Message<'a> {
             Ok(Finished::Processed) => ("processed", Some(Event::Processed)),
             Ok(Finished::Duplicate) => ("duplicate", Some(Event::Duplicate)),
             Ok(Finished::DeadLetter(_)) => ("dead_letter", Some(Event::DeadLetter)),
+            Ok(Finished::Discarded) => ("discarded", Some(Event::Duplicate)),
             Ok(Finished::Parked) => ("parked", Some(Event::Parked)),
             Ok(Finished::Stored) => ("stored", Some(Event::Stored)),
             // A failure is counted when it is written, because the message may then be parked or dead-lettered.

@@ -13,6 +13,8 @@ pub(crate) enum Finished {
     Processed,
     Duplicate,
     DeadLetter(DeadLetterReason),
+    /// The message is a copy of one that an operator has discarded.
+    Discarded,
     /// The message waits in the database for its next attempt.
     Parked,
     /// The message waits in the database for its stored handler.

@@ -19,12 +19,12 @@ pub(super) async fn statement<T>(
 }
 
 /// Like [`statement`], for one that writes a dead letter or parks a message. If it fails, the delivery is stuck.
-pub(super) async fn storing<Db: InboxDatabase>(
+pub(super) async fn storing<Db: InboxDatabase, T>(
     cx: &Context<Db>,
     message: &Message<'_>,
     what: &'static str,
-    statement: impl Future<Output = Result<(), sqlx::Error>>,
-) -> Result<(), Retry> {
+    statement: impl Future<Output = Result<T, sqlx::Error>>,
+) -> Result<T, Retry> {
     let result = limited(STATEMENT_LIMIT, what, statement).await;
     result.map_err(|error| not_stored(cx, message, what, &error))
 }

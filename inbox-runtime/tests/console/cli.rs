@@ -101,6 +101,9 @@ on_each_database! {
             inbox(url, &format!("blocked {act} {head} --yes"), 0).await;
         }
         assert_eq!(asked(url, "dead-letters discard --all --yes", 0).await["changed"], 1);
+        assert!(inbox(url, "find bad-3", 0).await.contains("discarded"));
+        inbox(url, &format!("dead-letters discard {hostile} --forget --yes"), 0).await;
+        assert_eq!(asked(url, "dead-letters discard --all --yes --forget --discarded", 0).await["changed"], 1);
         inbox(url, "outbox retry --all --yes", 0).await;
         scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
         scene.until(7, "ledger").await;

@@ -134,7 +134,9 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
             .contains("Asked to discard dead letters (no filter): 4 changed")
     })
     .await;
-    scene.until(0, "inbox_dead_letters").await;
+    scene
+        .until(0, "inbox_dead_letters WHERE discarded_at IS NULL")
+        .await;
     scene.running.stop().await;
 }
 

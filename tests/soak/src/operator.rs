@@ -143,7 +143,8 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         else {
             return Ok(0);
         };
-        let result = self.admin.dead_letters().discard(id, BY).await;
+        // The message is published again at the end, and must then have an outcome.
+        let result = self.admin.dead_letters().forget(id, BY).await;
         if may_have_committed(&result) {
             let key = (consumer.unwrap_or_default(), name);
             self.counts.now().discarded.insert(key);

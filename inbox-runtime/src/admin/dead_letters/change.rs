@@ -20,6 +20,23 @@ pub(in crate::admin) enum Force {
     Yes,
 }
 
+/// What a discard does with the record that keeps copies of the message from running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Record {
+    Keep,
+    Forget,
+}
+
+impl Record {
+    /// Returns the name of the action in the audit log.
+    pub(super) const fn verb(self) -> &'static str {
+        match self {
+            Self::Keep => "discard",
+            Self::Forget => "forget",
+        }
+    }
+}
+
 impl<Db: InboxDatabase> DeadLetters<Db> {
     pub(in crate::admin) async fn replay_one(
         &self,
@@ -39,10 +56,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         id: i64,
         by: &str,
         was_open: Option<bool>,
+        record: Record,
     ) -> Result<(), AdminError> {
         self.admin
             .with_session(&subject(id), |session, _| {
-                Box::pin(self.try_discard(session, id, by, was_open))
+                Box::pin(self.try_discard(session, id, by, was_open, record))
             })
             .await
     }
@@ -87,6 +105,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
                 return Err(AdminError::Conflict { id, other });
             }
             session.dead_letters().reset_attempts(key).await?;
+            session.dead_letters().supersede_discarded(key).await?;
         }
         let locked = session.dead_letters().lock(id).await?;
         let locked = locked.ok_or(AdminError::DeadLetterNotFound { id })?;
@@ -123,8 +142,14 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         id: i64,
         by: &str,
         was_open: Option<bool>,
+        record: Record,
     ) -> Result<(), AdminError> {
         let entry = self.find(session, id).await?;
+        let exists =
+            |entry: &DeadLetterEntry| record == Record::Forget || entry.discarded_at.is_none();
+        if !exists(&entry) {
+            return Err(AdminError::DeadLetterNotFound { id });
+        }
         if was_open.is_some_and(|was_open| was_open != entry.is_open()) {
             return Err(AdminError::Changed { id });
         }
@@ -151,14 +176,19 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         // A failed replay may have reopened the dead letter, which is then the only copy of the message.
         let locked = session.dead_letters().lock(id).await?;
         if locked
+            .filter(exists)
             .ok_or(AdminError::DeadLetterNotFound { id })?
             .is_open()
             != entry.is_open()
         {
             return Err(AdminError::Changed { id });
         }
-        if !session.dead_letters().remove(id).await? {
+        if record == Record::Keep {
+            session.dead_letters().discard(id).await?;
+        } else if !session.dead_letters().remove(id).await? {
             return Err(AdminError::DeadLetterNotFound { id });
+        } else if let Some(key) = ClaimKey::of_dead_letter(&entry) {
+            session.dead_letters().forget_discarded(key).await?;
         }
         if let Some(key) = key {
             session.messages().remove_dead(key).await?;
@@ -222,9 +252,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 }
 
-/// Rejects a normal replay of a dead letter whose message has a claim, and any replay of an erased one.
+/// Rejects a normal replay of a dead letter whose message has a claim, and any replay of one without a payload.
 fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> {
     match entry.reason.parse::<DeadLetterReason>() {
+        _ if entry.discarded_at.is_some() => Err(AdminError::DeadLetterNotFound { id: entry.id }),
         _ if entry.is_erased => Err(AdminError::Erased { id: entry.id }),
         // After a forced replay, the claim exists only if that replay was processed.
         Ok(reason) if reason.keeps_claim() && entry.is_open() && force == Force::No => {

@@ -11,6 +11,7 @@ use crate::db::{
     StatisticsRows, StoredDeadLetter,
 };
 pub(super) use change::Force;
+use change::Record;
 
 /// The filter conditions that select dead letters.
 const CONDITIONS: &[&str] = &[
@@ -37,7 +38,7 @@ const CONDITIONS: &[&str] = &[
 /// | `attempts_exhausted`, `rejected`, `undecodable` | The handler failed. | Fix it, then replay. |
 /// | `invalid_tenant` | The message has no valid tenant. | Fix `.tenant(..)` and replay, or resend and discard. |
 /// | `unknown_type` | No handler subscribes to the type. | Register one, then replay. |
-/// | `blocked` | Another open dead letter has the same id. | Discard the wrong one and replay the other. |
+/// | `blocked` | Another dead letter has the same id. | Discard the wrong one and replay the other. |
 /// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
 /// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
 /// | `collision` | Another payload was processed with this id. | Fix the producer, then force a replay or discard. |
@@ -259,11 +260,13 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
-    /// Deletes a dead letter, its message and the message's attempt count.
+    /// Closes a dead letter without running its message, and deletes the payload, the headers and the attempt count.
     ///
-    /// If the message is delivered again, it is treated as new, unless its id is already claimed. That is the case if
-    /// the dead letter's reason is `handler_committed` or `collision`. A replay that is already queued still runs. If
-    /// the message was blocking an ordering key, the key is unblocked.
+    /// A record with the payload's hash stays for [`Retention::processed`](crate::Retention::processed), and holds back
+    /// copies as the open dead letter did. An equal copy is acknowledged and counted as a duplicate. One with another
+    /// payload becomes a `blocked` dead letter. To let a producer send the message again, use [`forget`](Self::forget).
+    ///
+    /// A replay that is already queued still runs. If the message was blocking an ordering key, the key is unblocked.
     ///
     /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
     ///
@@ -272,10 +275,35 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// Returns [`AdminError::DeadLetterNotFound`] if the dead letter does not exist, [`AdminError::Changed`] if it is
     /// replayed or its message fails again during the call, or an error if a statement fails.
     pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
+        self.discard_audited(id, by, Record::Keep).await
+    }
+
+    /// [Discards](Self::discard) a dead letter without keeping a record, or deletes the record of an earlier discard.
+    ///
+    /// **A later copy of the message is treated as new**, unless it has a claim or another open dead letter. If it fails,
+    /// the dead-letter hook runs again. [`Admin::find`] returns the ids of discarded dead letters.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as `discard`.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// admin.dead_letters().forget(7, "ada").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn forget(&self, id: i64, by: &str) -> Result<(), AdminError> {
+        self.discard_audited(id, by, Record::Forget).await
+    }
+
+    async fn discard_audited(&self, id: i64, by: &str, record: Record) -> Result<(), AdminError> {
         // Read first: on SQLite, the audit entry waits for any transaction that is reopening this dead letter.
         let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
-        let action = format!("discard dead letter {id}");
-        let work = self.discard_one(id, by, was_open);
+        let action = format!("{} dead letter {id}", record.verb());
+        let work = self.discard_one(id, by, was_open, record);
         self.admin
             .audited(by, action, work, |()| "deleted".to_owned())
             .await
@@ -337,20 +365,63 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// # Cancel safety
     ///
-    /// If you drop the future, the dead letters that were already discarded stay deleted.
+    /// If you drop the future, the dead letters that were already discarded stay discarded.
     pub async fn discard_all(
         &self,
         filter: &Filter,
         by: &str,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
+        self.discard_matching(filter, by, progress, Record::Keep)
+            .await
+    }
+
+    /// [Forgets](Self::forget) all matching dead letters, in the same way as [`discard_all`](Self::discard_all).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as `discard_all`.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::{DeadLetterState, Filter}};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let discarded = Filter::new().consumer("billing").state(DeadLetterState::Discarded);
+    /// admin.dead_letters().forget_all(&discarded, "ada", |_| {}).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn forget_all(
+        &self,
+        filter: &Filter,
+        by: &str,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<BulkReport, AdminError> {
+        self.discard_matching(filter, by, progress, Record::Forget)
+            .await
+    }
+
+    async fn discard_matching(
+        &self,
+        filter: &Filter,
+        by: &str,
+        progress: impl FnMut(Progress) + Send,
+        record: Record,
+    ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
         let discard = |entry: DeadLetterEntry| async move {
-            self.discard_one(entry.id, by, Some(entry.is_open()))
+            match self
+                .discard_one(entry.id, by, Some(entry.is_open()), record)
                 .await
-                .map(|()| true)
+            {
+                // Forgetting a message deletes all of its records at once.
+                Err(AdminError::DeadLetterNotFound { .. }) if entry.discarded_at.is_some() => {
+                    Ok(false)
+                }
+                result => result.map(|()| true),
+            }
         };
-        let action = format!("discard dead letters ({filter})");
+        let action = format!("{} dead letters ({filter})", record.verb());
         let work = self.for_each(filter, progress, discard);
         self.admin
             .audited(by, action, work, ToString::to_string)

@@ -35,7 +35,7 @@ pub(super) const STORED: &[&str] = &[
 /// |---|---|---|
 /// | [`resume`](Self::resume), or a replay of the dead letter | runs first | is closed |
 /// | [`skip`](Self::skip) | stays dead | stays open |
-/// | [`DeadLetters::discard`](super::DeadLetters::discard) | is deleted | is deleted |
+/// | [`DeadLetters::discard`](super::DeadLetters::discard) | is deleted | is discarded |
 ///
 /// # Cancel safety
 ///

@@ -228,8 +228,17 @@ pub(super) enum DeadLetters {
         #[arg(long, conflicts_with = "all")]
         force: bool,
     },
-    /// Permanently delete dead letters and their messages
-    Discard(Target),
+    /// Permanently delete the messages of dead letters. A record keeps copies from running for the retention period
+    Discard {
+        #[command(flatten)]
+        target: Target,
+        /// Delete the record too, so that a producer can send the message again. This also works after a discard
+        #[arg(long)]
+        forget: bool,
+        /// Select discarded dead letters instead of open ones
+        #[arg(long, requires = "forget", conflicts_with = "id")]
+        discarded: bool,
+    },
 }
 
 #[derive(Debug, Args)]

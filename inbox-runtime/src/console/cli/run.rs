@@ -246,8 +246,17 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 Some(id) => Action::Replay(id),
                 None => Action::ReplayAll(target.filter.build()),
             },
-            CliCommand::DeadLetters(DeadLetters::Discard(target)) => match target.id {
+            CliCommand::DeadLetters(DeadLetters::Discard {
+                target,
+                forget,
+                discarded,
+            }) => match target.id {
+                Some(id) if forget => Action::Forget(id),
                 Some(id) => Action::Discard(id),
+                None if discarded => {
+                    Action::ForgetAll(target.filter.build().state(DeadLetterState::Discarded))
+                }
+                None if forget => Action::ForgetAll(target.filter.build()),
                 None => Action::DiscardAll(target.filter.build()),
             },
             CliCommand::Waiting(Waiting::Retry { target, filter }) => {

@@ -96,6 +96,7 @@ fn message_action(form: &Params) -> Result<Action, PageError> {
             },
             ("replay-all", None) => Action::ReplayAll(form.filter()?),
             ("discard", Some(id)) => Action::Discard(id),
+            ("forget", Some(id)) => Action::Forget(id),
             ("discard-all", None) => Action::DiscardAll(form.filter()?),
             ("retry-now", id) => Action::retry_now(form.filter()?, id),
             ("dead-letter", Some(id)) => Action::DeadLetter(id),

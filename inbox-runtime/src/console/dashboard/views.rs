@@ -247,6 +247,7 @@ async fn dead_letter<Db: InboxDatabase>(
                 (button(request, "Force replay…", "force-replay", Some(id)))
             }
             (button(request, "Discard…", "discard", Some(id)))
+            (button(request, "Forget…", "forget", Some(id)))
         }
         (record(&tables::dead_letter(entry, is_processed)))
         h2 { "Failure" }

@@ -53,6 +53,8 @@ pub struct DeadLetterEntry {
     pub replayed_by: Option<String>,
     /// The number of replays.
     pub replays: u32,
+    /// When the entry was discarded, which removed its payload and headers.
+    pub discarded_at: Option<SystemTime>,
     /// The size of the payload in bytes.
     pub payload_bytes: u64,
     /// Whether the payload, the headers and the error text were erased, which rules out a replay.
@@ -62,10 +64,10 @@ pub struct DeadLetterEntry {
 }
 
 impl DeadLetterEntry {
-    /// Returns `true` if the entry has not been replayed, or failed again after a replay.
+    /// Returns `true` if the entry has not been replayed or discarded, or failed again after a replay.
     #[must_use]
     pub const fn is_open(&self) -> bool {
-        self.replayed_at.is_none()
+        self.replayed_at.is_none() && self.discarded_at.is_none()
     }
 }
 

@@ -31,7 +31,7 @@ pub enum DeadLetterReason {
     /// The handler committed the inbox's transaction itself. The claim is kept, and an operator must check whether the
     /// handler's changes are complete.
     HandlerCommitted,
-    /// The consumer has an open dead letter with the same id and a different payload.
+    /// The consumer has an open or discarded dead letter with the same id and a different payload.
     Blocked,
     /// A message with the same id and a different payload was already processed. Its claim is kept.
     Collision,

@@ -128,8 +128,8 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
 
 /// Returns the statement that looks for a dead letter of any of these messages.
 fn any_dead_letter(statements: &Statements, claims: &[Claim<'_>]) -> String {
-    let ids = list(claims, |claim| binary(claim.key.message_id).to_string());
-    let consumer = binary(claims.first().map_or("", |claim| claim.key.consumer)).to_string();
+    let ids = list(claims, |claim| binary(claim.key.message_id));
+    let consumer = binary(claims.first().map_or("", |claim| claim.key.consumer));
     let values = [("ids", &*ids), ("consumer", &*consumer)];
     statements.sql.any_dead_letter.fill(&values)
 }

@@ -132,7 +132,6 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         pipeline.extend(citus.lock_keys(claims));
         pipeline.extend(timed.map(|oldest| citus.lock_watermark(oldest)));
     }
-    let watermark = timed.map(|key| pipeline.execute(Prepared::Watermark, text(key.consumer)));
     let ids = || texts(claims.iter().map(|claim| Some(claim.key.message_id)));
     let consumer = text(claims.first().map(|claim| claim.key.consumer));
     let history = group.reads_history().then(|| {
@@ -143,19 +142,22 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     // Prepare the fence before the handler runs. If the handler drops the prepared statements, its own fence then fails
     // instead of the next claim.
     pipeline.prepare(Prepared::Fence);
+    let claimed = (claims.len() > 1 || timed.is_some() || distributed.is_some()).then(|| {
+        let ids: &dyn Display = if history.is_some() { &"NULL" } else { &ids() };
+        pipeline.execute(
+            Prepared::Claimed,
+            format_args!("{lock_timeout},{ids},{consumer}"),
+        )
+    });
+    // This comes last, so that it sees any purge that has deleted a claim or a discarded dead letter.
+    let watermark = timed.map(|key| pipeline.execute(Prepared::Watermark, text(key.consumer)));
     SentClaims {
         group: *group,
         watermark,
         mark,
         insert,
         history,
-        claimed: (claims.len() > 1 || timed.is_some() || distributed.is_some()).then(|| {
-            let ids: &dyn Display = if history.is_some() { &"NULL" } else { &ids() };
-            pipeline.execute(
-                Prepared::Claimed,
-                format_args!("{lock_timeout},{ids},{consumer}"),
-            )
-        }),
+        claimed,
     }
 }
 

@@ -89,6 +89,8 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
             ("payload", PAYLOAD, Always),
             ("first_failed_at", Time, Always),
             ("last_failed_at", Time, WithNow),
+            ("discarded_at", Time, Sometimes),
+            ("payload_hash", Bytes(8), Sometimes),
             ("replayed_at", Time, Sometimes),
             ("replayed_by", NAME, Sometimes),
             ("replays", Integer(4), ByDefault("0")),
@@ -98,7 +100,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
         ],
         keys: &[&["id"], &["entry_key"]],
         expires_by: None,
-        privileges: &["SELECT", "INSERT", "UPDATE"],
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
     };
     let attempts = ExpectedTable {
         name: tables.name(TableKind::Attempts),

@@ -4,12 +4,13 @@
 
 use inbox_core::__private::stored_id;
 
-use super::order::Advancing;
+use super::lease::Lease;
+use super::order::{Advancing, StoredKey};
 use super::owners::Owners;
 use super::rows::StoredRows;
 use crate::db::claim::{BY_KEY, ClaimKey};
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
-use crate::db::dead_letters::DeadLetterRows;
+use crate::db::dead_letters::{DeadLetterRows, IS_OPEN_LETTER};
 use crate::db::driver::Query;
 use crate::db::filter::Filter;
 use crate::db::tenant::{id_and_tenant, without_tenant};
@@ -156,6 +157,23 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(row.is_some_and(|row| row.status == "done"))
     }
 
+    /// Deletes a leased row, and advances its ordering key. Returns `false` if the lease was lost.
+    pub(crate) async fn remove_leased(
+        &mut self,
+        consumer: &str,
+        lease: Lease,
+        ordering_key: Option<&StoredKey>,
+    ) -> sqlx::Result<bool> {
+        self.lock_order(consumer).await?;
+        if !self.hold(lease).await? {
+            return Ok(false);
+        }
+        self.remove(&[lease]).await?;
+        self.reorder(consumer, ordering_key.map(StoredKey::as_str).as_slice())
+            .await?;
+        Ok(true)
+    }
+
     /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key.
     pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         if let Some(row) = self.lock_row(key).await?
@@ -218,7 +236,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     /// Returns the message's oldest open dead letter. Ignores those of other messages with its id, which have no row.
     async fn open_letter(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<DeadLetterEntry>> {
         let select = key.query::<Db>(format!(
-            "SELECT min(id) FROM {} WHERE {BY_KEY} AND replayed_at IS NULL AND reason NOT IN ('{}', '{}')",
+            "SELECT min(id) FROM {} WHERE {BY_KEY} AND {IS_OPEN_LETTER} AND reason NOT IN ('{}', '{}')",
             Db::table_names(self.statements).dead_letters,
             DeadLetterReason::Collision, DeadLetterReason::InvalidCreatedAt
         ));

@@ -50,7 +50,7 @@ pub(crate) enum StoreOutcome {
 pub(crate) struct StoredCopy {
     /// Whether it is a dead letter. Otherwise it is processed or unfinished.
     pub(crate) is_dead: bool,
-    /// Whether the payloads differ, which means that the id was reused.
+    /// Whether the payloads differ, which means that the id was reused or the earlier payload was discarded.
     pub(crate) has_other_payload: bool,
 }
 
@@ -152,7 +152,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 Some(status) => rows
                     .entry(row.text(0)?)
                     .or_default()
-                    .push((status, row.bytes(2)?)),
+                    .push((status, row.optional_bytes(2)?)),
             }
         }
         let keys = Vec::from_iter(batch.iter().map(|one| one.message.key));
@@ -173,8 +173,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
             let copy = by_claim.or(rows.get(key.message_id).map(|copies| StoredCopy {
                 is_dead: copies.iter().any(|(status, _)| status == "dead"),
                 has_other_payload: copies.iter().all(|(status, payload)| {
-                    let may_be_erased = status == "done" && payload.is_empty();
-                    !may_be_erased && *payload != content.original.payload
+                    let may_be_erased =
+                        status == "done" && payload.as_ref().is_some_and(Vec::is_empty);
+                    !may_be_erased && payload.as_deref() != Some(&content.original.payload[..])
                 }),
             }));
             // A dead letter with another payload says nothing about this message.

@@ -25,8 +25,8 @@ const STORING: &str = "storing the dead letter";
 const WHERE_THE_ID_IS: &str = "; set one in the producer, or tell the handler where it is with `id = \
     \"payload:/order_id\"` or `id = \"header:NAME\"`";
 
-const BLOCKED: &str = "a message with the same id and a different payload is an open dead letter; replay or discard \
-    each of them";
+const BLOCKED: &str = "a message with the same id and a different payload was dead-lettered; replay at most one \
+    of them, and discard the rest";
 
 const COLLISION: &str = "a message with the same id and a different payload was processed or is waiting for its next \
     attempt; either the id is not unique, or the producer changed the message when resending it";
@@ -186,6 +186,9 @@ pub(super) async fn late<Db: InboxDatabase>(
     let finished = match member.stored_copy() {
         None => return store_under_claim(conn, session, message, key, letter).await,
         Some(Blocked::Parked) => Finished::Parked,
+        Some(_) if drop_if_discarded(conn.cx, &mut session, message, &letter).await? => {
+            Finished::Discarded
+        }
         Some(_) => {
             write(
                 conn.cx,
@@ -250,7 +253,7 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
     store_under_claim(conn, session, &member.message, member.key(handler), letter).await
 }
 
-/// Finishes a message whose id has an open dead letter. A copy changes nothing, and another payload gets its own entry.
+/// Finishes a message whose id has a dead letter. A copy changes nothing, and another payload gets its own entry.
 pub(super) async fn blocked<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
@@ -259,6 +262,11 @@ pub(super) async fn blocked<Db: InboxDatabase>(
 ) -> Outcome {
     let (text, message) = (FailureText::new(BLOCKED), &member.message);
     let letter = letter(member, DeadLetterReason::Blocked, &text);
+    if drop_if_discarded(conn.cx, &mut session, message, &letter).await? {
+        return commit_without_claim(conn, session, member.key(handler))
+            .await
+            .and(Ok(Finished::Discarded));
+    }
     // If retries vary, any payload is a copy. A leased row is still written, so that it ends.
     if message.row.is_some() || !conn.cx.varying_sources.contains(message.source) {
         write(
@@ -341,6 +349,11 @@ async fn store_under_claim<Db: InboxDatabase>(
     key: ClaimKey<'_>,
     mut letter: DeadLetter<'_>,
 ) -> Outcome {
+    if drop_if_discarded(conn.cx, &mut session, message, &letter).await? {
+        return commit_without_claim(conn, session, key)
+            .await
+            .and(Ok(Finished::Discarded));
+    }
     replace_claim(conn.cx, &mut session, message, key, &mut letter).await?;
     conn.commit(session).await?;
     Ok(report(message, &letter))
@@ -370,6 +383,12 @@ async fn store<Db: InboxDatabase>(
     letter: &DeadLetter<'_>,
 ) -> Outcome {
     let mut session = conn.open_transaction().await?;
+    if drop_if_discarded(conn.cx, &mut session, message, letter).await? {
+        return conn
+            .commit_with(session, true)
+            .await
+            .and(Ok(Finished::Discarded));
+    }
     write(
         conn.cx,
         &mut session,
@@ -380,6 +399,35 @@ async fn store<Db: InboxDatabase>(
     .await?;
     conn.commit(session).await?;
     Ok(report(message, letter))
+}
+
+/// Returns `true` if the message is a copy of a discarded one, and needs no dead letter. Its stored row is then deleted.
+async fn drop_if_discarded<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    session: &mut Session<Db>,
+    message: &Message<'_>,
+    letter: &DeadLetter<'_>,
+) -> Result<bool, Retry> {
+    // An operator must learn about the failure of a rerun, and about work that may be incomplete.
+    if !message.rerun.is_empty() || letter.reason == DeadLetterReason::HandlerCommitted {
+        return Ok(false);
+    }
+    let retries_vary = cx.varying_sources.contains(message.source);
+    let reading = session.dead_letters().is_discarded(letter, retries_vary);
+    let is_discarded = storing(cx, message, STORING, reading).await?;
+    if is_discarded && let Some(row) = message.stored_row() {
+        let (consumer, ordering_key) = (
+            message.stored_for().unwrap_or_default(),
+            row.ordering_key.as_ref(),
+        );
+        guarded(
+            session
+                .messages()
+                .remove_leased(consumer, row.lease, ordering_key),
+        )
+        .await?;
+    }
+    Ok(is_discarded)
 }
 
 /// Writes a dead letter. The row of a stored message ends in the same transaction.

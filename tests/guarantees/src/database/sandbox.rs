@@ -142,7 +142,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
     pub async fn dead_letters(&self) -> Vec<String> {
         Db::texts(
             &self.pool,
-            "SELECT reason FROM inbox_dead_letters ORDER BY id",
+            "SELECT reason FROM inbox_dead_letters WHERE discarded_at IS NULL ORDER BY id",
         )
         .await
     }
@@ -151,7 +151,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
     pub async fn dead_letter_texts(&self) -> Vec<String> {
         Db::texts(
             &self.pool,
-            "SELECT failure FROM inbox_dead_letters ORDER BY id",
+            "SELECT failure FROM inbox_dead_letters WHERE discarded_at IS NULL ORDER BY id",
         )
         .await
     }

@@ -14,7 +14,7 @@ use inbox_guarantees::{
     order, workers,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, DeadLetters, Filter, ReplayOutcome};
+use inbox_runtime::admin::{Admin, DeadLetters, Filter};
 use inbox_runtime::brokers::{LostAck, MemoryBroker};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::Condition;
@@ -246,7 +246,7 @@ on_each_database! {
         assert_eq!(Db::texts(&sandbox.pool, COUNTED).await, [""; 0], "counted against a message that was processed");
     }
 
-    /// An operator discards the dead letter, and with it the count, between the recorded start and the claim. That must
+    /// An operator forgets the dead letter, and with it the count, between the recorded start and the claim. That must
     /// neither cause endless panics nor dead-letter the message.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_discard_between_the_counted_start_and_the_claim_leaves_a_message_that_is_processed() {
@@ -265,7 +265,7 @@ on_each_database! {
                     let page = letters.list(&Filter::new()).await.unwrap();
                     if let Some(entry) = page.entries.first() {
                         let before = Db::texts(&pool, COUNTED).await;
-                        letters.discard(entry.id, "ada").await.unwrap();
+                        letters.forget(entry.id, "ada").await.unwrap();
                         eprintln!("{before:?} {:?}", Db::texts(&pool, COUNTED).await);
                         done.store(true, Ordering::SeqCst);
                     }

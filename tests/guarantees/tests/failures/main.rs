@@ -8,6 +8,8 @@ mod blame;
 mod circuit_breaker;
 #[cfg(feature = "servers")]
 mod classified;
+#[cfg(feature = "servers")]
+mod copies;
 mod dead_letters;
 #[cfg(feature = "servers")]
 mod dependencies;

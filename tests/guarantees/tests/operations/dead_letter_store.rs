@@ -571,11 +571,11 @@ on_each_database! {
         let replayed = Filter::new().state(DeadLetterState::Replayed);
         let report = dead_letters.discard_all(&replayed, "ada", fail_again).await.unwrap();
         assert!(report.changed == 1 && matches!(report.errors[..], [(_, AdminError::Changed { .. })]), "{report:?}");
-        assert_eq!(Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await, ["m-2"]);
+        assert_eq!(Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters WHERE discarded_at IS NULL").await, ["m-2"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_discarded_message_is_deleted_and_treated_as_new_on_redelivery() {
+    async fn a_discarded_message_is_deleted_and_treated_as_new_once_forgotten() {
         let sandbox = Db::fresh(10).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
@@ -593,6 +593,7 @@ on_each_database! {
         assert_eq!(sandbox.attempts("m-1").await, 0);
         assert_eq!(sandbox.attempts("m-2").await, 2);
         dead_letters.get(other).await.unwrap();
+        dead_letters.forget(id, "ada").await.unwrap();
 
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())

@@ -131,7 +131,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_skipped_head_waits_for_its_turn_when_replayed_and_a_discarded_one_is_forgotten() {
+    async fn a_skipped_head_waits_for_its_turn_when_replayed_and_a_discarded_one_runs_only_once_forgotten() {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().once("a", FAIL).once("c", FAIL)).await;
         assert_eq!(ledger(&sandbox).await, "");
@@ -151,6 +151,9 @@ on_each_database! {
         let c = the_blocked(&admin).await.dead_letter.unwrap().id;
         admin.dead_letters().discard(c, "ada").await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b a d");
+        stage.deliver("c").await;
+        assert_eq!(ledger(&sandbox).await, "b a d");
+        admin.dead_letters().forget(c, "ada").await.unwrap();
         stage.deliver("c").await;
         assert_eq!(ledger(&sandbox).await, "b a d c");
         stage.stop().await;

@@ -132,6 +132,21 @@ in_each_layout! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_discarded_message_is_late_once_its_record_has_expired() {
+        let scene = Scene::<Db>::new(LAYOUT).await;
+        let _running = start(scene.inbox().register(charge::handler())).await;
+        scene.deliver([scene.old("rejected")]).await;
+        scene.admin.dead_letters().discard(scene.letter("rejected").await, "ada").await.unwrap();
+        scene.billing.fix();
+        scene.deliver([scene.old("rejected")]).await;
+        scene.run(&format!("UPDATE inbox_dead_letters SET discarded_at = {}", Db::in_seconds(-7200))).await;
+        scene.expire().await;
+        scene.deliver([scene.old("rejected")]).await;
+        assert_eq!(scene.ledger().await, [""; 0]);
+        assert_eq!(scene.sandbox.dead_letters().await, ["late"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_late_copy_with_another_payload_is_also_late() {
         let scene = Scene::<Db>::new(LAYOUT).await;
         for (id, handler) in [("inline", charge::handler()), ("stored", stored::handler())] {

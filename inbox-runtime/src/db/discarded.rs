@@ -1,0 +1,112 @@
+//! A discarded dead letter loses its message, but its row stays for as long as a claim would.
+//!
+//! To a claim, that row is a dead letter like any other: it blocks copies while `replayed_at` is NULL.
+
+use inbox_core::PayloadHash;
+
+use super::claim::{BY_KEY, ClaimKey};
+use super::dead_letter::DeadLetter;
+use super::dead_letter::failure_text::storable;
+use super::dead_letters::{DeadLetterRows, IS_BLOCKING, check_written};
+use super::dialect::{Dialect, has_id, time_literal};
+use super::driver::Query;
+use super::erase::HAS_PAYLOAD;
+use super::retention::{PurgeBatch, PurgeTarget, is_letter_in_scope, is_needed};
+use super::tables::TableNames;
+
+impl<Db: Dialect> DeadLetterRows<'_, Db> {
+    /// Replaces the message of a locked entry with its hash.
+    ///
+    /// The record of a rerun blocks nothing, because the message is processed and an operator may rerun it again.
+    pub(crate) async fn discard(self, id: i64) -> sqlx::Result<()> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let select = Query::<Db>::new(format!("SELECT payload FROM {table} WHERE id = $1"));
+        let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.bytes(0)?);
+        let update = Query::<Db>::new(format!(
+            "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, \
+             replayed_at = COALESCE(replayed_at, CASE WHEN rerun IS NOT NULL THEN {now} END), \
+             headers = CASE WHEN {HAS_PAYLOAD} THEN 'discarded' ELSE headers END WHERE id = $1"
+        ));
+        let update = update.integer(id).bytes(hash.as_bytes()).bytes(b"");
+        check_written(update.execute(self.conn).await?)
+    }
+
+    /// Returns `true` if an operator has discarded the message of `letter`, so that this copy need not be kept.
+    ///
+    /// Any payload counts as a copy if the message was erased, or if its source's `retries_vary`.
+    pub(crate) async fn is_discarded(
+        self,
+        letter: &DeadLetter<'_>,
+        retries_vary: bool,
+    ) -> sqlx::Result<bool> {
+        let Some(id) = letter.id.map(|id| storable(id.into())) else {
+            return Ok(false);
+        };
+        // If an entry was replayed before its discard, this may be the replayed message, which is the only copy.
+        let select = Query::<Db>::new(format!(
+            "SELECT id FROM {} WHERE message_id = $1 AND discarded_at IS NOT NULL AND ( \
+                 entry_key = $3 AND (replayed_at IS NULL OR replayed_at = discarded_at) \
+                 OR consumer_name = $2 AND {IS_BLOCKING} \
+                     AND (payload_hash = $4 OR NOT ({HAS_PAYLOAD}) OR {retries_vary})) LIMIT 1",
+            self.table
+        ));
+        let (entry_key, hash) = (
+            letter.entry_key(),
+            PayloadHash::of(&letter.content.original.payload),
+        );
+        let select = select
+            .id(&*id)
+            .id(letter.consumer)
+            .bytes(&entry_key)
+            .bytes(hash.as_bytes());
+        Ok(select.uncached().optional(self.conn).await?.is_some())
+    }
+
+    /// Stops the discarded entries with this key from blocking it, because another entry with the key is replayed.
+    /// The replayed message holds back copies from now on, and later its claim or its dead letter does.
+    pub(crate) async fn supersede_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        let update = key.query::<Db>(format!(
+            "UPDATE {} SET replayed_at = discarded_at WHERE {BY_KEY} AND discarded_at IS NOT NULL AND {IS_BLOCKING}",
+            self.table
+        ));
+        update.execute(self.conn).await.map(drop)
+    }
+
+    /// Deletes the discarded entries with this key.
+    pub(crate) async fn forget_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        let table = self.table;
+        let delete = format!("DELETE FROM {table} WHERE {BY_KEY} AND discarded_at IS NOT NULL");
+        key.query::<Db>(delete).execute(self.conn).await.map(drop)
+    }
+}
+
+/// Deletes a batch of the owner's expired discarded entries, and returns their number.
+pub(super) async fn purge<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    batch: &PurgeBatch<'_>,
+) -> sqlx::Result<u64> {
+    let (letters, cutoff) = (&tables.dead_letters, time_literal::<Db>(batch.cutoff));
+    // The watermark takes over from the entry, so it must pass a creation time that was ahead of the clock.
+    let is_expired =
+        format!("discarded_at < {cutoff} AND (created_at IS NULL OR created_at < {cutoff})");
+    let select = Query::<Db>::new(format!(
+        "SELECT id FROM {letters} AS old WHERE {is_expired} AND {} AND NOT {} LIMIT {}",
+        is_letter_in_scope(PurgeTarget::Claims, tables),
+        is_needed(PurgeTarget::Claims, tables),
+        batch.limit,
+    ));
+    let select = select
+        .id(&*batch.expiry.owner)
+        .integer(batch.expiry.retention.as_secs());
+    let rows = select.uncached().all(conn).await?;
+    if rows.is_empty() {
+        return Ok(0);
+    }
+    let ids: sqlx::Result<Vec<i64>> = rows.iter().map(|row| row.integer(0)).collect();
+    let delete = format!(
+        "DELETE FROM {letters} WHERE {} AND {is_expired}",
+        has_id(ids?)
+    );
+    Query::<Db>::new(delete).uncached().execute(conn).await
+}
