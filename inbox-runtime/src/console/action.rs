@@ -22,6 +22,7 @@ pub(super) enum Action {
         replayed_at: Option<SystemTime>,
     },
     ReplayAll(Filter),
+    ForceReplayAll(Filter),
     Discard(i64),
     DiscardAll(Filter),
     Forget(i64),
@@ -92,6 +93,7 @@ impl Action {
     /// Excludes messages that fail or are processed after `time`, for example while the operator reads the prompt.
     pub(super) fn limit_to(mut self, time: SystemTime) -> Self {
         if let Self::ReplayAll(filter)
+        | Self::ForceReplayAll(filter)
         | Self::DiscardAll(filter)
         | Self::ForgetAll(filter)
         | Self::ReplayProcessed { filter, .. } = &mut self
@@ -126,6 +128,10 @@ impl Action {
                 "replay dead letter {id} although its message may have been processed, which may apply it twice"
             ),
             Self::ReplayAll(filter) => format!("replay {} ({filter})", counted("dead letter")),
+            Self::ForceReplayAll(filter) => format!(
+                "replay {} ({filter}) although claims may have expired, which may apply messages twice",
+                counted("dead letter")
+            ),
             Self::Discard(id) => format!("permanently delete dead letter {id} and its message"),
             Self::DiscardAll(filter) => {
                 format!("permanently delete {} ({filter})", counted("dead letter"))
@@ -214,9 +220,10 @@ impl Action {
     /// Counts the messages that a bulk action selects.
     async fn count<Db: InboxDatabase>(&self, admin: &Admin<Db>) -> Result<u64, AdminError> {
         match self {
-            Self::ReplayAll(filter) | Self::DiscardAll(filter) | Self::ForgetAll(filter) => {
-                admin.dead_letters().count(filter).await
-            }
+            Self::ReplayAll(filter)
+            | Self::ForceReplayAll(filter)
+            | Self::DiscardAll(filter)
+            | Self::ForgetAll(filter) => admin.dead_letters().count(filter).await,
             Self::RetryNow { filter, .. } => admin.messages().count_delayed(filter).await,
             Self::ReplayProcessed { filter, .. } => admin.messages().count_processed(filter).await,
             Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
@@ -243,6 +250,9 @@ impl Action {
                 _ => letters.force_replay(*id, by).await?.into(),
             },
             Self::ReplayAll(filter) => letters.replay_all(filter, by, progress).await?.into(),
+            Self::ForceReplayAll(filter) => {
+                letters.force_replay_all(filter, by, progress).await?.into()
+            }
             Self::Discard(id) => letters
                 .discard(*id, by)
                 .await

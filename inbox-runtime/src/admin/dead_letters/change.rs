@@ -311,13 +311,19 @@ async fn risk_of_repeating<Db: InboxDatabase>(
             })
         }
     };
-    // After a reset, the retention is unknown until a process records it again.
-    let is_expired = |row: &ConsumerRow| row.retention.processed.is_none_or(|kept| age >= kept);
+    let is_expired = |row: &ConsumerRow| {
+        // After a reset, the retention is unknown until a process records it again.
+        row.retention.processed.is_none_or(|kept| {
+            // When this copy arrived, the claim of an earlier one may have been almost as old as the retention.
+            let oldest_claim = entry.first_failed_at.checked_sub(kept);
+            age >= kept || row.watermark > oldest_claim
+        })
+    };
     let rows = session.consumers().all().await?;
     let has_expired = rows.iter().any(|row| may_take_it(row) && is_expired(row));
     Ok(has_expired.then_some(
-        "it may be older than the retention and has no consumer or valid id, so a copy may have been processed and \
-         forgotten",
+        "it has no consumer or valid id, so a copy may have been processed under a claim that is now older than the \
+         retention and has expired",
     ))
 }
 

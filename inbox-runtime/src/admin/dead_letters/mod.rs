@@ -220,8 +220,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// - The reason is `handler_committed` or `collision`.
     /// - The dead letter was already replayed, or a stored copy was processed, and no claim is found.
-    /// - The dead letter has no consumer or no valid id, and is older than the retention. A copy may have been
-    ///   processed under an id whose claim has since been purged.
+    /// - The dead letter has no consumer or no valid id, so the purge could not keep the claim of a processed copy, and
+    ///   claims may have expired since it failed.
     /// - The message is [late](DeadLetterReason::Late).
     ///
     /// Returns [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns
@@ -341,12 +341,53 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         by: &str,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
+        self.replay_matching(filter, by, progress, Force::No).await
+    }
+
+    /// Like [`replay_all`](Self::replay_all), but forces the open dead letters that have no consumer or no valid id.
+    ///
+    /// Such a message is still a duplicate if it has a claim. **If a copy was processed and its claim has expired, the
+    /// message is applied twice.** Other dead letters can only be [forced](Self::force_replay) one at a time.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as `replay_all`.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>, checked: Filter) -> Result<(), AdminError> {
+    /// admin.dead_letters().force_replay_all(&checked, "ada", |_| {}).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn force_replay_all(
+        &self,
+        filter: &Filter,
+        by: &str,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<BulkReport, AdminError> {
+        self.replay_matching(filter, by, progress, Force::Yes).await
+    }
+
+    async fn replay_matching(
+        &self,
+        filter: &Filter,
+        by: &str,
+        progress: impl FnMut(Progress) + Send,
+        force: Force,
+    ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
         let replay = |entry: DeadLetterEntry| async move {
+            let may_force = entry.is_open() && ClaimKey::of_forced_replay(&entry).is_none();
+            let force = if may_force { force } else { Force::No };
             Ok(entry.reason != DeadLetterReason::Late.as_str()
-                && self.replay_one(entry.id, by, Force::No).await? == ReplayOutcome::Queued)
+                && self.replay_one(entry.id, by, force).await? == ReplayOutcome::Queued)
         };
-        let action = format!("replay dead letters ({filter})");
+        let action = match force {
+            Force::No => format!("replay dead letters ({filter})"),
+            Force::Yes => format!("force-replay dead letters ({filter})"),
+        };
         let work = self.for_each(filter, progress, replay);
         self.admin
             .audited(by, action, work, ToString::to_string)

@@ -224,8 +224,8 @@ pub(super) enum DeadLetters {
         #[command(flatten)]
         target: Target,
         /// Replay even if the message was or may have been processed, is late, or has no valid creation time. This may
-        /// apply the message twice
-        #[arg(long, conflicts_with = "all")]
+        /// apply the message twice. With --all, only dead letters without a consumer or valid id are forced
+        #[arg(long)]
         force: bool,
     },
     /// Permanently delete the messages of dead letters. A record keeps copies from running for the retention period

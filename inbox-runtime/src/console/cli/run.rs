@@ -244,6 +244,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                     Action::ForceReplay { id, replayed_at }
                 }
                 Some(id) => Action::Replay(id),
+                None if force => Action::ForceReplayAll(target.filter.build()),
                 None => Action::ReplayAll(target.filter.build()),
             },
             CliCommand::DeadLetters(DeadLetters::Discard {

@@ -12,8 +12,8 @@ use inbox_runtime::admin::{Filter, RecordKind};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{
-    Admin, Envelope, FailedMessage, HandlerError, Inbox, InboxBuilder, MessageId, Retention, State,
-    Tables, Tx, inbox_handler,
+    Admin, AdminError, Envelope, FailedMessage, Format, HandlerError, Inbox, InboxBuilder,
+    MessageId, Place, Retention, State, Tables, Tx, inbox_handler,
 };
 
 fn corrected(id: &str) -> Envelope {
@@ -214,6 +214,36 @@ on_each_database! {
         running.stop().await;
         assert_eq!(scene.ledger().await, ["m-2"]);
         assert_eq!(Db::texts(&scene.sandbox.pool, "SELECT message_id FROM inbox_messages").await, ["m-2"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_rejected_copy_needs_force_once_the_claim_of_its_original_may_have_expired() {
+        let scene = Scene::<Db>::new().await;
+        let deploy = |is_broken| {
+            let format = Format::new().id([Place::IdProperty]).transform(move |envelope: Envelope| async move {
+                if is_broken { Err(HandlerError::reject("no key")) } else { Ok(envelope.id("inner")) }
+            });
+            start(scene.inbox(charge::handler(), &[]).format("orders", format))
+        };
+        for is_broken in [false, true] {
+            let running = deploy(is_broken).await;
+            scene.deliver([order("outer")]).await;
+            running.stop().await;
+        }
+        scene.age("inbox_processed_messages", "received_at", 16).await;
+        scene.age("inbox_dead_letters", "first_failed_at", 3).await;
+        scene.admin.purge("ada", drop).await.unwrap();
+
+        let (running, letters) = (deploy(false).await, scene.admin.dead_letters());
+        let report = letters.replay_all(&Filter::new(), "ada", drop).await.unwrap();
+        scene.until_idle().await;
+        assert_eq!(scene.ledger().await, ["inner"]);
+        assert!(matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]), "{report:?}");
+
+        letters.force_replay_all(&Filter::new(), "ada", drop).await.unwrap();
+        scene.until_idle().await;
+        running.stop().await;
+        assert_eq!(scene.ledger().await, ["inner"; 2]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
