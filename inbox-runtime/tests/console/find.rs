@@ -132,7 +132,7 @@ on_each_database! {
         assert!(matches!(admin.erase(&Filter::new(), "ada").await, Err(AdminError::EmptyFilter)));
 
         scene.world.fix();
-        for command in ["dead-letters replay --message-id bad-1", "dead-letters discard", "outbox retry"] {
+        for command in ["dead-letters replay --message-id bad-1", "dead-letters discard --forget", "outbox retry"] {
             inbox(url, &format!("{command} --all --yes"), 0).await;
         }
         scene.until(3, "inbox_messages WHERE status = 'done'").await;

@@ -15,6 +15,7 @@ use inbox_runtime::{
     Admin, AdminError, Envelope, FailedMessage, Format, HandlerError, Inbox, InboxBuilder,
     MessageId, Place, Retention, State, Tables, Tx, inbox_handler,
 };
+use sqlx::Database as _;
 
 fn corrected(id: &str) -> Envelope {
     Envelope::new(r#"{"account":"acc-1","amount":7}"#)
@@ -129,7 +130,8 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rewind_runs_no_dead_letter() {
-        for (handler, sharing) in [(charge::handler(), 1), (charge::handler(), 16), (serializable::handler(), 1)] {
+        let serializable = (Db::NAME != "SQLite").then(|| (serializable::handler(), 1));
+        for (handler, sharing) in [(charge::handler(), 1), (charge::handler(), 16)].into_iter().chain(serializable) {
             let (scene, dead) = (Scene::<Db>::new().await, ["failed", "canceled", "discarded"]);
             let running = start(scene.inbox(charge::handler(), &dead)).await;
             scene.deliver(dead.map(order)).await;

@@ -310,7 +310,7 @@ impl Service {
             ..
         } = self.messages[number];
         let is_late = self.settings.has_created_at && Some(created_on) <= self.watermark;
-        let reads_history = is_redelivered || is_late || self.is_stored;
+        let reads_history = is_redelivered || is_late || self.is_stored || state.letter.is_some();
         if state.is_claimed || (reads_history && state.is_unfinished()) {
             return;
         }

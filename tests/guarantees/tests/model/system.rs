@@ -275,7 +275,7 @@ impl<Db: TestDatabase> System<Db> {
                     .retry_now(&Filter::new().id(id_in("messages").await), "ada", drop)
                     .await?
             }
-            Discard => letters.discard(id_in("dead_letters").await, "ada").await?,
+            Discard => letters.forget(id_in("dead_letters").await, "ada").await?,
             Cancel => messages.dead_letter(id_in("messages").await, "ada").await?,
             Skip => messages.skip(id_in("messages").await, "ada").await?,
             Erase => _ = admin.erase(&filter, "ada").await?,

@@ -317,7 +317,7 @@ async fn a_copy_waits_while_its_claim_is_in_a_detached_partition() {
     );
     scene.billing.fix();
     let running = Running::start(inbox);
-    scene.deliver([message()]).await;
+    scene.retry_all().await;
     running.stop().await;
 
     scene.detach().await;
