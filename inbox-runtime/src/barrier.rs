@@ -2,6 +2,9 @@
 //!
 //! A transaction that ends with a commit is durable by the primary's rules, together with the rows that it found. This
 //! module adds the wait for standbys, and keeps stalled commits from piling up on the server.
+//!
+//! The standbys are those of this process's setting and of the consumers' records, because it also acts on the commits
+//! of other processes.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,11 +16,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{
-    Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase, Replication,
-    Server, Session, SessionConfig,
+    Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase,
+    RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
 };
 use crate::observe::Monitor;
-use crate::settings::Durability;
 use crate::wording::list;
 
 /// A wait this long raises an alert, and may mean that the server is no longer the primary.
@@ -36,9 +38,20 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The claim of a trial commit. It is deleted before the commit, and no consumer can have this name.
 const TRIAL: ClaimKey<'static> = ClaimKey::new(" inbox", "trial commit");
 
+/// Selects the records whose standbys a wait includes.
+#[derive(Clone, Copy)]
+pub(crate) enum Records {
+    /// Those of this process's consumers.
+    Own,
+    /// All of them. The relay cannot tell who published a message.
+    All,
+}
+
 /// Waits for standbys on behalf of all tasks of an inbox, with one poll at a time.
 pub(crate) struct Barrier<Db: InboxDatabase> {
-    durability: Durability,
+    configured: Standbys,
+    /// One for each variant of [`Records`].
+    recorded: [Mutex<RecordedStandbys>; 2],
     pool: Pool<Db>,
     session_config: Arc<SessionConfig<Db>>,
     monitor: Monitor,
@@ -49,6 +62,7 @@ pub(crate) struct Barrier<Db: InboxDatabase> {
 
 /// One caller's wait. Dropping it tells the caller that its commits may be lost.
 struct Ticket {
+    records: Records,
     /// Without one, the server of the next poll.
     server: Option<Server>,
     /// The position that the server had flushed at the first poll, which includes the caller's commits.
@@ -59,14 +73,15 @@ struct Ticket {
 
 impl<Db: InboxDatabase> Barrier<Db> {
     pub(crate) fn new(
-        durability: Durability,
+        configured: Standbys,
         pool: Pool<Db>,
         session_config: Arc<SessionConfig<Db>>,
         monitor: Monitor,
         abort: CancellationToken,
     ) -> Arc<Self> {
         Arc::new(Self {
-            durability,
+            configured,
+            recorded: Default::default(),
             pool,
             session_config,
             monitor,
@@ -75,15 +90,34 @@ impl<Db: InboxDatabase> Barrier<Db> {
         })
     }
 
+    /// Replaces the recorded standbys. This also applies to the waits that have already begun.
+    pub(crate) fn set_recorded(&self, records: Records, standbys: RecordedStandbys) {
+        if matches!(records, Records::Own) && !standbys.is_empty() {
+            Db::identify_commits(self.session_config.statements());
+        }
+        *self.recorded(records) = standbys;
+    }
+
+    fn required(&self, records: Records) -> Standbys {
+        self.recorded(records)
+            .values()
+            .fold(self.configured.clone(), Standbys::union)
+    }
+
     /// Waits until the required standbys have everything that `server` has flushed so far. Cancel safe.
     ///
     /// Returns `false` if `limit` or the shutdown timeout expires first, or if the pool now leads to another server.
     /// Only a new claim can then show whether a commit has survived.
-    pub(crate) async fn is_replicated(self: &Arc<Self>, server: Server, limit: Duration) -> bool {
-        if !self.durability.has_standbys() {
+    pub(crate) async fn is_replicated(
+        self: &Arc<Self>,
+        records: Records,
+        server: Server,
+        limit: Duration,
+    ) -> bool {
+        if self.required(records).is_empty() {
             return true;
         }
-        let waiting = tokio::time::timeout(limit, self.enter(Some(server)));
+        let waiting = tokio::time::timeout(limit, self.enter(records, Some(server)));
         let waited = self.abort.run_until_cancelled(waiting).await;
         matches!(waited, Some(Ok(Ok(()))))
     }
@@ -91,21 +125,24 @@ impl<Db: InboxDatabase> Barrier<Db> {
     /// Runs until `stop`. Without this, an idle inbox would keep polling a former primary, and raise no alert.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         let watching = async {
-            while self.durability.has_standbys() && !self.abort.is_cancelled() {
-                let _ = self.enter(None).await;
+            while Db::HAS_BARRIER && !self.abort.is_cancelled() {
+                if !self.required(Records::Own).is_empty() {
+                    let _ = self.enter(Records::Own, None).await;
+                }
                 tokio::time::sleep(WATCH_INTERVAL).await;
             }
         };
         stop.run_until_cancelled(watching).await;
     }
 
-    fn enter(self: &Arc<Self>, server: Option<Server>) -> oneshot::Receiver<()> {
+    fn enter(self: &Arc<Self>, records: Records, server: Option<Server>) -> oneshot::Receiver<()> {
         let (done, is_done) = oneshot::channel();
         let mut arrivals = self.arrivals();
         if arrivals.is_none() {
             tokio::spawn(Arc::clone(self).run());
         }
         arrivals.get_or_insert_default().push(Ticket {
+            records,
             server,
             position: None,
             since: Instant::now(),
@@ -134,7 +171,8 @@ impl<Db: InboxDatabase> Barrier<Db> {
             let waited = tickets.first().map(|ticket| ticket.since.elapsed());
             let waited = waited.unwrap_or_default();
             let is_overdue = waited >= OVERDUE;
-            let alert = is_overdue.then(|| self.alert(waited, &polled));
+            let overdue = tickets.first().filter(|_| is_overdue);
+            let alert = overdue.map(|ticket| self.alert(ticket.records, waited, &polled));
             self.monitor.set_standby_problem(alert);
             if has_moved || (is_overdue && checked_at.elapsed() >= OVERDUE) {
                 servers.extend(tickets.iter().filter_map(|ticket| ticket.server));
@@ -170,14 +208,15 @@ impl<Db: InboxDatabase> Barrier<Db> {
 
     /// Ends the waits that this poll decides. Returns the server of each ticket that belongs to another one.
     fn release(&self, tickets: &mut Vec<Ticket>, replication: &Replication) -> Vec<Server> {
-        let reached = self.durability.reached(&replication.standbys);
+        let reached = [Records::Own, Records::All]
+            .map(|records| self.required(records).reached(&replication.standbys));
         let mut others = Vec::new();
         for mut ticket in std::mem::take(tickets) {
             let server = *ticket.server.get_or_insert(replication.server);
             let position = *ticket.position.get_or_insert(replication.flushed);
             if server != replication.server {
                 others.push(server);
-            } else if reached >= Some(position) {
+            } else if reached[ticket.records as usize] >= Some(position) {
                 let _ = ticket.done.send(());
             } else {
                 tickets.push(ticket);
@@ -186,19 +225,33 @@ impl<Db: InboxDatabase> Barrier<Db> {
         others
     }
 
-    fn alert(&self, waited: Duration, polled: &sqlx::Result<Replication>) -> String {
+    fn alert(
+        &self,
+        records: Records,
+        waited: Duration,
+        polled: &sqlx::Result<Replication>,
+    ) -> String {
         let state = match polled {
+            // `build()` checks this privilege only in a process that configures standbys itself.
+            Ok(replication) if replication.standbys.is_empty() && self.configured.is_empty() => {
+                "none is connected, or this process's role lacks pg_read_all_stats".to_owned()
+            }
             Ok(replication) => {
                 let names = replication.standbys.iter().map(|(name, _)| name.as_str());
                 format!("connected standbys: {}", list(names))
             }
             Err(error) => FailureText::of_error(error).as_str().to_owned(),
         };
+        let reset = |name: &String| match name.as_str() {
+            "" => ", then run `inbox outbox reset-durability`".to_owned(),
+            name => format!(", then run `inbox consumers reset-durability {name}`"),
+        };
+        let resets = String::from_iter(self.recorded(records).keys().map(reset));
         format!(
             "acknowledgments and outbox messages have waited {} s for {} ({state}); restore replication, or change \
-             `.durability(..)`",
+             `.durability(..)`{resets}",
             waited.as_secs(),
-            self.durability.in_words()
+            self.required(records)
         )
     }
 
@@ -223,6 +276,11 @@ impl<Db: InboxDatabase> Barrier<Db> {
                 drop(self.pool.try_acquire().map(ConnectionGuard::new));
             }
         }
+    }
+
+    fn recorded(&self, records: Records) -> MutexGuard<'_, RecordedStandbys> {
+        let recorded = &self.recorded[records as usize];
+        recorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn arrivals(&self) -> MutexGuard<'_, Option<Vec<Ticket>>> {

@@ -112,7 +112,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
     ///   `Retry`, even when the database is unavailable. Consumers that have finished skip the message on the next
     ///   call.
     /// - The caller controls concurrency and order. Each call holds one connection of the pool, and on SQLite calls
-    ///   take turns. The [circuit breaker](crate::CircuitBreaker) and [pausing](Admin::pause) do not apply.
+    ///   take turns. The [circuit breaker](crate::CircuitBreaker) does not apply. While a consumer is
+    ///   [paused](Admin::pause), the outcome of its messages is `Retry`.
     /// - The purge, replays of dead letters and the relay need [`run_until`](Self::run_until) in some process, or the
     ///   [CLI](crate::guide::operating) for the purge. To call `process` while this inbox runs, use a
     ///   [`processor`](Self::processor). Once its shutdown has begun, no handler starts and the outcome is `Retry`.

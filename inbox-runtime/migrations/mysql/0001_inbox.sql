@@ -201,6 +201,7 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Only PostgreSQL uses `partitioned_from`, `partition_secs` and `partition_ranges`.
+-- `standbys` is a JSON object with the standbys that the consumer's processes and all relays wait for, on PostgreSQL.
 -- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE IF NOT EXISTS inbox_consumers (
     consumer_name            VARBINARY(255) NOT NULL PRIMARY KEY,
@@ -213,6 +214,7 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
     partitioned_from         DATETIME(6),
     partition_secs           BIGINT,
     partition_ranges         TEXT,
+    standbys                 TEXT,
     brokers                  TEXT,
     breaker_closed_at        DATETIME(6),
     paused_at                DATETIME(6),

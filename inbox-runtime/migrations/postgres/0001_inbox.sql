@@ -228,6 +228,7 @@ CREATE TABLE inbox_reports (
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Messages that were created at or after `partitioned_from` are claimed in partitions of `partition_secs` each.
 -- `partition_ranges` is a JSON array with the periods that have had a partition, so that a lost one is noticed.
+-- `standbys` is a JSON object with the standbys that the consumer's processes and all relays wait for, on PostgreSQL.
 -- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE inbox_consumers (
     consumer_name            text COLLATE "C" NOT NULL PRIMARY KEY,
@@ -240,6 +241,7 @@ CREATE TABLE inbox_consumers (
     partitioned_from         timestamptz,
     partition_secs           bigint,
     partition_ranges         text,
+    standbys                 text,
     brokers                  text,
     breaker_closed_at        timestamptz,
     paused_at                timestamptz,

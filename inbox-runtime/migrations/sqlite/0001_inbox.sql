@@ -203,6 +203,7 @@ CREATE TABLE inbox_reports (
 -- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Only PostgreSQL uses `partitioned_from`, `partition_secs` and `partition_ranges`.
+-- `standbys` is a JSON object with the standbys that the consumer's processes and all relays wait for, on PostgreSQL.
 -- Each process closes the consumer's circuit breakers when `breaker_closed_at` changes.
 CREATE TABLE inbox_consumers (
     consumer_name            TEXT NOT NULL PRIMARY KEY,
@@ -215,6 +216,7 @@ CREATE TABLE inbox_consumers (
     partitioned_from         TEXT,
     partition_secs           INTEGER,
     partition_ranges         TEXT,
+    standbys                 TEXT,
     brokers                  TEXT,
     breaker_closed_at        TEXT,
     paused_at                TEXT,

@@ -1,4 +1,4 @@
-//! Lists, pauses and resumes consumers, and accepts changes to their id rules and retention.
+//! Lists, pauses and resumes consumers, and accepts changes to their id rules, retention and durability.
 
 use std::time::{Duration, SystemTime};
 
@@ -38,6 +38,8 @@ pub struct ConsumerRecord {
     pub watermark: Option<SystemTime>,
     /// The creation time from which messages are claimed in partitions, or `None` if the consumer is not partitioned.
     pub partitioned_from: Option<SystemTime>,
+    /// A description of the [standbys](crate::Durability) that the consumer waits for, or `None` if it needs none.
+    pub standbys: Option<String>,
     /// When the consumer was paused, according to the database's clock, or `None` if it is not paused.
     pub paused_at: Option<SystemTime>,
     /// The operator who paused the consumer.
@@ -55,6 +57,7 @@ impl ConsumerRecord {
             stored_retention: row.retention.stored,
             watermark: row.watermark,
             partitioned_from: row.partitioned_from,
+            standbys: row.standbys.as_ref().map(ToString::to_string),
             paused_at: row.paused_at,
             paused_by: row.paused_by,
         }
@@ -84,7 +87,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// A paused stored consumer keeps storing messages. A paused inline consumer closes its sources, **which also stops
     /// the other consumers of those sources**. [`stopped_by_pausing`](Self::stopped_by_pausing) names them.
-    /// [`Inbox::process`](crate::Inbox::process) is not affected.
+    /// [`Inbox::process`](crate::Inbox::process) returns [`Retry`](crate::Outcome::Retry) for the consumer's messages.
     ///
     /// `by` is the operator's name for the audit log.
     ///
@@ -256,6 +259,39 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
         };
         let action = format!("reset the retention of consumer `{consumer}`");
+        self.audited(by, action, work, |()| "done".to_owned()).await
+    }
+
+    /// Lets a consumer wait for fewer [standbys](crate::Durability).
+    ///
+    /// The consumer's processes and all relays wait for every standby that one of its processes has required. This
+    /// method clears that record, so call it after you have deployed the new setting. Each running inbox records its own
+    /// setting again within a minute. An inbox that only uses [`process`](crate::Inbox::process) does so at its next
+    /// `build()`.
+    ///
+    /// `by` is the operator's name for the audit log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// admin.reset_durability("billing", "ada").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn reset_durability(&self, consumer: &str, by: &str) -> Result<(), AdminError> {
+        let work = async {
+            self.check_consumer(consumer).await?;
+            self.write("the consumer", |session, _| {
+                Box::pin(async move { session.consumers().reset_standbys(consumer).await })
+            })
+            .await
+        };
+        let action = format!("reset the durability of consumer `{consumer}`");
         self.audited(by, action, work, |()| "done".to_owned()).await
     }
 

@@ -271,6 +271,34 @@ impl<Db: InboxDatabase> Outbox<Db> {
             .await
     }
 
+    /// Clears the standbys that relays have recorded, as [`Admin::reset_durability`] does for a consumer.
+    ///
+    /// Relays still wait for the standbys of every consumer.
+    ///
+    /// `by` is the operator's name for the audit log.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a statement fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// admin.outbox().reset_durability("ada").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn reset_durability(&self, by: &str) -> Result<(), AdminError> {
+        let work = self.admin.write(SUBJECT, |session, _| {
+            Box::pin(async move { session.consumers().reset_standbys("").await })
+        });
+        let action = "reset the durability of the outbox".to_owned();
+        self.admin
+            .audited(by, action, work, |()| "done".to_owned())
+            .await
+    }
+
     async fn retry_ids(&self, ids: &[i64]) -> Result<u64, AdminError> {
         let mut retried = 0;
         for ids in ids.chunks(BATCH_SIZE as usize) {

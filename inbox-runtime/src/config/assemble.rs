@@ -44,6 +44,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let records = ConsumerRecords::new(
         config.routing_table(),
         &config.settings.retention,
+        &config.durability.required(),
         !config.publishers.is_empty(),
     );
     let owners = owners(&config);
@@ -124,7 +125,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let monitor = monitor(&any_source, &receivers, relay_tracker, stop.clone());
     let cx = Arc::new(Context {
         barrier: Barrier::new(
-            config.durability,
+            config.durability.required(),
             config.pool.clone(),
             Arc::clone(&session_config),
             monitor.clone(),
@@ -183,7 +184,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let all_routes = routes.iter().chain([&any_source]).cloned().collect();
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&dispatcher), all_routes)),
-        processor: processor(&cx, &any_source, &routes, owners_of(DIRECT)),
+        processor: processor(&dispatcher, &any_source, &routes, owners_of(DIRECT)),
         dispatcher,
         cx,
         receivers,
@@ -197,7 +198,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
 }
 
 fn processor<Db: InboxDatabase>(
-    cx: &Arc<Context<Db>>,
+    dispatcher: &Arc<Dispatcher<Db>>,
     any_source: &Route<Db>,
     routes: &[Route<Db>],
     owners: Owners,
@@ -218,7 +219,7 @@ fn processor<Db: InboxDatabase>(
     direct
         .subscribers
         .retain(|it| it.handler.spec.from.is_empty());
-    Processor::new(Arc::clone(cx), direct, sources.cloned().collect())
+    Processor::new(Arc::clone(dispatcher), direct, sources.cloned().collect())
 }
 
 /// Returns the owners of each source's messages, and of those that are passed to `process` without a source.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::num::NonZeroUsize;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use inbox_core::__private::with_causes;
@@ -95,8 +95,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             problems: vec![problem],
         })?;
     }
+    let read_at = Instant::now();
     let registered = inbox.records.register(&inbox.cx).await;
-    let paused = registered.map_err(|why| BuildError {
+    let records = registered.map_err(|why| BuildError {
         problems: match why {
             NotRegistered::IdsChanged(changes) => changes
                 .iter()
@@ -109,7 +110,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             )],
         },
     })?;
-    inbox.dispatcher.set_paused(paused);
+    inbox.dispatcher.apply_records(records, read_at);
     Ok(inbox)
 }
 

@@ -670,8 +670,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// if replication is asynchronous. Workers continue with other messages while an acknowledgment waits. If the
     /// standbys are missing, acknowledgments stop and the inbox raises an [alert](crate::monitor::Health::alerts).
     ///
-    /// Standby durability needs PostgreSQL without Citus, and a role with the privileges of `pg_read_all_stats`. Use
-    /// the same setting in every process, including those that only run a relay. See
+    /// Standby durability needs PostgreSQL without Citus, and a role with the privileges of `pg_read_all_stats`. The
+    /// standbys are recorded, so the other processes of these consumers and all relays wait for them too, whatever their
+    /// own setting. To require fewer, deploy that and call [`reset_durability`](crate::Admin::reset_durability). See
     /// [Durability](crate::guide::databases#durability) in the guide.
     ///
     /// # Examples

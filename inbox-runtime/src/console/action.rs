@@ -62,6 +62,8 @@ pub(super) enum Action {
     },
     ResetRetention(String),
     ResetOutboxRetention,
+    ResetDurability(String),
+    ResetOutboxDurability,
     StartPartitioning(String),
     CreatePartitions(Duration),
     AcceptLostPartitions(String, Option<SystemTime>),
@@ -199,6 +201,10 @@ impl Action {
                     format::timestamp
                 )
             ),
+            Self::ResetDurability(name) => format!(
+                "reset the durability of `{name}`, so that it stops waiting for standbys that no running process requires"
+            ),
+            Self::ResetOutboxDurability => "reset the durability of the outbox".to_owned(),
             Self::StartPartitioning(name) => format!(
                 "permanently partition the claims of `{name}`, which applies messages twice if an instance without \
                  `created_at` is still running"
@@ -334,6 +340,14 @@ impl Action {
                 .map(|()| total(1, "reset"))?,
             Self::ResetOutboxRetention => outbox
                 .reset_retention(by)
+                .await
+                .map(|()| total(1, "reset"))?,
+            Self::ResetDurability(name) => admin
+                .reset_durability(name, by)
+                .await
+                .map(|()| total(1, "reset"))?,
+            Self::ResetOutboxDurability => outbox
+                .reset_durability(by)
                 .await
                 .map(|()| total(1, "reset"))?,
             Self::StartPartitioning(name) => {

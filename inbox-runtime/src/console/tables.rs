@@ -80,11 +80,13 @@ pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Tabl
                 "partitioned from",
                 record.partitioned_from.map_or(Empty, Time),
             ),
+            ("waits for", record.standbys.as_ref().into()),
             ("paused at", record.paused_at.map_or(Empty, Time)),
             ("paused by", record.paused_by.as_ref().into()),
         ]
     });
     Table::new("Consumers", "No inbox has started on these tables.", rows)
+        .without_empty("waits for")
 }
 
 pub(super) fn unused_subscriptions(status: &Status) -> Table {

@@ -1,13 +1,14 @@
-//! The record of each consumer: its retention, its id rules, and whether it is paused.
+//! The record of each consumer: its retention, its id rules, its standbys, and whether it is paused.
 
 use std::time::{Duration, SystemTime};
 
 use inbox_core::CreatedAt;
 
 use super::dialect::{Dialect, list, time_literal};
-use super::driver::Query;
+use super::driver::{Query, all_rows};
 use super::periods::Periods;
 use super::retention::{Expiry, PurgeTarget};
+use super::standbys::{RecordedStandbys, Standbys};
 use super::tables::TableNames;
 use super::time::moment;
 
@@ -30,6 +31,8 @@ pub(crate) struct ConsumerRow {
     pub(crate) partition_period: Option<Duration>,
     /// The periods that have had a partition. They outlive their tables, so that a lost partition is noticed.
     pub(crate) partition_ranges: Periods,
+    /// The standbys that any process has required since the last reset.
+    pub(crate) standbys: Option<Standbys>,
     pub(crate) paused_at: Option<SystemTime>,
     pub(crate) paused_by: Option<String>,
 }
@@ -66,7 +69,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     pub(crate) async fn all(&mut self) -> sqlx::Result<Vec<ConsumerRow>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs, \
-             {}, paused_by, {}, {}, partition_secs, partition_ranges FROM {} ORDER BY consumer_name",
+             {}, paused_by, {}, {}, partition_secs, partition_ranges, standbys FROM {} ORDER BY consumer_name",
             Db::epoch_microseconds("paused_at"),
             Db::epoch_microseconds("watermark"),
             Db::epoch_microseconds("partitioned_from"),
@@ -94,6 +97,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                 partition_ranges: Periods::from_json(
                     row.optional_text(10)?.as_deref().unwrap_or("[]"),
                 )?,
+                standbys: Standbys::read(&row, 11)?,
             });
         }
         Ok(all)
@@ -115,7 +119,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             .map(drop)
     }
 
-    /// Writes the id rules, the retention and the partition period of an existing row.
+    /// Writes the id rules, the retention, the standbys and the partition period of an existing row.
     pub(crate) async fn update(&mut self, row: &ConsumerRow) -> sqlx::Result<()> {
         let RecordedRetention {
             processed,
@@ -126,10 +130,12 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             .map(|time| time.map_or_else(|| "NULL".to_owned(), |time| time.as_secs().to_string()));
         let update = Query::<Db>::new(format!(
             "UPDATE {} SET id_rules = $1, processed_retention_secs = {processed}, stored_retention_secs = {stored}, \
-             sent_retention_secs = {sent}, partition_secs = {period} WHERE consumer_name = $2",
+             sent_retention_secs = {sent}, partition_secs = {period}, standbys = $2 WHERE consumer_name = $3",
             self.table,
         ));
-        let update = update.uncached().text(&*row.id_rules).id(&*row.name);
+        let standbys = row.standbys.as_ref().map(Standbys::to_json);
+        let update = update.uncached().text(&*row.id_rules);
+        let update = update.text(standbys.as_deref()).id(&*row.name);
         update.execute(self.conn).await.map(drop)
     }
 
@@ -243,6 +249,28 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
              retention_reset_at = {} WHERE consumer_name = $1",
             self.table,
             Db::CURRENT_TIME,
+        ));
+        update.id(name).execute(self.conn).await.map(drop)
+    }
+
+    /// Returns the standbys of all consumers and of the outbox, in one round trip.
+    pub(crate) async fn standbys(&mut self) -> sqlx::Result<RecordedStandbys> {
+        // A relay's transaction disables sequential scans. The order gives the planner an index to use instead.
+        let select = format!(
+            "SELECT consumer_name, standbys FROM {} WHERE standbys IS NOT NULL ORDER BY consumer_name",
+            self.table
+        );
+        let rows = all_rows::<Db>(self.conn, select).await?;
+        rows.iter()
+            .map(|row| Ok((row.text(0)?, Standbys::read(row, 1)?.unwrap_or_default())))
+            .collect()
+    }
+
+    /// Clears a row's standbys, so that the running processes record theirs.
+    pub(crate) async fn reset_standbys(&mut self, name: &str) -> sqlx::Result<()> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET standbys = NULL WHERE consumer_name = $1",
+            self.table
         ));
         update.id(name).execute(self.conn).await.map(drop)
     }

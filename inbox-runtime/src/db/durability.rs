@@ -36,6 +36,9 @@ pub(crate) trait Replicating: Sessions {
         Self::commit(conn, statements, state)
     }
 
+    /// Makes every later commit identify its [`server`](Self::server), as if the inbox had started with standbys.
+    fn identify_commits(_statements: &Self::Statements) {}
+
     /// Returns the server of the session's last commit. It is known only if the inbox waits for standbys.
     fn server(_state: &Self::State) -> Option<Server> {
         None

@@ -11,6 +11,7 @@
 //! | `claim` | inserting and reading claims |
 //! | `commit` | fencing and committing a handler's transaction |
 //! | `durability` | making found rows durable, and reading the positions of standbys |
+//! | `standbys` | the standbys that a commit must reach |
 //! | `attempts`, `dead_letters` | counting failures and dead-lettering messages |
 //! | `discarded` | the records that discarded dead letters leave |
 //! | `stored/` | messages in the database: storing, parking, ordering, leasing, replaying |
@@ -18,7 +19,7 @@
 //! | `position` | where scans for due rows resume |
 //! | `steps` | the results of external calls |
 //! | `lock` | named locks |
-//! | `consumers` | each consumer's retention, id rules and pause |
+//! | `consumers` | each consumer's retention, id rules, standbys and pause |
 //! | `namespace` | the installation's namespace |
 //! | `retention` | the purge and its watermark |
 //! | `partitions`, `periods` | listing, creating and dropping partitions of claims |
@@ -73,6 +74,7 @@ mod session;
 mod sql;
 #[cfg(feature = "sqlite")]
 mod sqlite;
+mod standbys;
 mod statistics;
 mod steps;
 mod stored;
@@ -120,6 +122,7 @@ pub(crate) use reports::{Report, ReportRows, Timestamped};
 pub(crate) use retention::{Expiry, PurgeBatch, PurgePosition, Purged};
 pub(crate) use session::IDLE_MARGIN;
 pub use session::TransactionOptions;
+pub(crate) use standbys::{RecordedStandbys, Standbys};
 pub use statistics::Unfinished;
 pub(crate) use statistics::{StatisticsRows, TableSize};
 pub(crate) use steps::{StepLease, StepRows, StepState};

@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 use tracing::instrument::WithSubscriber as _;
 
-use super::dispatcher::Identity;
+use super::dispatcher::{Dispatcher, Identity};
 use super::job::Unrouted;
 use super::route::{Route, Subscriber};
 use super::routing::without_handler;
@@ -52,6 +52,7 @@ pub struct Processor<Db: InboxDatabase>(Arc<Shared<Db>>);
 
 struct Shared<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
+    dispatcher: Arc<Dispatcher<Db>>,
     /// The route for messages without a source.
     direct: Route<Db>,
     sources: Vec<Route<Db>>,
@@ -225,9 +226,14 @@ pub enum ProcessError {
 }
 
 impl<Db: InboxDatabase> Processor<Db> {
-    pub(crate) fn new(cx: Arc<Context<Db>>, direct: Route<Db>, sources: Vec<Route<Db>>) -> Self {
+    pub(crate) fn new(
+        dispatcher: Arc<Dispatcher<Db>>,
+        direct: Route<Db>,
+        sources: Vec<Route<Db>>,
+    ) -> Self {
         Self(Arc::new(Shared {
-            cx,
+            cx: Arc::clone(&dispatcher.cx),
+            dispatcher,
             direct,
             sources,
             calls: TaskTracker::new(),
@@ -306,6 +312,7 @@ impl<Db: InboxDatabase> Shared<Db> {
             _ => None,
         };
         let mut call = Call {
+            dispatcher: &self.dispatcher,
             conn: Connection::new(&self.cx).without_waiting(),
             route,
             content: received.content(),
@@ -468,6 +475,7 @@ type Target<'h, Db> = Result<
 >;
 
 struct Call<'a, Db: InboxDatabase> {
+    dispatcher: &'a Dispatcher<Db>,
     conn: Connection<'a, Db>,
     route: &'a Route<Db>,
     content: Content<'a>,
@@ -477,8 +485,17 @@ struct Call<'a, Db: InboxDatabase> {
 impl<Db: InboxDatabase> Call<'_, Db> {
     /// Makes passes for one consumer until the message is finished or has to wait.
     async fn run(&mut self, target: Target<'_, Db>, history: &mut History) -> Outcome {
+        let handler = target
+            .as_ref()
+            .map_or_else(|(handler, _)| *handler, |(handler, ..)| Some(*handler));
         let mut repeats = 0;
         loop {
+            if let Err(why) = self.dispatcher.refresh_controls(&mut self.conn).await {
+                return Outcome::Retry(history.next_delay(why));
+            }
+            if handler.is_some_and(|handler| self.dispatcher.is_paused(handler.spec.consumer)) {
+                return Outcome::Retry(self.conn.cx.settings.poll_interval);
+            }
             let why = match self.pass(&target, history).await {
                 Ok(Finished::Processed) => return Outcome::Processed,
                 Ok(Finished::Duplicate) => return Outcome::Duplicate,

@@ -1,18 +1,16 @@
 //! The state that sources and workers share.
 
-use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use inbox_core::{ConsumerName, MessageId};
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::backlog::Backlog;
+use super::controls::Controls;
 use super::job::Job;
 use super::queue::{Delayed, InFlight, Queue};
-use super::route::Route;
 use crate::db::InboxDatabase;
 use crate::process::Context;
 
@@ -30,8 +28,7 @@ pub(crate) struct Dispatcher<Db: InboxDatabase> {
     /// Sends jobs to the task that stores messages. It is bounded by the prefetch of their sources.
     to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
-    /// The consumers that an operator has paused, as of the last poll.
-    paused: watch::Sender<BTreeSet<String>>,
+    pub(super) controls: Controls,
 }
 
 impl<Db: InboxDatabase> Dispatcher<Db> {
@@ -55,29 +52,8 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             queue,
             to_store,
             backlog,
-            paused: watch::Sender::default(),
+            controls: Controls::default(),
         }
-    }
-
-    pub(crate) fn set_paused(&self, consumers: BTreeSet<String>) {
-        if *self.paused.borrow() != consumers {
-            tracing::warn!(paused = ?consumers, "an operator has paused or resumed a consumer");
-            self.cx.monitor.set_paused(&consumers);
-            self.paused.send_replace(consumers);
-        }
-    }
-
-    pub(crate) fn is_paused(&self, consumer: &str) -> bool {
-        self.paused.borrow().contains(consumer)
-    }
-
-    /// Waits until a source's pause state is `is_paused`. A source is paused while any of its inline consumers is.
-    pub(super) async fn wait_for_pause_state(&self, route: &Route<Db>, is_paused: bool) {
-        let has_that_state = |paused: &BTreeSet<String>| {
-            let mut inline = route.handlers().filter(|handler| !handler.spec.is_stored());
-            inline.any(|handler| paused.contains(handler.spec.consumer)) == is_paused
-        };
-        let _ = self.paused.subscribe().wait_for(has_that_state).await;
     }
 
     /// Sends a job to the workers, or to the task that stores messages.

@@ -14,6 +14,7 @@
 
 mod backlog;
 mod breaker;
+mod controls;
 mod direct;
 mod dispatcher;
 mod gap;

@@ -16,6 +16,7 @@ use super::queue::Taken;
 use super::receipt::Receipt;
 use super::route::Route;
 use crate::backoff::LASTING_TRIES;
+use crate::barrier::Records;
 use crate::db::{InboxDatabase, Server};
 use crate::observe::FailPoint;
 use crate::process::{
@@ -99,7 +100,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             Arc::clone(&self.dispatcher.queue),
         );
         self.dispatcher.replicating.spawn(async move {
-            if cx.barrier.is_replicated(server, limit).await {
+            if cx.barrier.is_replicated(Records::Own, server, limit).await {
                 return ack(&cx, &mut jobs).await;
             }
             tracing::warn!(

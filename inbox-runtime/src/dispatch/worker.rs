@@ -85,11 +85,18 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         }
         loop {
             let job = self.take_job().await?;
-            if let Some(mut work) = gather(self.dispatcher, self.number, job) {
-                if let Work::Group(group) = &mut work {
+            match gather(self.dispatcher, self.number, job) {
+                Some(Work::Group(mut group)) if group.lingers_until().is_some() => {
                     group.linger(self.dispatcher, self.number).await;
+                    let consumer = group.subscriber.handler.spec.consumer;
+                    if !self.dispatcher.is_paused(consumer) {
+                        return Some(Work::Group(group));
+                    }
+                    // The pause began while the batch was filling up.
+                    group.put_back(self.dispatcher);
                 }
-                return Some(work);
+                Some(work) => return Some(work),
+                None => {}
             }
         }
     }

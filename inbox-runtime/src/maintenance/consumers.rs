@@ -8,8 +8,8 @@ use inbox_core::__private::ErrorClass;
 
 use super::id_rules::IdChange;
 use super::partitions;
-use crate::connection::{STATEMENT_LIMIT, limited, read};
-use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, RecordedRetention, period_start};
+use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::db::{ConsumerRow, InboxDatabase, RecordedRetention, Standbys, period_start};
 use crate::process::Context;
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::in_words;
@@ -26,6 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 struct Declared {
     id_rules: BTreeSet<RoutingEntry>,
     retention: RecordedRetention,
+    standbys: Standbys,
     /// Whether the handlers have `created_at`.
     is_timed: bool,
     partition_period: Option<Duration>,
@@ -55,6 +56,7 @@ impl ConsumerRecords {
     pub(crate) fn new(
         table: BTreeSet<RoutingEntry>,
         retention: &Retention,
+        standbys: &Standbys,
         has_relay: bool,
     ) -> Self {
         let whole_seconds = |time: Duration| Some(Duration::from_secs(time.as_secs()));
@@ -76,6 +78,9 @@ impl ConsumerRecords {
         if has_relay {
             all.entry(String::new()).or_default().retention.sent = whole_seconds(retention.sent);
         }
+        for declared in all.values_mut() {
+            declared.standbys.clone_from(standbys);
+        }
         Self {
             by_name: all,
             is_written: false,
@@ -84,17 +89,19 @@ impl ConsumerRecords {
 
     /// Writes the records at startup, unless an id rule has changed and no operator has accepted that.
     ///
-    /// Returns the names of this process's paused consumers.
+    /// Returns the records as they were before this process wrote them.
     pub(crate) async fn register<Db: InboxDatabase>(
         &mut self,
         cx: &Context<Db>,
-    ) -> Result<BTreeSet<String>, NotRegistered> {
-        let mut rows = read_rows(cx).await?;
+    ) -> Result<Vec<ConsumerRow>, NotRegistered> {
+        let mut rows = cx.consumer_records().await?;
         self.check_ids(&rows)?;
+        // Other processes must know about the standbys before this one commits a message.
+        let can_wait = self.by_name.values().all(|it| it.standbys.is_empty());
         match self.write(cx, &mut rows, true).await {
             Ok(()) => self.is_written = true,
             // On SQLite, any long transaction in another process causes this, and it must not prevent startup.
-            Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+            Err(error) if can_wait && Db::classify(&error) == ErrorClass::Transient => {
                 tracing::warn!("the consumer records are locked, and will be written later");
             }
             Err(error) => return Err(error.into()),
@@ -114,8 +121,7 @@ impl ConsumerRecords {
             }
         }
         self.create_partitions(cx, &rows).await;
-        rows.retain(|row| row.paused_at.is_some() && self.by_name.contains_key(&row.name));
-        Ok(rows.into_iter().map(|row| row.name).collect())
+        Ok(rows)
     }
 
     fn check_ids(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
@@ -191,7 +197,7 @@ impl ConsumerRecords {
                     RETRY_INTERVAL
                 };
                 tokio::time::sleep(interval).await;
-                let mut rows = read_rows(&cx).await?;
+                let mut rows = cx.consumer_records().await?;
                 // This happens if an older backup is restored while the process runs.
                 for change in self.id_changes(&rows) {
                     tracing::error!("{change}");
@@ -261,17 +267,6 @@ impl ConsumerRecords {
     }
 }
 
-async fn read_rows<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Vec<ConsumerRow>> {
-    let reading = read(
-        &cx.pool,
-        cx.session_config.statements(),
-        |conn, statements| {
-            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-        },
-    );
-    limited(STATEMENT_LIMIT, "reading the consumer records", reading).await
-}
-
 impl Declared {
     /// Returns where the partitions begin, if the consumer is to be partitioned and has never run.
     fn first_partition(&self, row: &ConsumerRow) -> Option<SystemTime> {
@@ -304,7 +299,8 @@ impl Declared {
         }
     }
 
-    /// Keeps the longer retention, and adds the id rules that may start. A recorded rule is never replaced or removed.
+    /// Keeps the longer retention, and adds the standbys and the id rules that may start. A recorded rule is never
+    /// replaced or removed.
     fn merged_into(&self, row: &ConsumerRow) -> ConsumerRow {
         let mut merged = row.clone();
         merged.retention = RecordedRetention {
@@ -313,6 +309,9 @@ impl Declared {
             sent: self.retention.sent.max(row.retention.sent),
         };
         merged.partition_period = self.partition_period.or(row.partition_period);
+        if !self.standbys.is_empty() {
+            merged.standbys = Some(merged.standbys.unwrap_or_default().union(&self.standbys));
+        }
         merged.add_id_rules(&self.id_rules);
         merged
     }

@@ -11,6 +11,7 @@ use super::schedule::linger;
 use super::send::{Attempt, REST, SendReport};
 use super::task::Task;
 use crate::backoff;
+use crate::barrier::Records;
 use crate::connection::{ConnectionGuard, RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
 use crate::db::{InboxDatabase, OutboxMessage, PublishOutcome, Round, RoundBegin, Server, Session};
 use crate::process::Context;
@@ -219,6 +220,14 @@ async fn wait_until_durable<Db: InboxDatabase>(
 ) -> sqlx::Result<()> {
     let mut barrier = pin!(pass_barrier(cx));
     loop {
+        // A process records its standbys before it publishes, so this covers every row that the round has read.
+        let recorded = limited(
+            STATEMENT_LIMIT,
+            "reading the consumer records",
+            session.consumers().standbys(),
+        )
+        .await?;
+        cx.barrier.set_recorded(Records::All, recorded);
         let passed = tokio::time::timeout(KEEP_ALIVE, &mut barrier).await;
         let own = limited(
             STATEMENT_LIMIT,
@@ -245,6 +254,9 @@ async fn pass_barrier<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Optio
         .await
         .inspect_err(|_| cx.session_config.set_stalled_commit(true))?;
     conn.done();
-    let is_replicated = cx.barrier.is_replicated(server, MAX_WAIT).await;
+    let is_replicated = cx
+        .barrier
+        .is_replicated(Records::All, server, MAX_WAIT)
+        .await;
     Ok(is_replicated.then_some(server))
 }

@@ -11,6 +11,7 @@ use super::context::Context;
 use super::outcome::Retry;
 use super::report::{infrastructure, statement};
 use crate::backoff;
+use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
@@ -264,6 +265,9 @@ impl<Db: InboxDatabase> Connection<'_, Db> {
         if !self.waits_for_database {
             Box::pin(self.release()).await;
         }
-        self.cx.barrier.is_replicated(server, limit).await
+        self.cx
+            .barrier
+            .is_replicated(Records::Own, server, limit)
+            .await
     }
 }

@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use super::classifiers::Classifiers;
 use super::exclusive::{Exclusive, Permit};
 use crate::barrier::{Barrier, try_commit};
-use crate::connection::{STATEMENT_LIMIT, limited, timed_out};
-use crate::db::{InboxDatabase, Session, SessionConfig};
+use crate::connection::{STATEMENT_LIMIT, limited, read, timed_out};
+use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
 use crate::observe::{Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 
@@ -94,6 +94,15 @@ impl<Db: InboxDatabase> Context<Db> {
         let is_stalled = self.session_config.has_stalled_commit();
         self.monitor.set_commits_stalled(is_stalled);
         committed
+    }
+
+    /// Reads the records of all consumers, on a connection of its own.
+    pub(crate) async fn consumer_records(&self) -> sqlx::Result<Vec<ConsumerRow>> {
+        let statements = self.session_config.statements();
+        let reading = read(&self.pool, statements, |conn, statements| {
+            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
+        });
+        limited(STATEMENT_LIMIT, "reading the consumer records", reading).await
     }
 
     /// Returns `true` if a message from `source` becomes a dead letter when its id is known with another payload.

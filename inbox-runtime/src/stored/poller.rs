@@ -109,7 +109,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         self.position = found.horizon;
         dispatcher.backlog.note_horizon(found.horizon);
         dispatcher.cx.clock.note(found.now);
-        dispatcher.set_paused(found.paused);
+        dispatcher.apply_controls(found.paused, found.standbys, began);
         let known = self
             .breaker_closings
             .as_ref()

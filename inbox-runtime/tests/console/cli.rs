@@ -175,6 +175,7 @@ on_each_database! {
         assert!(inbox(url, "purge", 1).await.contains("purge 1 expired row"));
         assert_eq!(asked(url, "purge --yes", 0).await["changed"], 1);
         assert_eq!(scene.sandbox.claims("loud-1").await, 1);
+        assert_eq!(asked(url, "consumers reset-durability billing --yes", 0).await["changed"], 1);
         assert_eq!(asked(url, "consumers reset-retention billing --yes", 0).await["changed"], 1);
         Db::run(pool, "DELETE FROM inbox_consumers").await;
         assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has recorded its retention"));

@@ -166,6 +166,8 @@ pub(super) enum Consumers {
     },
     /// Shorten a consumer's recorded retention to the longest one among its running processes
     ResetRetention { consumer: String },
+    /// Reduce a consumer's recorded standbys to those that its running processes require
+    ResetDurability { consumer: String },
 }
 
 #[derive(Debug, Subcommand)]
@@ -349,6 +351,8 @@ pub(super) enum Outbox {
     AcceptBroker { name: String },
     /// Shorten the recorded retention of sent messages to the longest one among the running relays
     ResetRetention,
+    /// Reduce the outbox's recorded standbys to those that the running relays require
+    ResetDurability,
 }
 
 #[derive(Debug, Args)]

@@ -308,6 +308,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Consumers(Consumers::ResetRetention { consumer }) => {
                 Action::ResetRetention(consumer)
             }
+            CliCommand::Consumers(Consumers::ResetDurability { consumer }) => {
+                Action::ResetDurability(consumer)
+            }
+            CliCommand::Outbox(Outbox::ResetDurability) => Action::ResetOutboxDurability,
             CliCommand::Outbox(Outbox::AcceptBroker { name }) => Action::AcceptBroker(name),
             CliCommand::Outbox(Outbox::ResetRetention) => Action::ResetOutboxRetention,
             CliCommand::Partitions(Partitions::Start { consumer }) => {

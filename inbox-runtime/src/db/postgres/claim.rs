@@ -75,7 +75,7 @@ impl Claiming for Postgres {
         }
         let existing = read_existing(keys, results.rows_of(existing))?;
         state.is_open = next.is_some();
-        note_server(statements, state, &results, commit);
+        note_server(state, &results, commit);
         Ok((existing, next.map(|next| next.read(state, results))))
     }
 

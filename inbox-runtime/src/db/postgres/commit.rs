@@ -63,7 +63,7 @@ impl Committing for Postgres {
         }
         if results.completed() >= commit {
             state.is_open = next.is_some();
-            note_server(statements, state, &results, commit);
+            note_server(state, &results, commit);
             // AND CHAIN passes on a handler's READ ONLY. The caller then claims `next` in a new transaction.
             if results.error.as_ref().and_then(sqlstate) == Some(READ_ONLY_TRANSACTION) {
                 return (CommitOutcome::Committed, None);

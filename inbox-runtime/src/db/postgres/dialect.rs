@@ -1,5 +1,6 @@
 //! PostgreSQL's SQL dialect, and the session settings that were read at startup.
 
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use sqlx::Postgres;
@@ -53,7 +54,8 @@ pub(crate) struct Statements {
     /// The server's `server_version_num`.
     pub(super) version: i64,
     pub(super) behind_pooler: bool,
-    pub(super) waits_for_standbys: bool,
+    /// Can become `true` while the inbox runs, and then stays so.
+    pub(super) waits_for_standbys: AtomicBool,
     /// `None` unless the database has the extension.
     pub(super) citus: Option<Citus>,
 }

@@ -3,6 +3,8 @@
 //! A commit that waits for a synchronous standby becomes visible if its session ends or the server restarts. A later
 //! commit that writes to the WAL waits for all earlier WAL too, so it serves as a barrier.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use sqlx::{PgConnection, Postgres};
 
 use super::dialect::Statements;
@@ -40,6 +42,10 @@ impl Replicating for Postgres {
         let mut pipeline = Pipeline::new(statements, state);
         pipeline.push(format_args!("{WRITE_WAL} {IF_SYNCHRONOUS}"));
         commit(conn, pipeline).await
+    }
+
+    fn identify_commits(statements: &Statements) {
+        statements.waits_for_standbys.store(true, Relaxed);
     }
 
     fn server(state: &State) -> Option<Server> {
@@ -88,20 +94,16 @@ impl Replicating for Postgres {
 /// Adds COMMIT and returns its position. If the inbox waits for standbys, the statement before it identifies the
 /// server, because behind a pooler each transaction may reach another one.
 pub(super) fn push_commit(pipeline: &mut Pipeline<'_>) -> usize {
-    if pipeline.statements.waits_for_standbys {
+    pipeline.state.identifies_server = pipeline.statements.waits_for_standbys.load(Relaxed);
+    if pipeline.state.identifies_server {
         pipeline.push(IDENTIFY);
     }
     pipeline.push("COMMIT")
 }
 
 /// Notes the server on which the statement from [`push_commit`] succeeded.
-pub(super) fn note_server(
-    statements: &Statements,
-    state: &mut State,
-    results: &QueryResults<Postgres>,
-    commit: usize,
-) {
-    if statements.waits_for_standbys {
+pub(super) fn note_server(state: &mut State, results: &QueryResults<Postgres>, commit: usize) {
+    if state.identifies_server {
         let read = |row: &Row<Postgres>| row.integer::<i64>(0).ok();
         let server = results.rows_of(commit - 1).first().and_then(read);
         state.server = Some(server.map_or(Server::NONE, Server));
@@ -114,11 +116,11 @@ pub(super) async fn commit(
     mut pipeline: Pipeline<'_>,
 ) -> sqlx::Result<()> {
     let commit = push_commit(&mut pipeline);
-    let (statements, state, text) = pipeline.into_parts();
+    let (state, text) = pipeline.into_parts();
     state.set_interruptible(None);
     let results = QueryResults::<Postgres>::to(conn, text).await.checked()?;
     state.is_open = false;
-    note_server(statements, state, &results, commit);
+    note_server(state, &results, commit);
     Ok(())
 }
 

@@ -121,7 +121,7 @@ pub(super) async fn inspect(
                 None => format!("SET LOCAL {name} = DEFAULT"),
             }),
             behind_pooler: options.behind_pooler,
-            waits_for_standbys: options.waits_for_standbys,
+            waits_for_standbys: options.waits_for_standbys.into(),
         },
         max_payload: (
             (1 << 29) - STATEMENT_OVERHEAD,

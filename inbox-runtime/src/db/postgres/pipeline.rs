@@ -24,6 +24,8 @@ pub(crate) struct State {
     pub(super) has_read_history: bool,
     /// The server of the last commit, or of the checkout. It is read only if the inbox waits for standbys.
     pub(super) server: Option<Server>,
+    /// Whether the last COMMIT that was sent follows a statement that identifies the server.
+    pub(super) identifies_server: bool,
     pub(super) prepared: Vec<Prepared>,
     /// A random suffix for prepared statement names. Finding such a name proves that the server session is the same.
     suffix: u32,
@@ -40,6 +42,7 @@ impl State {
             transaction: 0,
             has_read_history: false,
             server: None,
+            identifies_server: false,
             prepared: Vec::new(),
             suffix: fastrand::u32(..),
             interrupt,
@@ -168,8 +171,8 @@ impl<'s> Pipeline<'s> {
         self.text
     }
 
-    pub(super) fn into_parts(self) -> (&'s Statements, &'s mut State, String) {
-        (self.statements, self.state, self.text)
+    pub(super) fn into_parts(self) -> (&'s mut State, String) {
+        (self.state, self.text)
     }
 
     /// Sends the statements, and returns results that show which one failed.

@@ -1,6 +1,7 @@
 //! Sessions on PostgreSQL. Their state belongs to the application, except for `guard` and a worker's timeouts.
 
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::BoxFuture;
 use sqlx::{PgConnection, PgPool, Postgres};
@@ -47,7 +48,7 @@ impl Sessions for Postgres {
             _ => error,
         })?;
         state.is_open = true;
-        if statements.waits_for_standbys {
+        if statements.waits_for_standbys.load(Relaxed) {
             state.server = Some(Self::read_server(conn).await?);
         }
         Ok(state)

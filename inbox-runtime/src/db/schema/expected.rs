@@ -239,6 +239,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
             ("partitioned_from", Time, Sometimes),
             ("partition_secs", Integer(8), Sometimes),
             ("partition_ranges", NOTE, Sometimes),
+            ("standbys", NOTE, Sometimes),
             ("brokers", NOTE, Sometimes),
             ("breaker_closed_at", Time, Sometimes),
             ("paused_at", Time, Sometimes),

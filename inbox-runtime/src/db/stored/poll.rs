@@ -11,6 +11,7 @@ use super::rows::StoredRows;
 use crate::db::dialect::{Dialect, list};
 use crate::db::driver::one_row;
 use crate::db::position::{Position, due_time};
+use crate::db::standbys::{RecordedStandbys, Standbys};
 use crate::db::time::moment;
 
 /// The condition for leases and reminders. MySQL's index begins with the status.
@@ -29,6 +30,7 @@ pub(crate) struct Poll {
     pub(crate) first_due: Vec<Option<Position>>,
     /// The consumers that an operator has paused.
     pub(crate) paused: BTreeSet<String>,
+    pub(crate) standbys: RecordedStandbys,
     /// The consumers whose circuit breakers an operator has ever closed, each with the last time.
     pub(crate) breaker_closings: BTreeSet<(String, SystemTime)>,
     /// The time until the next message of any of the consumers is due.
@@ -64,7 +66,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                  (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
                   ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL), \
-                 (SELECT {closed_at} FROM {records} WHERE consumer_name = {name})",
+                 (SELECT {closed_at} FROM {records} WHERE consumer_name = {name}), \
+                 (SELECT standbys FROM {records} WHERE consumer_name = {name})",
                 closed_at = Db::epoch_microseconds("breaker_closed_at"),
                 time = Db::epoch_microseconds("next_attempt_at"),
             )
@@ -84,10 +87,15 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         );
         let row = one_row::<Db>(self.conn, select).await?;
         let (mut first_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut standbys = RecordedStandbys::new();
         let mut breaker_closings = BTreeSet::new();
-        for (consumer, column) in consumers.iter().zip((2..).step_by(4)) {
+        for (consumer, column) in consumers.iter().zip((2..).step_by(5)) {
             if let (Some(consumer), Some(time)) = (consumer, row.optional_integer(column + 3)?) {
                 breaker_closings.insert((consumer.to_string(), moment(time)));
+            }
+            if let (Some(consumer), Some(required)) = (consumer, Standbys::read(&row, column + 4)?)
+            {
+                standbys.insert(consumer.to_string(), required);
             }
             let is_paused = row.flag(column + 2)?;
             let due = row.optional_integer(column)?.filter(|_| !is_paused);
@@ -107,6 +115,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             has_stale: row.flag(1)?,
             first_due,
             paused,
+            standbys,
             breaker_closings,
             next_due: times
                 .iter()

@@ -13,6 +13,7 @@ mod slow {
     mod crash_under_load;
     mod failover;
     mod outages;
+    mod recorded_standbys;
     mod recovery;
     mod transaction_ids;
 }

@@ -21,6 +21,8 @@ mod kit;
 mod manifest;
 #[cfg(feature = "servers")]
 mod orm;
+#[cfg(feature = "servers")]
+mod pausing;
 mod retention;
 mod settings;
 #[cfg(feature = "servers")]

@@ -354,6 +354,12 @@ async fn acks_wait_with_an_alert_while_a_required_standby_is_missing() {
     let cluster = Cluster::start(Replication::Asynchronous).await;
     let broker = MemoryBroker::new();
     let stalls = async |id: &str, durability: Durability| {
+        // Otherwise, the standbys of the previous case would still be required.
+        Postgres::run(
+            &cluster.sandbox.pool,
+            "UPDATE inbox_consumers SET standbys = NULL",
+        )
+        .await;
         let inbox = builder(&cluster, id, durability)
             .source("orders", broker.queue("orders"))
             .register(book::handler())

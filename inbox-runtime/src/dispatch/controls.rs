@@ -1,0 +1,111 @@
+//! Applies the values in the consumers' records that can change while a process runs: pauses and standbys.
+//!
+//! A running inbox gets them with each poll. `process` also works without one, and then reads them itself.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use tokio::sync::watch;
+
+use super::dispatcher::Dispatcher;
+use super::route::Route;
+use crate::barrier::Records;
+use crate::db::{ConsumerRow, InboxDatabase, RecordedStandbys};
+use crate::process::{Connection, Retry};
+
+#[derive(Default)]
+pub(super) struct Controls {
+    /// The consumers that an operator has paused.
+    paused: watch::Sender<BTreeSet<String>>,
+    /// When the query for the current values began.
+    read_at: Mutex<Option<Instant>>,
+}
+
+impl Controls {
+    fn read_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.read_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<Db: InboxDatabase> Dispatcher<Db> {
+    /// Applies the result of a query that began at `read_at`, unless a later one has overtaken it.
+    pub(crate) fn apply_controls(
+        &self,
+        paused: BTreeSet<String>,
+        standbys: RecordedStandbys,
+        read_at: Instant,
+    ) {
+        let mut latest = self.controls.read_at();
+        if *latest > Some(read_at) {
+            return;
+        }
+        *latest = Some(read_at);
+        self.cx.barrier.set_recorded(Records::Own, standbys);
+        if *self.controls.paused.borrow() != paused {
+            tracing::warn!(?paused, "an operator has paused or resumed a consumer");
+            self.cx.monitor.set_paused(&paused);
+            self.controls.paused.send_replace(paused);
+        }
+    }
+
+    /// Applies those of `records` that belong to this process's consumers.
+    pub(crate) fn apply_records(&self, mut records: Vec<ConsumerRow>, read_at: Instant) {
+        let lanes = &self.backlog.lanes;
+        records
+            .retain(|row| !row.name.is_empty() && lanes.iter().any(|lane| lane.name() == row.name));
+        let paused = records.iter().filter(|row| row.paused_at.is_some());
+        let paused = paused.map(|row| row.name.clone()).collect();
+        let standbys = records
+            .into_iter()
+            .filter_map(|row| Some((row.name, row.standbys?)));
+        self.apply_controls(paused, standbys.collect(), read_at);
+    }
+
+    /// Reads the records unless that has happened within the poll interval.
+    pub(super) async fn refresh_controls(
+        &self,
+        conn: &mut Connection<'_, Db>,
+    ) -> Result<(), Retry> {
+        let (cx, read_at) = (&self.cx, *self.controls.read_at());
+        if read_at.is_some_and(|at| at.elapsed() < cx.settings.poll_interval) {
+            return Ok(());
+        }
+        // The pool may have no other connection.
+        conn.release().await;
+        let began = Instant::now();
+        match cx.unless_stopped(Box::pin(cx.consumer_records())).await {
+            Some(Ok(records)) => self.apply_records(records, began),
+            Some(Err(error)) => {
+                cx.monitor.database().record_down(&error);
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(
+                    error,
+                    "the consumer records cannot be read; the message will be retried"
+                );
+                return Err(Retry::Infrastructure(None));
+            }
+            None => return Err(Retry::Requeue),
+        }
+        cx.monitor.database().record_up();
+        Ok(())
+    }
+
+    pub(crate) fn is_paused(&self, consumer: &str) -> bool {
+        self.controls.paused.borrow().contains(consumer)
+    }
+
+    /// Waits until a source's pause state is `is_paused`. A source is paused while any of its inline consumers is.
+    pub(super) async fn wait_for_pause_state(&self, route: &Route<Db>, is_paused: bool) {
+        let has_that_state = |paused: &BTreeSet<String>| {
+            let mut inline = route.handlers().filter(|handler| !handler.spec.is_stored());
+            inline.any(|handler| paused.contains(handler.spec.consumer)) == is_paused
+        };
+        let _ = self
+            .controls
+            .paused
+            .subscribe()
+            .wait_for(has_that_state)
+            .await;
+    }
+}

@@ -1,0 +1,96 @@
+//! A relay or process with a weaker setting still waits for the standbys that another one has required.
+
+use std::time::Duration;
+
+use inbox_guarantees::replication::{Cluster, Replication};
+use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, all_acked, eventually, order};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{
+    Durability, Inbox, MessageId, Monitor, Outcome, Publish as _, Tx, inbox_handler,
+};
+use sqlx::Postgres;
+
+const POLL: Duration = Duration::from_millis(50);
+
+/// No standby has this name, so nothing is ever replicated.
+fn unreachable() -> Durability {
+    Durability::named_standbys(["elsewhere"])
+}
+
+fn suggests(monitor: &Monitor, command: &str) -> bool {
+    let alerts = monitor.health().alerts();
+    alerts.iter().any(|alert| alert.contains(command))
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn book(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+    Postgres::bill(tx, &order, id.as_str()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() {
+    let cluster = Cluster::start(Replication::Asynchronous).await;
+    let (sandbox, broker) = (&cluster.sandbox, MemoryBroker::new());
+    let builder = || Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
+    let relay = builder().relay(broker.clone()).build().await.unwrap();
+    let (admin, monitor, running) = (relay.admin(), relay.monitor(), Running::start(relay));
+    for owner in [
+        builder().register(book::handler()),
+        builder().relay(broker.clone()),
+    ] {
+        owner.durability(unreachable()).build().await.unwrap();
+    }
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    tx.publish("events", &1).await.unwrap();
+    tx.commit().await.unwrap();
+
+    let sent = || broker.queue_state("events").ready;
+    eventually("the relay waits for both", || async {
+        assert_eq!(sent(), 0, "the message is not replicated");
+        suggests(&monitor, "inbox consumers reset-durability billing")
+            && suggests(&monitor, "inbox outbox reset-durability")
+    })
+    .await;
+    admin.reset_durability("billing", "ada").await.unwrap();
+    admin.outbox().reset_durability("ada").await.unwrap();
+    eventually("the message is sent", || async { sent() == 1 }).await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_process_of_a_consumer_waits_for_its_standbys() {
+    let cluster = Cluster::start(Replication::Asynchronous).await;
+    let (sandbox, broker) = (&cluster.sandbox, MemoryBroker::new());
+    let builder = || {
+        let builder = Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
+        builder
+            .source("orders", broker.queue("orders"))
+            .register(book::handler())
+            .commit_timeout(Duration::from_secs(2))
+    };
+    let earlier = builder().build().await.unwrap();
+    let (admin, monitor, running) = (earlier.admin(), earlier.monitor(), Running::start(earlier));
+    builder().durability(unreachable()).build().await.unwrap();
+
+    let later = builder().build().await.unwrap();
+    let outcome = later.process(order("m-1")).await.unwrap();
+    assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
+    eventually("the running process follows the record", || async {
+        suggests(&monitor, "inbox consumers reset-durability billing")
+    })
+    .await;
+    broker.publish("orders", order("m-1"));
+    broker.publish("orders", order("m-2"));
+    eventually("both are committed", || async {
+        sandbox.ledger_total().await == 2
+    })
+    .await;
+    let outcome = later.process(order("m-2")).await.unwrap();
+    assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
+    assert!(broker.settled().is_empty());
+
+    admin.reset_durability("billing", "ada").await.unwrap();
+    all_acked(&broker).await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger_total().await, 2);
+}
