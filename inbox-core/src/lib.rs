@@ -37,8 +37,8 @@ mod tx;
 
 pub use broker::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Gap,
-    Peer, PublishError, Publisher, Reply, Reservation, Settle, SettleError, SettleToken, Source,
-    SourceError,
+    Peer, PublishError, Publisher, Purpose, Reply, Reservation, Settle, SettleError, SettleToken,
+    Source, SourceError,
 };
 pub use database::Database;
 pub use error::{BoxError, ErrorAction, HandlerError};
@@ -54,10 +54,10 @@ pub use handler::{
 };
 pub use interop::SqlxTx;
 pub use message::{
-    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, CreatedAt, Envelope, Headers, IdFrom,
-    IdProblem, InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId,
-    InvalidTenant, InvalidTime, MAX_ID_BYTES, MessageId, NotBefore, OrderBy, PayloadHash, Place,
-    Response, Tenant, UnreadablePayload, broker_side_identifier,
+    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdProblem,
+    InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId, InvalidTenant,
+    InvalidTime, MAX_CREATED_AHEAD, MAX_ID_BYTES, MessageId, PayloadHash, Place, Response, Tenant,
+    UnreadablePayload, broker_side_identifier,
 };
 #[cfg(all(
     feature = "sea-orm",

@@ -104,9 +104,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// Runs the handlers that match a message, unless it is a duplicate, and returns the outcome.
     ///
     /// Use this when your code receives and acknowledges the messages: in a consumer loop, a serverless function or an
-    /// HTTP route. The inbox needs no source. Acknowledge the message unless the outcome is [`Outcome::Retry`].
+    /// HTTP route. The inbox needs no broker. Acknowledge the message unless the outcome is [`Outcome::Retry`].
     ///
-    /// Claims, attempts and dead letters work as they do for a source, with these differences:
+    /// Claims, attempts and dead letters work as they do for a broker, with these differences:
     ///
     /// - The message is never [parked](crate::guide::glossary). Until every consumer has finished, the outcome is
     ///   `Retry`, even when the database is unavailable. Consumers that have finished skip the message on the next

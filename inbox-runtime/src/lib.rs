@@ -71,7 +71,7 @@
 //! - [`InboxBuilder`] configures sources, handlers and settings. [`InboxSettings`] reads settings from a file.
 //! - [`Inbox`] receives messages and runs the handlers. [`Inbox::process`] handles a message that your own code
 //!   received.
-//! - [`brokers`] has the sources and publishers for each broker.
+//! - [`brokers`] has the sources and publishers for each broker. [`SourceConfig`] says how to read their messages.
 //! - [`migrate`] creates or upgrades the inbox's tables.
 //! - [`shutdown_signal`] waits for Ctrl-C or SIGTERM.
 //! - [`LOG_FILTER`] is a `tracing` filter that shows the inbox's logs and silences the broker clients.
@@ -154,7 +154,7 @@ pub use inbox::{Inbox, ShutdownReport};
 pub use maintenance::{migrate, migrate_tables, migration_sql};
 pub use observe::{LOG_FILTER, Monitor};
 pub use settings::{
-    CircuitBreaker, Durability, Format, Partitions, PurgePolicy, Retention, RetryPolicy,
+    CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy, SourceConfig,
 };
 pub use signal::shutdown_signal;
 
@@ -175,10 +175,12 @@ pub use inbox_core::{
 /// Implement [`Source`](adapter::Source), and test it with the `inbox-conformance` crate. Applications do not need this
 /// module.
 pub mod adapter {
+    pub use crate::settings::IntoSourceConfig;
     #[doc(inline)]
     pub use inbox_core::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-        Gap, Peer, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
+        Gap, Peer, Purpose, Reply, Reservation, Settle, SettleError, SettleToken, Source,
+        SourceError,
     };
 }
 
@@ -195,13 +197,13 @@ pub mod handler {
     pub use inbox_core::SeaOrmTx;
     #[doc(inline)]
     pub use inbox_core::{
-        BatchLimits, Batched, CallError, ConsumerName, CreatedAt, Database, DeadLetterHook,
-        DecodeError, ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture,
-        HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks, IdFrom, IdProblem,
-        Incoming, IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId,
-        InvalidTenant, InvalidTime, Isolation, Message, Messages, Middleware, Mode, NotBefore,
-        OnDeadLetter, OrderBy, Requirements, RetryDelays, SameDatabase, Savepoint, SharedState,
-        SingleMessage, SqlxTx, StateMap, StateRequirement, StepsTx, UnreadablePayload,
+        BatchLimits, Batched, CallError, ConsumerName, Database, DeadLetterHook, DecodeError,
+        ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn,
+        HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks, IdProblem, Incoming,
+        IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId, InvalidTenant,
+        InvalidTime, Isolation, Message, Messages, Middleware, Mode, OnDeadLetter, Requirements,
+        RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage, SqlxTx, StateMap,
+        StateRequirement, StepsTx, UnreadablePayload,
     };
 }
 

@@ -15,8 +15,8 @@ use damage::{damaged, damaged_text};
 use flate2::Compression;
 use flate2::read::{GzEncoder, ZlibEncoder};
 use inbox_core::{
-    CLOUD_EVENTS_JSON, CONTENT_ENCODING, CreatedAt, Envelope, IdFrom, MAX_ID_BYTES, MessageId,
-    NotBefore, Place, Tenant,
+    CLOUD_EVENTS_JSON, CONTENT_ENCODING, Envelope, MAX_CREATED_AHEAD, MAX_ID_BYTES, MessageId,
+    Place, Tenant,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
@@ -70,15 +70,13 @@ fn read_everything(envelope: &Envelope, limit: usize) {
     ];
     for place in places {
         let tenant = within(limit, || envelope.tenant_in(&place)).ok();
-        if let Ok(id) = within(limit, || {
-            envelope.identify(IdFrom::MessageId, &[place], None, tenant.as_ref())
-        }) {
+        if let Ok(id) = within(limit, || envelope.identify(&[place], None, tenant.as_ref())) {
             assert_eq!(MessageId::from_stored(id.stored()), Ok(id));
         }
     }
     let id = MessageId::new("1").unwrap();
-    _ = within(limit, || envelope.created_at(CreatedAt::CloudEvents, &id));
-    _ = within(limit, || envelope.not_before(NotBefore::Payload("/time")));
+    _ = within(limit, || envelope.created_at(&Place::CloudEventTime, &id));
+    _ = within(limit, || envelope.not_before(&Place::payload("/time")));
     _ = within(limit, || envelope.check_json());
     _ = within(limit, || envelope.body());
 }
@@ -163,13 +161,13 @@ fn any_time_is_rejected_or_fits_every_database() {
     ];
     proptest!(|(text in damaged_text(times))| {
         let envelope = Envelope::default().header("time", text.clone());
-        if let Ok(Some(due)) = within(0, || envelope.not_before(NotBefore::Header("time"))) {
+        if let Ok(Some(due)) = within(0, || envelope.not_before(&Place::header("time"))) {
             prop_assert!((UNIX_EPOCH..year_10000).contains(&due));
         }
         let id = MessageId::new(&text).or_else(|_| MessageId::new("1"))?;
-        for from in [CreatedAt::Id, CreatedAt::Header("time")] {
+        for from in [&Place::TimeInId, &Place::header("time")] {
             if let Ok(created) = within(0, || envelope.created_at(from, &id)) {
-                prop_assert!(UNIX_EPOCH < created && created <= SystemTime::now() + CreatedAt::MAX_AHEAD);
+                prop_assert!(UNIX_EPOCH < created && created <= SystemTime::now() + MAX_CREATED_AHEAD);
             }
         }
     });
@@ -197,7 +195,7 @@ fn any_pointer_finds_the_same_value_as_serde_json() {
                 Some(Value::Object(members)) if members.len() == 1 => members.keys().next().cloned(),
                 _ => None,
             };
-            prop_assert_eq!(envelope.text_in(&Place::variant(pointer)).map(String::from), expected);
+            prop_assert_eq!(envelope.text_in(&Place::Variant(pointer.into())).map(String::from), expected);
         }
     });
 }

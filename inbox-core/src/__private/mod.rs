@@ -9,7 +9,7 @@ pub use crate::handler::{
     HandlerSteps, HandlerTx, Incoming, Isolation, Message, Messages, Mode, OnDeadLetter, Rejected,
     Requirements, RetryDelays, SingleMessage,
 };
-pub use crate::message::{CreatedAt, IdFrom, NotBefore, OrderBy};
+pub use crate::message::Place;
 pub use crate::tx::Tx;
 
 // For `inbox-runtime`.
@@ -22,7 +22,9 @@ pub use crate::fault::StatementFault;
 pub use crate::handler::{
     StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
 };
-pub use crate::message::{broker_side_time, split_stored_id, stored_id};
+pub use crate::message::{
+    broker_side_time, restore_unsigned, split_stored_id, stored_id, take_unsigned,
+};
 pub use crate::outgoing::{Cause, RunningCall, Target};
 pub use crate::publish::application_writes;
 pub use crate::tx::WorkerTx;

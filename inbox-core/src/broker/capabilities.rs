@@ -215,6 +215,11 @@ pub struct ConsumerLimits {
     /// The largest `max_attempts` of the handlers that listen to the source. A handler without that option counts as 5,
     /// because its messages are parked in the database after five deliveries.
     pub max_attempts: u32,
+    /// The redelivery window that the application has declared for the source, if any.
+    ///
+    /// If acked messages return only when somebody rewinds or resends them, report no longer a
+    /// [window](Capabilities::redelivery_window) than this.
+    pub redelivery_window: Option<Duration>,
 }
 
 impl ConsumerLimits {
@@ -225,6 +230,7 @@ impl ConsumerLimits {
             prefetch,
             max_timeout,
             max_attempts,
+            redelivery_window: None,
         }
     }
 }

@@ -16,4 +16,4 @@ pub use publisher::{PublishError, Publisher};
 pub use reply::{Peer, Reply};
 pub use reservation::Reservation;
 pub use settle::{Disposition, Settle, SettleError, SettleToken};
-pub use source::{Assignment, Deliveries, Source, SourceError};
+pub use source::{Assignment, Deliveries, Purpose, Source, SourceError};

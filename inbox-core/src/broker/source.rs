@@ -88,22 +88,20 @@ pub trait Source: Send + Sync + 'static {
     /// Returns the capabilities that are known without contacting the broker.
     fn capabilities(&self) -> Capabilities;
 
-    /// Returns the places to search for a message's id, in order, unless the source's format names others.
+    /// Returns the places to search for a message's id, in order, unless the application names others.
     fn id_places(&self) -> Vec<Place>;
 
-    /// Returns the reasons why the source's format cannot use these places. Defaults to none.
+    /// Returns the reason why a value of this source's messages cannot be read from `places`. Defaults to `None`.
     ///
-    /// `id` is empty if the format keeps the [default places](Self::id_places). `others` are those of the type and key.
-    fn place_problems(&self, id: &[Place], others: &[Place]) -> Vec<String> {
-        let _ = (id, others);
-        Vec::new()
-    }
-
-    /// Returns the reason why `place` cannot hold the tenant of this source's messages. Defaults to `None`.
-    ///
-    /// The inbox calls this for each [part](Place::flatten) of the tenant's place, unless the source has a transform.
-    fn tenant_problem(&self, place: &Place) -> Option<String> {
-        let _ = place;
+    /// `build()` calls this for each value that is configured for the source, and for the `id` and `created_at` options
+    /// of its handlers. The places are searched in order, in the result of a transform if `is_transformed`.
+    fn place_problem(
+        &self,
+        purpose: Purpose,
+        places: &[Place],
+        is_transformed: bool,
+    ) -> Option<String> {
+        let _ = (purpose, places, is_transformed);
         None
     }
 
@@ -178,6 +176,43 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// Implementations must be cancel safe. The inbox may drop the future at any await point.
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError>;
+}
+
+/// The value that the inbox reads from a place. See [`Source::place_problem`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// The message id.
+    Id,
+    /// The tenant.
+    Tenant,
+    /// The creation time.
+    CreatedAt,
+    /// The message type.
+    Type,
+    /// The key.
+    Key,
+}
+
+impl Purpose {
+    /// Returns `true` if a copy with another value could count as a new message.
+    #[must_use]
+    pub const fn is_identity(self) -> bool {
+        matches!(self, Self::Id | Self::Tenant | Self::CreatedAt)
+    }
+}
+
+/// Names the value for an error message, such as `creation time`.
+impl fmt::Display for Purpose {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Id => "id",
+            Self::Tenant => "tenant",
+            Self::CreatedAt => "creation time",
+            Self::Type => "type",
+            Self::Key => "key",
+        })
+    }
 }
 
 /// An open stream of deliveries and the handle that settles them, such as an AMQP channel or a set of partitions.

@@ -74,7 +74,7 @@ impl<'a> Incoming<'a> {
         self.namespace
     }
 
-    /// Returns the message as its producer sent it, or as its source's format has transformed it.
+    /// Returns the message as its producer sent it, or as its source's transform has rewritten it.
     #[must_use]
     pub const fn envelope(&self) -> &'a Envelope {
         self.envelope

@@ -5,7 +5,7 @@ use std::panic::Location;
 use std::time::Duration;
 
 use super::isolation::Isolation;
-use crate::message::{CreatedAt, IdFrom, NotBefore, OrderBy};
+use crate::message::Place;
 
 /// The options of a handler, with defaults filled in.
 ///
@@ -19,6 +19,7 @@ use crate::message::{CreatedAt, IdFrom, NotBefore, OrderBy};
 /// # use std::time::Duration;
 /// let spec = HandlerSpec::new("billing", "charge")
 ///     .on(&["OrderPlaced"])
+///     .order_by(const { &Place::payload("/account") })
 ///     .timeout(Duration::from_secs(5))
 ///     .retry(RetryDelays::new().first(Duration::from_millis(200)));
 /// assert!(!spec.is_stored());
@@ -38,10 +39,10 @@ pub struct HandlerSpec {
     pub on: &'static [&'static str],
     /// The sources that the handler listens to. If empty, it listens to every source.
     pub from: &'static [&'static str],
-    /// Where the message id comes from.
-    pub id: IdFrom,
+    /// Where the message id comes from. If this is `None`, the source decides.
+    pub id: Option<&'static Place>,
     /// Where the message's creation time comes from, if it has one.
-    pub created_at: Option<CreatedAt>,
+    pub created_at: Option<&'static Place>,
     /// How long one call may take. Defaults to 30 seconds.
     pub timeout: Duration,
     /// The number of failed attempts after which a message is dead-lettered. If this is `None` (the default), a message
@@ -57,7 +58,7 @@ pub struct HandlerSpec {
     /// repeats any effects that the handler has outside the transaction.
     pub own_transaction: bool,
     /// Where the ordering key comes from. If this is `None`, the source's own key is used, if it has one.
-    pub order_by: Option<OrderBy>,
+    pub order_by: Option<&'static Place>,
     /// The limits of a batch, or `None` if the handler takes one message per call.
     pub batch: Option<BatchLimits>,
     /// Whether a message is acked after it is processed or after it is stored. Defaults to [`Mode::Inline`].
@@ -65,7 +66,7 @@ pub struct HandlerSpec {
     /// Whether a dead letter blocks later stored messages with the same ordering key. By default, it does.
     pub on_dead_letter: OnDeadLetter,
     /// The header or payload field that holds the earliest time at which a stored message may run, if any.
-    pub not_before: Option<NotBefore>,
+    pub not_before: Option<&'static Place>,
     /// Whether the handler takes [`Steps`](crate::Steps) instead of a transaction. If so, it gets one message at a
     /// time.
     pub has_steps: bool,
@@ -84,7 +85,7 @@ impl HandlerSpec {
             line: place.line(),
             on: &[],
             from: &[],
-            id: IdFrom::MessageId,
+            id: None,
             created_at: None,
             timeout: Duration::from_secs(30),
             max_attempts: None,
@@ -122,18 +123,20 @@ impl HandlerSpec {
         self
     }
 
-    /// Sets where the message id comes from. Defaults to [`IdFrom::MessageId`].
+    /// Sets where the message id comes from. Defaults to the source's places.
     #[must_use]
-    pub const fn id(mut self, id: IdFrom) -> Self {
-        self.id = id;
+    pub const fn id(mut self, id: &'static Place) -> Self {
+        self.id = Some(id);
         self
     }
 
     /// Sets where the message's creation time comes from. By default, messages have none.
     ///
-    /// A producer that sets a new time when it retries gets doubled effects. See [`CreatedAt`].
+    /// The inbox uses the time to dead-letter messages that are too old to be checked for duplicates, and to choose the
+    /// partition of a claim. **A producer that sets a new time when it retries gets doubled effects**, because the
+    /// copies can count as different messages. Only [`Place::TimeInId`] rules that out.
     #[must_use]
-    pub const fn created_at(mut self, from: CreatedAt) -> Self {
+    pub const fn created_at(mut self, from: &'static Place) -> Self {
         self.created_at = Some(from);
         self
     }
@@ -169,8 +172,10 @@ impl HandlerSpec {
     }
 
     /// Sets where the ordering key comes from. Defaults to the source's own key, if it has one.
+    ///
+    /// If a message has no such key, an inline handler processes it without ordering. A stored handler dead-letters it.
     #[must_use]
-    pub const fn order_by(mut self, by: OrderBy) -> Self {
+    pub const fn order_by(mut self, by: &'static Place) -> Self {
         self.order_by = Some(by);
         self
     }
@@ -211,7 +216,7 @@ impl HandlerSpec {
     ///
     /// Requires [`Mode::Stored`].
     #[must_use]
-    pub const fn not_before(mut self, from: NotBefore) -> Self {
+    pub const fn not_before(mut self, from: &'static Place) -> Self {
         self.not_before = Some(from);
         self
     }

@@ -9,8 +9,10 @@ use uuid::Uuid;
 use super::due::{self, MIN_SECONDS};
 use super::envelope::Envelope;
 use super::id::MessageId;
-use super::identify::IdProblem;
-use super::place::CreatedAt;
+use super::place::Place;
+
+/// How far a creation time may be ahead of the local clock: one hour.
+pub const MAX_CREATED_AHEAD: Duration = Duration::from_hours(1);
 
 /// September 2001 in milliseconds. In seconds, it would be after the year 30,000.
 const MIN_MILLIS: u64 = MIN_SECONDS.unsigned_abs() * 1000;
@@ -25,7 +27,7 @@ const BITS_AFTER_TIME: u32 = 80;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the creation time from `{from}` {problem}{}", .found.as_ref().map(|text| format!(": {text:?}")).unwrap_or_default())]
 pub struct InvalidCreatedAt {
-    from: CreatedAt,
+    from: Place,
     problem: Problem,
     found: Option<String>,
 }
@@ -65,7 +67,7 @@ impl Envelope {
     ///
     /// # Errors
     ///
-    /// Returns an error if the time is missing, malformed, or more than [`CreatedAt::MAX_AHEAD`] after the local clock.
+    /// Returns an error if the time is missing, malformed, or more than an hour after the local clock.
     /// The values that serializers write for an unset time, such as `0` and `0001-01-01T00:00:00Z`, are also errors.
     ///
     /// # Examples
@@ -75,35 +77,27 @@ impl Envelope {
     /// let id = MessageId::new("017f22e2-79b0-7cc3-98c4-dc0c0c07398f")?;
     /// let envelope = Envelope::new(r#"{"placed_at": "2022-02-22T19:22:22Z"}"#);
     /// assert_eq!(
-    ///     envelope.created_at(CreatedAt::Id, &id)?,
-    ///     envelope.created_at(CreatedAt::Payload("/placed_at"), &id)?,
+    ///     envelope.created_at(&Place::TimeInId, &id)?,
+    ///     envelope.created_at(&Place::payload("/placed_at"), &id)?,
     /// );
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn created_at(
-        &self,
-        from: CreatedAt,
-        id: &MessageId,
-    ) -> Result<SystemTime, InvalidCreatedAt> {
+    pub fn created_at(&self, from: &Place, id: &MessageId) -> Result<SystemTime, InvalidCreatedAt> {
         let invalid = |problem, found: Option<&str>| InvalidCreatedAt {
-            from,
+            from: from.clone(),
             problem,
             found: found.map(shortened),
         };
+        let signed = self.without_unsigned();
         let text = match from {
-            CreatedAt::Id => Ok(Some(id.as_str().into())),
-            CreatedAt::CloudEvents => self.attribute("/time").map_err(|problem| match problem {
-                IdProblem::Ambiguous { .. } => due::Problem::Several,
-                _ => due::Problem::NoTime,
-            }),
-            CreatedAt::Header(name) => self.time_in_header(name),
-            CreatedAt::Payload(pointer) => self.time_in_payload(pointer),
+            Place::TimeInId => Ok(Some(id.as_str().into())),
+            _ => signed.time_in(from),
         };
         let text = text
             .map_err(|problem| invalid(problem.into(), None))?
             .ok_or_else(|| invalid(Problem::Missing, None))?;
         let millis = match from {
-            CreatedAt::Id => millis_in_id(&text).ok_or(Problem::NotInId),
+            Place::TimeInId => millis_in_id(&text).ok_or(Problem::NotInId),
             _ => parse_millis(&text),
         };
         millis
@@ -131,7 +125,7 @@ fn check(millis: u64, now: SystemTime) -> Result<SystemTime, Problem> {
     }
     UNIX_EPOCH
         .checked_add(Duration::from_millis(millis))
-        .filter(|time| *time <= now + CreatedAt::MAX_AHEAD)
+        .filter(|time| *time <= now + MAX_CREATED_AHEAD)
         .ok_or(Problem::Ahead)
 }
 
@@ -232,11 +226,11 @@ mod tests {
         let structured =
             Envelope::new(r#"{"time": "2022-02-22T19:22:22Z"}"#).content_type(CLOUD_EVENTS_JSON);
         for (envelope, from) in [
-            (&binary, CreatedAt::Id),
-            (&binary, CreatedAt::Header("CE-Time")),
-            (&binary, CreatedAt::Payload("/at")),
-            (&binary, CreatedAt::CloudEvents),
-            (&structured, CreatedAt::CloudEvents),
+            (&binary, &Place::TimeInId),
+            (&binary, &Place::header("CE-Time")),
+            (&binary, &Place::payload("/at")),
+            (&binary, &Place::CloudEventTime),
+            (&structured, &Place::CloudEventTime),
         ] {
             assert_eq!(envelope.created_at(from, &id), Ok(at(THEN)), "{from}");
         }
@@ -250,14 +244,11 @@ mod tests {
             .header("twice", "1645557742")
             .header("twice", "1645557743");
         for (from, end) in [
-            (CreatedAt::Id, r#"a UUIDv7 or a ULID: "m-1""#),
-            (CreatedAt::CloudEvents, "`cloudevents` is missing"),
-            (CreatedAt::Header("twice"), "has several different values"),
-            (CreatedAt::Header("long"), "éé…\""),
-            (
-                CreatedAt::Payload("/at"),
-                r#"future: "2999-01-01T00:00:00Z""#,
-            ),
+            (&Place::TimeInId, r#"a UUIDv7 or a ULID: "m-1""#),
+            (&Place::CloudEventTime, "`cloudevents` is missing"),
+            (&Place::header("twice"), "has several different values"),
+            (&Place::header("long"), "éé…\""),
+            (&Place::payload("/at"), r#"future: "2999-01-01T00:00:00Z""#),
         ] {
             let error = envelope.created_at(from, &id).unwrap_err().to_string();
             assert!(error.contains(&format!("`{from}`")), "{error}");

@@ -19,7 +19,7 @@ impl Envelope {
             .published_at
             .and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok())
             .and_then(|since| u64::try_from(since.as_micros()).ok());
-        let document = json!({
+        let mut document = json!({
             "id": self.id,
             "type": self.message_type,
             "content_type": self.content_type,
@@ -28,6 +28,9 @@ impl Envelope {
             "published_at": published_at,
             "headers": headers_as_json(&self.headers),
         });
+        if !self.unsigned_headers.is_empty() {
+            document["unsigned"] = json!(self.unsigned_headers);
+        }
         ascii(&document.to_string())
     }
 
@@ -62,6 +65,7 @@ impl Envelope {
             key: read.key,
             published_at,
             headers,
+            unsigned_headers: read.unsigned,
             payload: payload.into(),
         })
     }
@@ -83,6 +87,8 @@ struct Document {
     /// Microseconds since 1970.
     published_at: Option<u64>,
     headers: Vec<(String, HeaderValue)>,
+    #[serde(default)]
+    unsigned: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -146,6 +152,14 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_header_stays_unsigned() {
+        let mut envelope = Envelope::new("").header("tenant", "forged");
+        envelope.unsigned_headers.push("tenant".to_owned());
+        let stored = Envelope::from_document(&envelope.to_document(), "").unwrap();
+        assert!(stored.tenant_in(&crate::Place::header("tenant")).is_err());
+    }
+
+    #[test]
     fn other_text_does_not_parse_as_a_document() {
         for text in ["", "{", "[]", "{}", r#"{"headers":[["a",1]]}"#] {
             assert!(Envelope::from_document(text, "").is_err(), "{text}");
@@ -163,6 +177,7 @@ mod tests {
             let [id, message_type, content_type, correlation_id, key] =
                 <[Option<String>; 5]>::try_from(texts).unwrap();
             let envelope = Envelope {
+                unsigned_headers: Vec::new(),
                 id,
                 deduplication_id: None,
                 message_type,

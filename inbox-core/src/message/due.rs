@@ -8,7 +8,8 @@ use jiff::civil::DateTime;
 use jiff::fmt::temporal::Pieces;
 
 use super::envelope::{Envelope, UnreadablePayload};
-use super::place::NotBefore;
+use super::identify::IdProblem;
+use super::place::Place;
 use super::pointer::Found;
 
 /// September 2001. A smaller number is probably a delay or a date without hyphens, and would be due immediately.
@@ -18,7 +19,7 @@ pub(super) const MIN_SECONDS: i64 = 1_000_000_000;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{from}` {problem}; send a time like `2026-12-24T02:00:00Z`, or whole seconds since 1970")]
 pub struct InvalidTime {
-    from: NotBefore,
+    from: Place,
     problem: Problem,
 }
 
@@ -57,19 +58,30 @@ impl Envelope {
     /// ```
     /// # use inbox_core::*;
     /// let envelope = Envelope::new("{}").header("x-due", "2026-12-24T02:00:00Z");
-    /// assert!(envelope.not_before(NotBefore::Header("x-due"))?.is_some());
+    /// assert!(envelope.not_before(&Place::header("x-due"))?.is_some());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn not_before(&self, from: NotBefore) -> Result<Option<SystemTime>, InvalidTime> {
-        match from {
-            NotBefore::Header(name) => self.time_in_header(name),
-            NotBefore::Payload(pointer) => self.time_in_payload(pointer),
-        }
-        .and_then(|text| text.as_deref().map(parse).transpose())
-        .map_err(|problem| InvalidTime { from, problem })
+    pub fn not_before(&self, from: &Place) -> Result<Option<SystemTime>, InvalidTime> {
+        self.time_in(from)
+            .and_then(|text| text.as_deref().map(parse).transpose())
+            .map_err(|problem| InvalidTime {
+                from: from.clone(),
+                problem,
+            })
     }
 
-    pub(super) fn time_in_header(&self, name: &str) -> Result<Option<Cow<'_, str>>, Problem> {
+    pub(super) fn time_in(&self, place: &Place) -> Result<Option<Cow<'_, str>>, Problem> {
+        match place {
+            Place::Header(name) => self.time_in_header(name),
+            Place::Payload(pointer) => self.time_in_payload(pointer),
+            _ => self.read(place).map_err(|problem| match problem {
+                IdProblem::Ambiguous { .. } => Problem::Several,
+                _ => Problem::NoTime,
+            }),
+        }
+    }
+
+    fn time_in_header(&self, name: &str) -> Result<Option<Cow<'_, str>>, Problem> {
         let mut values = self.headers.get_all(name);
         match values.next() {
             None => Ok(None),
@@ -78,7 +90,7 @@ impl Envelope {
         }
     }
 
-    pub(super) fn time_in_payload(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, Problem> {
+    fn time_in_payload(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, Problem> {
         match self.find(pointer)? {
             None | Some(Found::Null) => Ok(None),
             Some(Found::Text(text)) => Ok(Some(text.into())),
@@ -141,20 +153,29 @@ mod tests {
 
     #[test]
     fn a_missing_time_is_none_and_an_invalid_one_reports_its_location() {
-        use NotBefore::{Header, Payload};
         let envelope = Envelope::new(r#"{"due": 1798077600, "never": null, "soon": true}"#)
             .header("X-Due", "2026-12-24T02:00:00Z")
             .header("twice", "1798077600")
             .header("twice", "1798077601");
-        for from in [Header("x-due"), Payload("/due")] {
+        for from in [&Place::header("x-due"), &Place::payload("/due")] {
             assert_eq!(envelope.not_before(from), Ok(Some(at(EVE))), "{from}");
         }
-        for from in [Header("other"), Payload("/other"), Payload("/never")] {
+        for from in [
+            &Place::header("other"),
+            &Place::payload("/other"),
+            &Place::payload("/never"),
+        ] {
             assert_eq!(envelope.not_before(from), Ok(None), "{from}");
         }
         for (from, start) in [
-            (Header("twice"), "`header:twice` has several different"),
-            (Payload("/soon"), "`payload:/soon` is not a time; send"),
+            (
+                &Place::header("twice"),
+                "`header:twice` has several different",
+            ),
+            (
+                &Place::payload("/soon"),
+                "`payload:/soon` is not a time; send",
+            ),
         ] {
             let error = envelope.not_before(from).unwrap_err().to_string();
             assert!(error.starts_with(start), "{error}");

@@ -47,6 +47,10 @@ pub struct Envelope {
     pub published_at: Option<SystemTime>,
     /// The headers, in their original order.
     pub headers: Headers,
+    /// The names of the headers that an attacker could have changed in a copy, although the sender signs its ids.
+    ///
+    /// Handlers see these headers, but transforms do not. They never supply an id, a tenant or a creation time.
+    pub unsigned_headers: Vec<String>,
     /// The payload, byte for byte.
     pub payload: Bytes,
 }

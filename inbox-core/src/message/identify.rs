@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 use super::envelope::{Envelope, UnreadablePayload};
 use super::id::{InvalidMessageId, MAX_ID_BYTES, MessageId, added_by};
 use super::payload_hash::hex;
-use super::place::{IdFrom, OrderBy, Place};
+use super::place::Place;
 use super::pointer::{self, Found};
 use super::tenant::{InvalidTenant, Tenant};
 use super::{cloud_event, encoding};
@@ -63,35 +63,21 @@ impl IdProblem {
 impl Envelope {
     /// Returns the id under which a consumer claims this message.
     ///
-    /// `from` selects where to read the id. For [`IdFrom::MessageId`], the source's `places` are searched in order. If
-    /// the source has a `scope`, the result is `{scope}/{id}`. It belongs to `tenant`, if there is one.
+    /// The `places` are searched in order. If the source has a `scope`, the result is `{scope}/{id}`. It belongs to
+    /// `tenant`, if there is one.
     ///
     /// # Errors
     ///
     /// Returns an error if the id is missing, invalid, ambiguous or unreadable.
     pub fn identify(
         &self,
-        from: IdFrom,
         places: &[Place],
         scope: Option<&str>,
         tenant: Option<&Tenant>,
     ) -> Result<MessageId, IdProblem> {
         let added_bytes = scope.map_or(0, |scope| scope.len() + 1) + tenant.map_or(0, added_by);
-        let (place, found) = match from {
-            IdFrom::MessageId => self.look_at(places, added_bytes)?,
-            IdFrom::CloudEvents => self.look_at(&[Place::CloudEventId], added_bytes)?,
-            IdFrom::Header(name) => {
-                let place = Location::Header(name);
-                (
-                    place,
-                    self.header_text(name)?.ok_or_else(|| place.missing())?,
-                )
-            }
-            IdFrom::Payload(pointer) => {
-                self.check_id_pointer(pointer)?;
-                (Location::Payload(pointer), self.payload_text(pointer)?)
-            }
-        };
+        let signed = self.without_unsigned();
+        let (place, found) = signed.look_at(places, added_bytes)?;
         match scope {
             None => check(place, &found, tenant),
             Some(scope) => {
@@ -117,6 +103,7 @@ impl Envelope {
     /// ```
     pub fn tenant_in(&self, place: &Place) -> Result<Tenant, InvalidTenant> {
         let problem = match self
+            .without_unsigned()
             .read(place)
             .map(|found| found.as_deref().map(Tenant::new))
         {
@@ -131,16 +118,6 @@ impl Envelope {
         Err(InvalidTenant(format!(
             "the tenant cannot be read from {place}: {problem}"
         )))
-    }
-
-    /// Returns the message's ordering key, if it has one that is a string or an integer.
-    #[must_use]
-    pub fn ordering_key(&self, by: OrderBy) -> Option<Cow<'_, str>> {
-        match by {
-            OrderBy::Key => self.key.as_deref().map(Cow::Borrowed),
-            OrderBy::Header(name) => self.header_text(name).ok().flatten(),
-            OrderBy::Payload(pointer) => self.payload_text(pointer).ok(),
-        }
     }
 
     /// Returns the message's type: the broker's type property if it is set, or else the CloudEvents `type` attribute.
@@ -162,7 +139,7 @@ impl Envelope {
         self.read(place).ok().flatten()
     }
 
-    fn read(&self, place: &Place) -> Result<Option<Cow<'_, str>>, IdProblem> {
+    pub(super) fn read(&self, place: &Place) -> Result<Option<Cow<'_, str>>, IdProblem> {
         Ok(match place {
             Place::IdProperty => self.id.as_deref().map(Cow::Borrowed),
             Place::TypeProperty => self.type_name(),
@@ -173,6 +150,9 @@ impl Envelope {
             Place::Payload(pointer) => Location::of(place).json_text(self.find(pointer))?,
             Place::Variant(pointer) => Location::of(place).json_text(self.find_variant(pointer))?,
             Place::Parts(parts) => self.joined(parts)?.map(Cow::Owned),
+            Place::CloudEventTime => self.attribute("/time")?,
+            // The id is not known here. See `created_at`.
+            Place::TimeInId => None,
             Place::PayloadHash => Some(Cow::Owned(hashed(&self.payload))),
         })
     }
@@ -245,13 +225,6 @@ impl Envelope {
         Location::Header(name).only_text(self.headers.get_all(name).map(Cow::Borrowed))
     }
 
-    fn payload_text(&self, pointer: &str) -> Result<Cow<'_, str>, IdProblem> {
-        let place = Location::Payload(pointer);
-        place
-            .json_text(self.find(pointer))?
-            .ok_or_else(|| place.missing())
-    }
-
     /// Joins `source` and `id`. Claims store the result, so its format must not change.
     fn event_id(&self) -> Result<Option<String>, IdProblem> {
         let Some(id) = self.attribute("/id")? else {
@@ -296,7 +269,8 @@ enum Location<'a> {
 impl<'a> Location<'a> {
     fn of(place: &'a Place) -> Self {
         match place {
-            Place::IdProperty => Self::Property("message id"),
+            Place::CloudEventTime => Self::Attribute("time"),
+            Place::IdProperty | Place::TimeInId => Self::Property("message id"),
             Place::TypeProperty => Self::Property("message type"),
             Place::KeyProperty => Self::Property("key"),
             Place::CorrelationIdProperty => Self::Property("correlation id"),
@@ -355,12 +329,6 @@ impl<'a> Location<'a> {
         IdProblem::Unreadable {
             place: self.to_string(),
             problem: problem.to_string(),
-        }
-    }
-
-    fn missing(self) -> IdProblem {
-        IdProblem::Missing {
-            searched: self.to_string(),
         }
     }
 }

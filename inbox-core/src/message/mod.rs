@@ -20,10 +20,11 @@ mod response;
 mod tenant;
 #[cfg(test)]
 mod tests;
+mod unsigned;
 
 pub use cloud_event::CLOUD_EVENTS_JSON;
 pub use consumer::{ConsumerName, InvalidConsumerName};
-pub use created::InvalidCreatedAt;
+pub use created::{InvalidCreatedAt, MAX_CREATED_AHEAD};
 pub use document::InvalidDocument;
 pub use due::InvalidTime;
 pub use encoding::CONTENT_ENCODING;
@@ -34,8 +35,7 @@ pub use identify::IdProblem;
 pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;
 pub(crate) use payload_hash::hex;
-pub use place::{
-    CreatedAt, IdFrom, NotBefore, OrderBy, Place, broker_side_identifier, broker_side_time,
-};
+pub use place::{Place, broker_side_identifier, broker_side_time};
 pub use response::Response;
 pub use tenant::{InvalidTenant, Tenant};
+pub use unsigned::{restore_unsigned, take_unsigned};

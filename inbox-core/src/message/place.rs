@@ -1,136 +1,13 @@
-//! The places in a message that can hold its id, its type, its creation time, its ordering key or its due time.
+//! The places in a message that can hold a value, such as its id or its creation time.
 
+use std::borrow::Cow;
 use std::fmt;
-use std::time::Duration;
 
 use super::no_identity;
 
-/// The place from which a handler reads the message id.
+/// A place in a message that holds a value, such as its id, type, key, tenant or creation time.
 ///
-/// The producer must set the id, and must use the same id each time it sends the message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub enum IdFrom {
-    /// The id in the places of the source or its format, such as the broker's message id property.
-    #[default]
-    MessageId,
-    /// The value of a header.
-    Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
-    Payload(&'static str),
-    /// The `source` and `id` attributes of a CloudEvent, which are unique in combination (CloudEvents 1.0.2, section
-    /// `id`). There is no fallback for other messages. See [`Place::CloudEventId`].
-    CloudEvents,
-}
-
-/// Uses the attribute's syntax, such as `payload:/order_id`.
-impl fmt::Display for IdFrom {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::MessageId => f.write_str("message_id"),
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
-            Self::CloudEvents => f.write_str("cloudevents"),
-        }
-    }
-}
-
-/// The place from which a handler reads a message's *creation time*, which must be the same in every copy.
-///
-/// The inbox uses the time to dead-letter messages that are too old to be checked for duplicates, and to choose the
-/// partition of a claim. **A producer that sets a new time when it retries gets doubled effects**, because the copies
-/// can count as different messages. Only [`Id`](Self::Id) rules that out.
-///
-/// [`Envelope::created_at`](crate::Envelope::created_at) lists the accepted time formats. `Display` uses the
-/// attribute's syntax, such as `header:created-at`.
-///
-/// # Examples
-///
-/// ```
-/// # use inbox_core::{CreatedAt, HandlerSpec};
-/// let spec = HandlerSpec::new("billing", "charge").created_at(CreatedAt::Id);
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum CreatedAt {
-    /// The time in the UUIDv7 or ULID with which the message id ends.
-    ///
-    /// The id may have a prefix that ends with a separator, such as `evt_`, a scope or a CloudEvents source.
-    Id,
-    /// The `time` attribute of a CloudEvent, in binary or structured mode.
-    CloudEvents,
-    /// The value of a header that the producer sets. The outbox sets [`CREATED_AT`](crate::CREATED_AT).
-    Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
-    Payload(&'static str),
-}
-
-impl CreatedAt {
-    /// How far a creation time may be ahead of the local clock: one hour.
-    pub const MAX_AHEAD: Duration = Duration::from_hours(1);
-}
-
-impl fmt::Display for CreatedAt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Id => f.write_str("id"),
-            Self::CloudEvents => f.write_str("cloudevents"),
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
-        }
-    }
-}
-
-/// The place from which a handler reads the ordering key. Messages with the same key run sequentially on one worker.
-///
-/// If the key is missing, or is neither a string nor an integer, an inline handler processes the message without
-/// ordering. A stored handler dead-letters it.
-///
-/// `Display` uses the attribute's syntax, such as `payload:/customer`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OrderBy {
-    /// The broker's [key](crate::Envelope::key), such as a partition key, message group or routing key.
-    Key,
-    /// The value of a header.
-    Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
-    Payload(&'static str),
-}
-
-impl fmt::Display for OrderBy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Key => f.write_str("key"),
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
-        }
-    }
-}
-
-/// The header or payload field that holds a stored message's *due time*, the earliest time at which it may run.
-///
-/// [`Envelope::not_before`](crate::Envelope::not_before) lists the accepted time formats. `Display` uses the
-/// attribute's syntax, such as `header:x-not-before`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum NotBefore {
-    /// The value of a header.
-    Header(&'static str),
-    /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
-    Payload(&'static str),
-}
-
-impl fmt::Display for NotBefore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::Payload(pointer) => write!(f, "payload:{pointer}"),
-        }
-    }
-}
-
-/// A place in a message that holds its id, its type, its key or its tenant.
+/// The constructors take static text. For a name from your configuration, write `Place::Header(name.into())`.
 ///
 /// # Examples
 ///
@@ -157,15 +34,15 @@ pub enum Place {
     /// [`MessageId`](crate::MessageId), the id is `sha256:` followed by its hash in hexadecimal.
     CloudEventId,
     /// A header set by the producer.
-    Header(String),
+    Header(Cow<'static, str>),
     /// The string or integer at a JSON pointer (RFC 6901) into the [body](crate::Envelope::body).
     ///
     /// This also reads the tag of an enum with `#[serde(tag = "..")]`.
-    Payload(String),
+    Payload(Cow<'static, str>),
     /// The tag of an externally tagged enum at a JSON pointer, such as `Placed` in `{"Placed":{"id":17}}`.
     ///
     /// This is serde's default representation of an enum. The empty pointer refers to the whole body.
-    Variant(String),
+    Variant(Cow<'static, str>),
     /// Several places together, all of which must be present and not blank.
     ///
     /// Their values are joined with `|`. A `|` or `\` within a value is escaped with `\`. An id that is too long is
@@ -176,25 +53,31 @@ pub enum Place {
     /// This is for webhooks whose signature covers only the body, and whose body has no id. **Two different messages
     /// with equal payloads count as one**, and a retry whose payload differs counts as a new message.
     PayloadHash,
+    /// The `time` attribute of a CloudEvent, in binary or structured mode. It can only be a creation time.
+    CloudEventTime,
+    /// The time in the UUIDv7 or ULID with which the message id ends. It can only be a creation time.
+    ///
+    /// The id may have a prefix that ends with a separator, such as `evt_`, a scope or a CloudEvents source.
+    TimeInId,
 }
 
 impl Place {
     /// Creates a [`Place::Header`].
     #[must_use]
-    pub fn header(name: impl Into<String>) -> Self {
-        Self::Header(name.into())
+    pub const fn header(name: &'static str) -> Self {
+        Self::Header(Cow::Borrowed(name))
     }
 
     /// Creates a [`Place::Payload`].
     #[must_use]
-    pub fn payload(pointer: impl Into<String>) -> Self {
-        Self::Payload(pointer.into())
+    pub const fn payload(pointer: &'static str) -> Self {
+        Self::Payload(Cow::Borrowed(pointer))
     }
 
     /// Creates a [`Place::Variant`].
     #[must_use]
-    pub fn variant(pointer: impl Into<String>) -> Self {
-        Self::Variant(pointer.into())
+    pub const fn variant(pointer: &'static str) -> Self {
+        Self::Variant(Cow::Borrowed(pointer))
     }
 
     /// Creates a [`Place::Parts`].
@@ -214,7 +97,14 @@ impl Place {
     }
 }
 
-/// Formats the place as the manifest shows it: `header:message-id`.
+/// Lets one place stand for a list of places.
+impl From<Place> for Vec<Place> {
+    fn from(place: Place) -> Self {
+        vec![place]
+    }
+}
+
+/// Formats the place as the attribute and the manifest write it: `header:message-id`.
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -222,7 +112,8 @@ impl fmt::Display for Place {
             Self::TypeProperty => f.write_str("type"),
             Self::KeyProperty => f.write_str("key"),
             Self::CorrelationIdProperty => f.write_str("correlation_id"),
-            Self::CloudEventId => f.write_str("cloudevents"),
+            Self::CloudEventId | Self::CloudEventTime => f.write_str("cloudevents"),
+            Self::TimeInId => f.write_str("id"),
             Self::Header(name) => write!(f, "header:{name}"),
             Self::Payload(pointer) => write!(f, "payload:{pointer}"),
             Self::Variant(pointer) => write!(f, "variant:{pointer}"),

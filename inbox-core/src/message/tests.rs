@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::envelope::Envelope;
-use super::place::{IdFrom, OrderBy, Place};
+use super::place::Place;
 
 const BODY: &str = r#"{"id":7}"#;
 
@@ -44,13 +44,13 @@ fn encoded(encoding: &'static str, payload: impl Into<Vec<u8>>) -> Envelope {
     Envelope::new(payload.into()).header("Content-Encoding", encoding)
 }
 
-fn id(envelope: &Envelope, from: IdFrom, scope: Option<&str>) -> Result<String, String> {
+fn id(envelope: &Envelope, from: Option<&Place>, scope: Option<&str>) -> Result<String, String> {
     let places = [
         Place::CloudEventId,
         Place::IdProperty,
-        Place::Header("x-id".to_owned()),
+        Place::header("x-id"),
     ];
-    match envelope.identify(from, &places, scope, None) {
+    match envelope.identify(from.map_or(&places[..], std::slice::from_ref), scope, None) {
         Ok(id) => Ok(id.to_string()),
         Err(problem) => Err(problem.to_string()),
     }
@@ -73,8 +73,7 @@ fn only_a_form_with_the_single_field_payload_is_unwrapped() {
 
 #[test]
 fn the_id_from_a_payload_hash_has_a_fixed_form() {
-    let id =
-        Envelope::new("abc").identify(IdFrom::MessageId, &[Place::PayloadHash], Some("eu"), None);
+    let id = Envelope::new("abc").identify(&[Place::PayloadHash], Some("eu"), None);
     assert_eq!(
         id.unwrap().as_str(),
         "eu/sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
@@ -107,7 +106,7 @@ fn an_event_has_one_id_and_one_type_in_every_binding_and_mode() {
         structured(whole).content_type(" Application/CloudEvents+JSON ; charset=UTF-8"),
         Envelope::new(whole).header("Content-Type", "application/cloudevents"),
     ] {
-        for from in [IdFrom::MessageId, IdFrom::CloudEvents] {
+        for from in [None, Some(&Place::CloudEventId)] {
             assert_eq!(
                 id(&envelope, from, None).as_deref(),
                 Ok("3:/é:a 1"),
@@ -132,10 +131,7 @@ fn an_id_includes_every_part_that_identifies_its_message() {
         (with(&[("ce_id", "1")]).id("m-1"), "m-1"),
         (with(&[("X-Id", "1"), ("X-ID", "1")]), "1"),
     ] {
-        assert_eq!(
-            id(&envelope, IdFrom::MessageId, None).as_deref(),
-            Ok(expected)
-        );
+        assert_eq!(id(&envelope, None, None).as_deref(), Ok(expected));
     }
 }
 
@@ -159,7 +155,7 @@ fn an_id_that_is_partial_or_ambiguous_is_rejected() {
             "batch",
         ),
     ] {
-        let problem = id(&envelope, IdFrom::MessageId, None).unwrap_err();
+        let problem = id(&envelope, None, None).unwrap_err();
         assert!(problem.contains(says), "{says}: {problem}");
     }
 }
@@ -168,7 +164,7 @@ fn an_id_that_is_partial_or_ambiguous_is_rejected() {
 fn a_pointer_takes_a_string_or_all_digits_of_an_integer() {
     let at = |value: &str| {
         let envelope = Envelope::new(format!(r#"{{"order":{{"id": {value} }}}}"#));
-        id(&envelope, IdFrom::Payload("/order/id"), None)
+        id(&envelope, Some(&Place::payload("/order/id")), None)
     };
     for integer in ["-7", "9007199254740993", "18446744073709551617"] {
         assert_eq!(at(integer).as_deref(), Ok(integer));
@@ -189,7 +185,7 @@ fn a_pointer_takes_a_string_or_all_digits_of_an_integer() {
 
 #[test]
 fn the_scope_is_part_of_the_id_and_of_its_length() {
-    let scoped = |envelope| id(&envelope, IdFrom::MessageId, Some("eu"));
+    let scoped = |envelope| id(&envelope, None, Some("eu"));
     assert_eq!(scoped(with(&[]).id("m-1")).as_deref(), Ok("eu/m-1"));
     assert!(scoped(with(&[]).id("a".repeat(255))).is_err());
     assert!(scoped(with(&[]).id("")).is_err());
@@ -222,10 +218,10 @@ fn decoder_id_and_ordering_key_see_the_same_body_in_every_wrapping() {
             "/id"
         };
         assert_eq!(
-            id(&envelope, IdFrom::Payload(pointer), None).as_deref(),
+            id(&envelope, Some(&Place::payload(pointer)), None).as_deref(),
             Ok("7")
         );
-        let key = |pointer| envelope.ordering_key(OrderBy::Payload(pointer));
+        let key = |pointer| envelope.text_in(&Place::payload(pointer));
         assert_eq!(key("/id").as_deref(), Some("7"));
         assert_eq!(
             key("/data/id").as_deref(),
@@ -237,7 +233,7 @@ fn decoder_id_and_ordering_key_see_the_same_body_in_every_wrapping() {
 #[test]
 fn a_pointer_to_the_id_of_a_structured_event_has_one_meaning_or_is_rejected() {
     let envelope = event(r#""subject":"s","data":{"id":1,"data":{"id":2},"database":3}"#);
-    let at = |pointer| id(&envelope, IdFrom::Payload(pointer), None);
+    let at = |pointer| id(&envelope, Some(&Place::payload(pointer)), None);
     for (pointer, expected) in [
         ("/data/id", "1"),
         ("/data/data/id", "2"),
@@ -285,7 +281,7 @@ fn a_message_without_a_body_is_none() {
         assert_eq!(envelope.decode::<Option<Value>>(), Ok(None));
         let problem = envelope.decode::<String>().unwrap_err().to_string();
         assert!(problem.contains("`Option`"), "{problem}");
-        assert!(id(&envelope, IdFrom::Payload("/id"), None).is_err());
+        assert!(id(&envelope, Some(&Place::payload("/id")), None).is_err());
     }
 }
 
@@ -377,7 +373,7 @@ fn a_decoding_error_says_what_was_expected_and_not_what_was_found() {
 #[test]
 fn parts_are_joined_unambiguously_and_none_may_be_missing() {
     let places = [Place::parts(["a", "b"].map(Place::header))];
-    let id = |headers| with(headers).identify(IdFrom::MessageId, &places, None, None);
+    let id = |headers| with(headers).identify(&places, None, None);
     assert_eq!(id(&[("a", "x|y"), ("b", "z")]).unwrap().as_str(), r"x\|y|z");
     assert_eq!(
         id(&[("a", r"x\"), ("b", "y|z")]).unwrap().as_str(),
@@ -393,7 +389,7 @@ fn a_joined_id_is_hashed_if_it_leaves_no_room_for_the_tenant() {
     let places = [Place::parts([Place::IdProperty, Place::KeyProperty])];
     for (bytes, is_hashed) in [(247, false), (248, true)] {
         let envelope = Envelope::new("").id("a".repeat(bytes)).key("k");
-        let id = envelope.identify(IdFrom::MessageId, &places, None, Some(&tenant));
+        let id = envelope.identify(&places, None, Some(&tenant));
         assert_eq!(id.unwrap().as_str().starts_with("sha256:"), is_hashed);
     }
 }

@@ -23,13 +23,13 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         .from
         .as_ref()
         .map(|names| quote_spanned!(place=> .from(&[#(#names),*])));
-    let id = args.id.as_ref().map(|id| {
+    let id = args.id.as_ref().and_then(|id| {
         let variant = match id {
-            IdFrom::MessageId => quote_spanned!(place=> MessageId),
-            IdFrom::CloudEvents => quote_spanned!(place=> CloudEvents),
+            IdFrom::MessageId => return None,
+            IdFrom::CloudEvents => quote_spanned!(place=> CloudEventId),
             IdFrom::At(at) => variant(at, place),
         };
-        quote_spanned!(place=> .id(#root::__private::IdFrom::#variant))
+        Some(quote_spanned!(place=> .id(const { &#root::__private::Place::#variant })))
     });
     let created_at = args
         .created_at
@@ -54,10 +54,10 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
     });
     let order_by = args.order_by.as_ref().map(|order_by| {
         let variant = match order_by {
-            OrderBy::Key => quote_spanned!(place=> Key),
+            OrderBy::Key => quote_spanned!(place=> KeyProperty),
             OrderBy::At(at) => variant(at, place),
         };
-        quote_spanned!(place=> .order_by(#root::__private::OrderBy::#variant))
+        quote_spanned!(place=> .order_by(const { &#root::__private::Place::#variant }))
     });
     let own_transaction = args
         .own_transaction
@@ -78,17 +78,17 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
     }
 }
 
-/// Output: `.created_at(CreatedAt::Id)`
+/// Output: `.created_at(const { &Place::TimeInId })`
 fn created_at(from: &CreatedAt, root: &impl ToTokens, place: Span) -> TokenStream {
     let variant = match from {
-        CreatedAt::Id => quote_spanned!(place=> Id),
-        CreatedAt::CloudEvents => quote_spanned!(place=> CloudEvents),
+        CreatedAt::Id => quote_spanned!(place=> TimeInId),
+        CreatedAt::CloudEvents => quote_spanned!(place=> CloudEventTime),
         CreatedAt::At(at) => variant(at, place),
     };
-    quote_spanned!(place=> .created_at(#root::__private::CreatedAt::#variant))
+    quote_spanned!(place=> .created_at(const { &#root::__private::Place::#variant }))
 }
 
-/// Output: `.mode(Mode::Stored).not_before(NotBefore::Header("x-not-before"))`
+/// Output: `.mode(Mode::Stored).not_before(const { &Place::header("x-not-before") })`
 fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
     let mode = args.mode.map(|mode| {
         let variant = match mode {
@@ -106,16 +106,16 @@ fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
     });
     let not_before = args.not_before.as_ref().map(|at| {
         let variant = variant(at, place);
-        quote_spanned!(place=> .not_before(#root::__private::NotBefore::#variant))
+        quote_spanned!(place=> .not_before(const { &#root::__private::Place::#variant }))
     });
     quote!(#mode #on_dead_letter #not_before)
 }
 
-/// Generates the variant of `IdFrom`, `CreatedAt`, `OrderBy` or `NotBefore` for a place in the message.
+/// Generates the call of a constructor of `Place`, such as `header("x-id")`.
 fn variant(place: &Place, span: Span) -> TokenStream {
     match place {
-        Place::Header(name) => quote_spanned!(span=> Header(#name)),
-        Place::Payload(pointer) => quote_spanned!(span=> Payload(#pointer)),
+        Place::Header(name) => quote_spanned!(span=> header(#name)),
+        Place::Payload(pointer) => quote_spanned!(span=> payload(#pointer)),
     }
 }
 

@@ -140,7 +140,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// Each process does so within its [poll interval](crate::InboxBuilder::poll_interval). If messages still fail,
     /// they are dead-lettered until the breaker opens again. That includes a message that
-    /// [holds](crate::Format::max_hold) one of the sources, so later messages may overtake it.
+    /// [holds](crate::SourceConfig::max_hold) one of the sources, so later messages may overtake it.
     ///
     /// `by` is the operator's name for the audit log.
     ///

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use inbox_core::CreatedAt;
+use inbox_core::MAX_CREATED_AHEAD;
 
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, Periods};
@@ -51,7 +51,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             self.check_consumer(consumer).await?;
             let (pool, statements) = (&self.pool, self.statements());
             let lost = &partitions::coverage(pool, statements, consumer).await?.lost;
-            let reachable = self.now().await?.max(SystemTime::now()) + CreatedAt::MAX_AHEAD;
+            let reachable = self.now().await?.max(SystemTime::now()) + MAX_CREATED_AHEAD;
             let end = created_before.map_or(reachable, |time| time.min(reachable));
             self.make_late(consumer, &lost.before(end)).await?;
             let forgetting = self.write(SUBJECT, |session, _| {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::CreatedAt;
+use inbox_core::MAX_CREATED_AHEAD;
 
 use super::{Admin, AdminError};
 use crate::db::{ClaimKey, InboxDatabase, Partition, Session, period_start};
@@ -159,7 +159,7 @@ async fn start<Db: InboxDatabase>(
     let (None, Some(period)) = (record.partitioned_from, record.partition_period) else {
         return Ok(record.partitioned_from);
     };
-    let reachable = now + CreatedAt::MAX_AHEAD + CLOCK_MARGIN;
+    let reachable = now + MAX_CREATED_AHEAD + CLOCK_MARGIN;
     // A claim can be later than that if the clocks were set back.
     let newest = records.newest_claim(consumer).await?.unwrap_or(now);
     let from = period_start(reachable.max(newest), period) + period;

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use inbox_core::{BoxError, Disposition, Headers, PublishError, Reservation, SettleToken};
+use inbox_core::{
+    BoxError, Disposition, Headers, Place, PublishError, Purpose, Reservation, SettleToken,
+};
 
 /// How long a publisher waits for the broker's confirmation, by default.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,6 +36,13 @@ pub(super) fn property(headers: &Headers, name: &str) -> Option<String> {
     let first = values.next()?;
     let text = std::str::from_utf8(first).ok()?;
     values.all(|other| other == first).then(|| text.to_owned())
+}
+
+/// Returns `true` if a message's identity would depend on the broker's key. A transform may put a tenant there.
+pub(super) fn identifies_by_key(purpose: Purpose, places: &[Place], is_transformed: bool) -> bool {
+    let mut parts = places.iter().flat_map(Place::flatten);
+    let is_replaced = is_transformed && purpose == Purpose::Tenant;
+    purpose.is_identity() && !is_replaced && parts.any(|part| *part == Place::KeyProperty)
 }
 
 /// Reserves a queue or group that delivers each message to only one of its readers.

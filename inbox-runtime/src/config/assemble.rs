@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation, Peer, Place, Source};
+use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -13,8 +13,8 @@ use super::values::{Candidate, Config};
 use crate::barrier::Barrier;
 use crate::db::{IDLE_MARGIN, InboxDatabase, Owners, SessionConfig, TransactionOptions};
 use crate::dispatch::{
-    Backlog, Breaker, BrokerReceiver, Cursor, DIRECT, Dispatcher, Flag, Job, LaneBacklog,
-    Processor, Queue, Route, SourceChecks, Subscriber, UNROUTED_LANE,
+    Backlog, Breaker, BrokerReceiver, Cursor, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
+    Route, SourceChecks, Subscriber, UNROUTED_LANE,
 };
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
@@ -25,7 +25,7 @@ use crate::outbox::Relay;
 use crate::process::{
     Attempts, Context, Exclusive, Registered, Sharing, SharingLimits, listens_to,
 };
-use crate::settings::{Format, SubscriptionCounter};
+use crate::settings::{Format, SourceConfig, SubscriptionCounter};
 use crate::stored::Poller;
 
 /// The claim timeout when a client or all other workers are waiting.
@@ -77,19 +77,19 @@ pub(super) fn assemble<Db: InboxDatabase>(
         is_closed: false.into(),
         unrouted,
     };
-    let route_of = |(name, source): (&str, Option<&dyn Source>)| {
-        let (unrouted, format) = (Arc::new(Counters::new("")), config.format_of(name));
+    let route_of = |(name, source): (&str, &SourceConfig)| {
+        let unrouted = Arc::new(Counters::new(""));
         let mut route = Route {
             source: name.to_owned(),
-            id_places: format.id_places(source),
-            format,
-            id_scope: config.scope_of(name, source),
-            tenant: config.tenant_of(name),
+            id_places: source.id_places(),
+            format: source.format.clone(),
+            id_scope: source.scope(name).map(str::to_owned),
+            tenant: config.tenant_of(source).cloned(),
             owners: owners_of(name),
             released_at: watch::Sender::default(),
             ..any_source.clone()
         };
-        if let Some(source) = source {
+        if let Some(source) = &source.broker {
             route.system = source.system();
             route.breaker = Arc::new(Breaker::new(config.settings.breaker, &unrouted));
             route.unrouted = unrouted;
@@ -99,18 +99,20 @@ pub(super) fn assemble<Db: InboxDatabase>(
             .retain(|it| listens_to(&it.handler.spec, name));
         route
     };
-    // The routes that have a receiver come first.
     let mut routes = Vec::from_iter(config.all_sources().map(route_of));
     let mut receivers = Vec::new();
     let sources = std::mem::take(&mut config.sources).into_iter();
     for (((_, source), (info, checks)), route) in sources.zip(inspected).zip(&mut routes) {
+        let Some(source) = source.broker else {
+            continue;
+        };
         route.capabilities = info.capabilities;
         receivers.push(BrokerReceiver {
             tracker: Arc::new(SourceTracker {
                 health: ConditionTracker::default(),
                 meters: SourceMeters::new(&route.source, route.system),
             }),
-            source: source.into(),
+            source,
             route: route.clone(),
             checks,
         });
@@ -184,7 +186,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let all_routes = routes.iter().chain([&any_source]).cloned().collect();
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&dispatcher), all_routes)),
-        processor: processor(&dispatcher, &any_source, &routes, owners_of(DIRECT)),
+        processor: Processor::new(Arc::clone(&dispatcher), &routes),
         dispatcher,
         cx,
         receivers,
@@ -197,40 +199,12 @@ pub(super) fn assemble<Db: InboxDatabase>(
     })
 }
 
-fn processor<Db: InboxDatabase>(
-    dispatcher: &Arc<Dispatcher<Db>>,
-    any_source: &Route<Db>,
-    routes: &[Route<Db>],
-    owners: Owners,
-) -> Processor<Db> {
-    let sources = routes
-        .iter()
-        .filter(|route| route.capabilities.peer != Peer::Client);
-    let mut direct = any_source.clone();
-    direct.source = DIRECT.to_owned();
-    direct.owners = owners;
-    // A copy from a source must get the same id. By default, every broker source prefers the id of a CloudEvent.
-    // If the sources differ, `process` requires the request to name one.
-    direct.id_places = match sources.clone().next() {
-        Some(route) => route.id_places.clone(),
-        None => vec![Place::CloudEventId],
-    };
-    direct.id_places.push(Place::IdProperty);
-    direct
-        .subscribers
-        .retain(|it| it.handler.spec.from.is_empty());
-    Processor::new(Arc::clone(dispatcher), direct, sources.cloned().collect())
-}
-
-/// Returns the owners of each source's messages, and of those that are passed to `process` without a source.
+/// Returns the owners of each source's messages.
 fn owners<Db: InboxDatabase>(config: &Config<Db>) -> BTreeMap<String, Owners> {
     let table = config.routing_table();
     // Without an id rule, this process cannot identify a message for the consumer.
     let identified = table.iter().filter(|entry| entry.id_rule.is_some());
-    let consumers = identified
-        .clone()
-        .map(|entry| entry.subscription.consumer.as_str());
-    let mut all = BTreeMap::from([(DIRECT.to_owned(), Owners::of(consumers, DIRECT))]);
+    let mut all = BTreeMap::new();
     for name in config.source_names() {
         let listeners = identified
             .clone()

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use inbox_core::__private::with_causes;
-use inbox_core::{BrokerInfo, ConsumerLimits, Source, TableKind, Tables};
+use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, TableKind, Tables};
 
 use super::assemble::assemble;
 use super::checks;
-use super::values::Config;
+use super::values::{Config, identifies_for};
 use crate::db::{InboxDatabase, InspectOptions, Inspection, SessionConfig, Severity};
 use crate::dispatch::{PayloadLimit, SourceChecks};
 use crate::inbox::Inbox;
@@ -18,7 +18,8 @@ use crate::maintenance::{
     NotRegistered, check_broker, inspect, migrate_tables, record_broker, recorded_namespace,
 };
 use crate::observe::Clock;
-use crate::process::{FEW_ATTEMPTS, listens_to};
+use crate::process::FEW_ATTEMPTS;
+use crate::settings::SourceConfig;
 
 /// How long a broker may take to report its settings before the inbox is built without them.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,9 +61,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         }
     }
     let mut inspections = Vec::new();
-    for (name, source) in &config.sources {
-        let checks = source_checks(&config, name, inspection.as_ref().ok());
-        inspections.push(async { (inspect_broker(&**source, &checks).await, checks) });
+    for (name, source) in config.all_sources() {
+        let checks = source_checks(&config, name, source, inspection.as_ref().ok());
+        inspections.push(async { (inspect_broker(source, &checks).await, checks) });
     }
     let mut inspected = join_all(inspections).await;
     for (info, checks) in &mut inspected {
@@ -186,32 +187,32 @@ fn not_inspected(error: &sqlx::Error) -> String {
 fn source_checks<Db: InboxDatabase>(
     config: &Config<Db>,
     name: &str,
+    source: &SourceConfig,
     inspection: Option<&Inspection<Db>>,
 ) -> SourceChecks {
     // Stored handlers run after the ack, so the broker's limits do not apply to them.
     let (stored, handlers): (Vec<_>, Vec<_>) = config
         .specs()
-        .filter(|spec| listens_to(spec, name))
+        .filter(|spec| identifies_for(spec, name, source))
         .partition(|spec| spec.is_stored());
     let max_timeout = handlers.iter().map(|spec| spec.timeout).max();
     let max_attempts = handlers
         .iter()
         .map(|spec| spec.max_attempts.unwrap_or(FEW_ATTEMPTS))
         .max();
-    let stated = config.redelivery_windows.iter();
-    let stated = stated.filter(|(source, _)| source == name);
+    let mut limits = ConsumerLimits::new(
+        NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
+        max_timeout.unwrap_or_default(),
+        // Until it is stored, a message must survive some crashes too.
+        max_attempts.unwrap_or(FEW_ATTEMPTS),
+    );
+    limits.redelivery_window = config.redelivery_window_of(name, source);
     SourceChecks {
         source: name.to_owned(),
-        limits: ConsumerLimits::new(
-            NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
-            max_timeout.unwrap_or_default(),
-            // Until it is stored, a message must survive some crashes too.
-            max_attempts.unwrap_or(FEW_ATTEMPTS),
-        ),
+        limits,
         handlers,
         stored,
         retention: config.settings.retention.processed,
-        redelivery_window: stated.map(|(_, window)| *window).max(),
         payload_limit: inspection.map(|inspection| PayloadLimit {
             database: Db::NAME,
             bytes: inspection.max_payload.0,
@@ -222,7 +223,10 @@ fn source_checks<Db: InboxDatabase>(
 }
 
 /// Returns the broker's settings, or the source's default capabilities if the broker is unavailable.
-async fn inspect_broker(source: &dyn Source, checks: &SourceChecks) -> BrokerInfo {
+async fn inspect_broker(source: &SourceConfig, checks: &SourceChecks) -> BrokerInfo {
+    let Some(source) = &source.broker else {
+        return BrokerInfo::new(Capabilities::new());
+    };
     // These problems are already reported, and the broker's address may be one of them.
     if !source.problems().is_empty() {
         return BrokerInfo::new(source.capabilities());

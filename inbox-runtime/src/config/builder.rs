@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::{
-    ErrorAction, HandlerOn, Middleware, Place, Publisher, Requirements, SharedState, Source, Tables,
+    ErrorAction, HandlerOn, Middleware, Place, Publisher, Requirements, SharedState, Tables,
 };
 use sqlx::Pool;
 
@@ -16,7 +16,9 @@ use super::values::{Candidate, Config};
 use crate::db::InboxDatabase;
 use crate::inbox::Inbox;
 use crate::observe::{Propagator, Traces};
-use crate::settings::{CircuitBreaker, Durability, Format, RelayPolicy, Retention, RetryPolicy};
+use crate::settings::{
+    CircuitBreaker, Durability, IntoSourceConfig, RelayPolicy, Retention, RetryPolicy,
+};
 
 impl<Db: InboxDatabase> Inbox<Db> {
     /// Returns a builder for an inbox that uses the database of `pool`.
@@ -81,7 +83,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Adds a source of messages, such as a queue or a topic. See [`brokers`](crate::brokers) for the available
     /// sources.
     ///
-    /// The name must be unique. Handlers select the source with `from = "name"`, and dead letters record it.
+    /// The name must be unique. Handlers select the source with `from = "name"`, and dead letters record it. To change
+    /// how its messages are identified or read, wrap the source in a [`SourceConfig`](crate::SourceConfig).
     ///
     /// # Examples
     ///
@@ -92,26 +95,10 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// let builder = builder.source("orders", broker.queue("shop.orders"));
     /// # }
     /// ```
-    pub fn source(mut self, name: impl Into<String>, source: impl Source) -> Self {
-        self.config.sources.push((name.into(), Box::new(source)));
-        self
-    }
-
-    /// Sets how to read the id, type, key and body of a source's messages.
-    ///
-    /// Every process that handles these messages needs the format, even if it does not have the source. That includes a
-    /// worker for stored messages, and a caller of [`process`](crate::Inbox::process).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use inbox_runtime::{Format, Place};
-    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.format("orders", Format::new().id([Place::header("x-event-id")]));
-    /// # }
-    /// ```
-    pub fn format(mut self, source: impl Into<String>, format: Format) -> Self {
-        self.config.formats.push((source.into(), format));
+    pub fn source(mut self, name: impl Into<String>, source: impl IntoSourceConfig) -> Self {
+        self.config
+            .sources
+            .push((name.into(), source.into_source_config()));
         self
     }
 
@@ -121,7 +108,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// tenants. Handlers can take a [`Tenant`](crate::Tenant), and published messages inherit it. A message without a
     /// valid tenant is dead-lettered.
     ///
-    /// The place is read after the source's transform. [`Format::tenant`] overrides it for one source.
+    /// The place is read after the source's transform. A source can [override it](crate::SourceConfig::tenant).
     ///
     /// **The tenant is part of the stored id,** so `build()` rejects a change until [an operator accepts
     /// it](crate::guide::operating#consumer-records).
@@ -138,32 +125,10 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Prefixes every message id from a source with `scope/`.
-    ///
-    /// Use this when one consumer reads several sources whose producers might choose the same id for different
-    /// messages. The scope must be 1 to 64 bytes long and cannot contain `/`. By default, a broker source has no scope,
-    /// and an HTTP endpoint uses its source name.
-    ///
-    /// **The scope is part of the stored id,** so `build()` rejects a change until [an operator accepts
-    /// it](crate::guide::operating#consumer-records). When you add a second source, give only the new one a scope.
-    /// Choose a scope that no unscoped id starts with.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.id_scope("orders-eu", "eu").id_scope("orders-us", "us");
-    /// # }
-    /// ```
-    pub fn id_scope(mut self, source: impl Into<String>, scope: impl Into<String>) -> Self {
-        self.config.id_scopes.push((source.into(), scope.into()));
-        self
-    }
-
     /// Declares that equal ids from these sources identify the same message.
     ///
-    /// A consumer that reads several sources needs either this declaration or an [`id_scope`](Self::id_scope) for each
-    /// source but one. Do not use both for the same source.
+    /// A consumer that reads several sources needs either this declaration or a [scope](crate::SourceConfig::id_scope)
+    /// for each source but one. The declaration changes no id, so `build()` fails if their scopes differ.
     ///
     /// # Examples
     ///
@@ -762,25 +727,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Declares how long a source can keep redelivering a message, even after an ack.
-    ///
-    /// Include manual redeliveries, such as replaying a dead-letter queue or resetting offsets. If the adapter also
-    /// reports a window, the longer one applies. RabbitMQ reports none. [`build`](Self::build) fails unless the
-    /// [retention](Self::retention) is at least an hour longer than the window.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.redelivery_window("orders", Duration::from_hours(7 * 24));
-    /// # }
-    /// ```
-    pub fn redelivery_window(mut self, source: impl Into<String>, window: Duration) -> Self {
-        self.config.redelivery_windows.push((source.into(), window));
-        self
-    }
-
     /// Configures the [`CircuitBreaker`], or disables it with `None`.
     ///
     /// By default, it opens after 10 permanent failures in a row, and then tries one new message per second.
@@ -961,7 +907,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     #[inline(never)] // See `precompiled`.
     pub(crate) fn build_boxed(self) -> BoxFuture<'static, Result<Inbox<Db>, BuildError>> {
-        Box::pin(build(self.config.with_consumer_settings()))
+        let config = self.config.with_consumer_settings().with_default_source();
+        Box::pin(build(config))
     }
 }
 

@@ -11,7 +11,8 @@ use super::builder::InboxBuilder;
 use super::values::Config;
 use crate::brokers::{MemoryBroker, MemorySource};
 use crate::db::InboxDatabase;
-use crate::settings::Durability;
+use crate::process::listens_to;
+use crate::settings::{Durability, SourceConfig};
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Keeps the handlers, but uses tables with `prefix` and replaces each source with a queue of `broker`.
@@ -22,15 +23,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         fault: Arc<StatementFault>,
     ) -> (Self, Tables) {
         let config = &mut self.config;
-        if config.sources.is_empty() {
-            invent_sources(config, broker);
-        } else {
-            replace_sources(config, broker);
+        if !config.has_broker() {
+            invent_sources(config);
         }
+        replace_sources(config, broker);
         config.tables = config.tables.clone().prefix(prefix);
-        for (_, format) in &mut config.formats {
-            format.max_hold = None;
-        }
         config.migrate = true;
         config.broker_name = None;
         config.durability = Durability::primary();
@@ -50,44 +47,45 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     }
 }
 
-/// Adds a source for each name in a handler's `from`, and for each format.
-fn invent_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
-    let named = config.specs().flat_map(|spec| spec.from);
-    let mut names = BTreeSet::from_iter(named.map(|name| (*name).to_owned()));
-    names.extend(config.source_names().map(str::to_owned));
-    if names.is_empty() {
-        names.insert("test".to_owned());
+/// Adds a source for each unknown name in a handler's `from`.
+fn invent_sources<Db: InboxDatabase>(config: &mut Config<Db>) {
+    let mut names = BTreeSet::from_iter(config.specs().flat_map(|spec| spec.from).copied());
+    if names.is_empty() && config.sources.is_empty() {
+        names.insert("test");
     }
-    for name in &names {
-        config.sources.push((
-            name.clone(),
-            Box::new(queue(broker, name, &Capabilities::new())),
-        ));
+    for name in names {
+        if config.sources.iter().all(|(known, _)| known != name) {
+            config
+                .sources
+                .push((name.to_owned(), SourceConfig::without_broker()));
+        }
     }
-    config.shared_id_spaces.push(names);
+    let unscoped = config
+        .all_sources()
+        .filter(|(name, source)| source.scope(name).is_none());
+    let unscoped = unscoped.map(|(name, _)| name.to_owned()).collect();
+    config.shared_id_spaces.push(unscoped);
 }
 
 /// Each replacement reads ids like the real source. API endpoints stay, because tests call them through their router.
 fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
-    for (name, mut source) in std::mem::take(&mut config.sources) {
-        let real = source.capabilities();
+    let specs = Vec::from_iter(config.specs());
+    for (name, source) in &mut config.sources {
+        let real = match &source.broker {
+            Some(real) => real.capabilities(),
+            None if specs.iter().any(|spec| listens_to(spec, name)) => Capabilities::new(),
+            None => continue,
+        };
         if real.peer != Peer::Client {
-            let scope = config.scope_of(&name, Some(&*source));
-            config
-                .id_scopes
-                .extend(scope.map(|scope| (name.clone(), scope)));
             // A publisher would have put `Envelope::id` into one of those places.
-            let places = source.id_places().into_iter().chain([Place::IdProperty]);
-            source = Box::new(queue(broker, &name, &real).with_id_places(places.collect()));
+            let mut places = source.id_places();
+            if !places.contains(&Place::IdProperty) {
+                places.push(Place::IdProperty);
+            }
+            source.scope = Some(source.scope(name).map(str::to_owned));
+            source.broker = Some(Arc::new(queue(broker, name, &real).with_id_places(places)));
+            source.format.max_hold = None;
         }
-        config.sources.push((name, source));
-    }
-    let only_formats = config.all_sources().filter(|(name, source)| {
-        source.is_none() && config.specs().any(|spec| spec.from.contains(name))
-    });
-    for name in Vec::from_iter(only_formats.map(|(name, _)| name.to_owned())) {
-        let source = queue(broker, &name, &Capabilities::new());
-        config.sources.push((name, Box::new(source)));
     }
 }
 

@@ -135,8 +135,7 @@ impl InboxSettings {
         set_time(&mut settings.retention.sent, self.retention.sent);
         for (name, source) in self.sources {
             if let Some(Time(window)) = source.redelivery_window {
-                config.redelivery_windows.retain(|(of, _)| *of != name);
-                config.redelivery_windows.push((name, window));
+                config.redelivery_windows.insert(name, window);
             }
         }
         for (name, consumer) in self.consumers {

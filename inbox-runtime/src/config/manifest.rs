@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use inbox_core::HandlerSpec;
 
-use super::values::Config;
+use super::values::{Config, identifies_for};
 use crate::db::InboxDatabase;
-use crate::process::listens_to;
 use crate::settings::{IdRule, RoutingEntry, Subscription};
 
 impl<Db: InboxDatabase> Config<Db> {
@@ -20,17 +19,13 @@ impl<Db: InboxDatabase> Config<Db> {
     pub(super) fn routing_entries(&self, spec: &HandlerSpec) -> Vec<RoutingEntry> {
         let mut sources = Vec::new();
         for (name, source) in self.all_sources() {
-            // `process` cannot feed a stored handler.
-            if listens_to(spec, name) && (source.is_some() || !spec.is_stored()) {
-                let (scope, tenant) = (self.scope_of(name, source), self.tenant_of(name));
-                let rule =
-                    IdRule::of_source(spec, source, &self.format_of(name), scope, tenant.as_ref());
+            if identifies_for(spec, name, source) {
+                let rule = IdRule::new(spec, name, source, self.tenant_of(source));
                 sources.push((Some(name.to_owned()), Some(rule)));
             }
         }
         if sources.is_empty() {
-            let rule = (!spec.is_stored()).then(|| IdRule::new(spec, self.tenant.as_ref()));
-            sources.extend(names_or_any(spec.from).map(|name| (name, rule.clone())));
+            sources.extend(names_or_any(spec.from).map(|name| (name, None)));
         }
         let mut entries = Vec::new();
         for (source, id_rule) in sources {

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use inbox_core::__private::StatementFault;
 use inbox_core::{
-    HandlerOn, HandlerSpec, Hooks, Middleware, Peer, Place, Publisher, Requirements, Source,
-    StateMap, Tables,
+    HandlerOn, HandlerSpec, Hooks, Middleware, Place, Publisher, Requirements, StateMap, Tables,
 };
 use sqlx::Pool;
 
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
-use crate::process::{Classifiers, SharingLimits};
-use crate::settings::{Durability, Format, Settings};
+use crate::process::{Classifiers, SharingLimits, listens_to};
+use crate::settings::{DIRECT, Durability, Settings, SourceConfig};
 
 const DEFAULT_MESSAGES_PER_TRANSACTION: usize = 16;
 
@@ -27,10 +26,8 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) settings: Settings,
     pub(super) durability: Durability,
     pub(super) pool: Pool<Db>,
-    pub(super) sources: Vec<(String, Box<dyn Source>)>,
-    pub(super) formats: Vec<(String, Format)>,
+    pub(super) sources: Vec<(String, SourceConfig)>,
     pub(super) tenant: Option<Place>,
-    pub(super) id_scopes: Vec<(String, String)>,
     pub(super) shared_id_spaces: Vec<BTreeSet<String>>,
     pub(super) handlers: Vec<Candidate<Db>>,
     pub(super) middleware: Vec<Arc<dyn Middleware<Db>>>,
@@ -53,7 +50,8 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) prefetch: Option<usize>,
     pub(super) messages_per_transaction: Option<usize>,
     pub(super) skip_slow_start: bool,
-    pub(super) redelivery_windows: Vec<(String, Duration)>,
+    /// From loaded settings, which override each source's own value.
+    pub(super) redelivery_windows: BTreeMap<String, Duration>,
     pub(super) traces: Traces,
     pub(super) hook: FailPointHook,
     pub(super) fault: Option<Arc<StatementFault>>,
@@ -74,9 +72,7 @@ impl<Db: InboxDatabase> Config<Db> {
             durability: Durability::primary(),
             pool,
             sources: Vec::new(),
-            formats: Vec::new(),
             tenant: None,
-            id_scopes: Vec::new(),
             shared_id_spaces: Vec::new(),
             handlers: Vec::new(),
             middleware: Vec::new(),
@@ -96,7 +92,7 @@ impl<Db: InboxDatabase> Config<Db> {
             prefetch: None,
             messages_per_transaction: None,
             skip_slow_start: false,
-            redelivery_windows: Vec::new(),
+            redelivery_windows: BTreeMap::new(),
             traces: Traces::default(),
             hook: FailPointHook::default(),
             fault: None,
@@ -107,34 +103,56 @@ impl<Db: InboxDatabase> Config<Db> {
         self.handlers.iter().map(|candidate| candidate.spec)
     }
 
-    /// Returns every source. One that has only a format gets its messages from `process` or the database.
-    pub(super) fn all_sources(&self) -> impl Iterator<Item = (&str, Option<&dyn Source>)> {
-        let formatted = BTreeSet::from_iter(self.formats.iter().map(|(name, _)| name.as_str()));
-        let others = formatted
-            .into_iter()
-            .filter(|name| self.sources.iter().all(|(own, _)| own != name));
-        let own = self
+    /// Returns every source. An inbox that declares none has the source `direct`, if `process` can run a handler.
+    pub(super) fn all_sources(&self) -> impl Iterator<Item = (&str, &SourceConfig)> {
+        static DEFAULT: SourceConfig = SourceConfig::without_broker();
+        let has_default = self.sources.is_empty()
+            && self
+                .specs()
+                .any(|spec| identifies_for(&spec, DIRECT, &DEFAULT));
+        let declared = self
             .sources
             .iter()
-            .map(|(name, source)| (name.as_str(), Some(&**source)));
-        own.chain(others.map(|name| (name, None)))
+            .map(|(name, source)| (name.as_str(), source));
+        declared.chain(has_default.then_some((DIRECT, &DEFAULT)))
     }
 
-    pub(super) fn format_of(&self, name: &str) -> Format {
-        let found = self.formats.iter().find(|(of, _)| of == name);
-        found.map(|(_, format)| format.clone()).unwrap_or_default()
+    /// Declares the source `direct` if it is implied, so that it stays when the handlers are moved out.
+    pub(super) fn with_default_source(mut self) -> Self {
+        let sources = self
+            .all_sources()
+            .map(|(name, source)| (name.to_owned(), source.clone()));
+        self.sources = sources.collect();
+        self
+    }
+
+    /// Returns `true` if this process receives messages itself.
+    pub(super) fn has_broker(&self) -> bool {
+        self.all_sources()
+            .any(|(_, source)| source.broker.is_some())
     }
 
     /// Returns the place of a source's tenants, if it has any.
-    pub(super) fn tenant_of(&self, name: &str) -> Option<Place> {
-        let own = self.format_of(name).tenant;
-        own.unwrap_or_else(|| self.tenant.clone())
+    pub(super) fn tenant_of<'a>(&'a self, source: &'a SourceConfig) -> Option<&'a Place> {
+        source.tenant.as_ref().unwrap_or(&self.tenant).as_ref()
+    }
+
+    /// Returns the window that the application has declared for a source.
+    pub(super) fn redelivery_window_of(
+        &self,
+        name: &str,
+        source: &SourceConfig,
+    ) -> Option<Duration> {
+        self.redelivery_windows
+            .get(name)
+            .copied()
+            .or(source.redelivery_window)
     }
 
     /// Returns the header that tenants are read from, in which published messages inherit theirs.
     pub(super) fn tenant_header(&self) -> Option<String> {
         match &self.tenant {
-            Some(Place::Header(name)) => Some(name.clone()),
+            Some(Place::Header(name)) => Some(name.to_string()),
             _ => None,
         }
     }
@@ -149,7 +167,7 @@ impl<Db: InboxDatabase> Config<Db> {
 
     /// Returns `true` for a service that only sends.
     pub(super) fn is_relay_only(&self) -> bool {
-        !self.publishers.is_empty() && self.handlers.is_empty() && self.sources.is_empty()
+        !self.publishers.is_empty() && self.handlers.is_empty() && !self.has_broker()
     }
 
     pub(super) fn max_timeout(&self) -> Duration {
@@ -205,16 +223,9 @@ impl<Db: InboxDatabase> Config<Db> {
             at_first: if self.skip_slow_start { ordered } else { 1 },
         }
     }
+}
 
-    /// An HTTP endpoint is scoped by default, because a sender uses the same event id for all of its endpoints.
-    pub(super) fn scope_of(&self, name: &str, source: Option<&dyn Source>) -> Option<String> {
-        if let Some((_, scope)) = self.id_scopes.iter().find(|(of, _)| of == name) {
-            return Some(scope.clone());
-        }
-        let is_shared = self
-            .shared_id_spaces
-            .iter()
-            .any(|names| names.contains(name));
-        (source?.capabilities().peer != Peer::Broker && !is_shared).then(|| name.to_owned())
-    }
+/// Returns `true` if new messages of the source `name` can reach a handler. `process` cannot feed a stored one.
+pub(super) fn identifies_for(spec: &HandlerSpec, name: &str, source: &SourceConfig) -> bool {
+    listens_to(spec, name) && (source.broker.is_some() || !spec.is_stored())
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::CreatedAt;
+use inbox_core::MAX_CREATED_AHEAD;
 
 use super::dialect::{Dialect, list, time_literal};
 use super::driver::{Query, all_rows};
@@ -343,7 +343,7 @@ fn claim_margin(id_rules: &str) -> Duration {
         rules.any(|rule| rule.get("created_at").is_some() == is_timed)
     };
     if has_rule(true) && has_rule(false) {
-        CreatedAt::MAX_AHEAD
+        MAX_CREATED_AHEAD
     } else {
         Duration::ZERO
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
-use inbox_core::{Envelope, IdFrom, MessageId};
+use inbox_core::{Envelope, MessageId, Peer};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
@@ -24,10 +24,8 @@ use crate::process::{
     self, Connection, Context, Finished, Group, History, Invalid, NoLookahead, Registered, Retry,
     dead_letter_invalid,
 };
+use crate::settings::DIRECT;
 use crate::wording::list;
-
-/// The source of a message whose caller names none.
-pub(crate) const DIRECT: &str = "direct";
 
 /// The maximum number of passes that ask for an immediate repeat, within one call.
 const MAX_REPEATS: u32 = 3;
@@ -53,8 +51,6 @@ pub struct Processor<Db: InboxDatabase>(Arc<Shared<Db>>);
 struct Shared<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     dispatcher: Arc<Dispatcher<Db>>,
-    /// The route for messages without a source.
-    direct: Route<Db>,
     sources: Vec<Route<Db>>,
     calls: TaskTracker,
     in_flight: InFlight,
@@ -67,7 +63,7 @@ struct Shared<Db: InboxDatabase> {
 
 /// A message for [`Inbox::process`](crate::Inbox::process), with details about its delivery.
 ///
-/// An [`Envelope`] converts into a first delivery without a source.
+/// An [`Envelope`] converts into a first delivery from the source `direct`.
 ///
 /// # Examples
 ///
@@ -86,7 +82,7 @@ pub struct ProcessRequest {
 }
 
 impl ProcessRequest {
-    /// Creates a first delivery without a source.
+    /// Creates a first delivery from the source `direct`.
     pub const fn new(envelope: Envelope) -> Self {
         Self {
             envelope,
@@ -113,17 +109,11 @@ impl ProcessRequest {
         self
     }
 
-    /// Treats the message as coming from one of the inbox's [sources](crate::InboxBuilder::source).
+    /// Sets the [source](crate::InboxBuilder::source) that the message comes from. Defaults to `direct`.
     ///
-    /// The message then reaches the handlers whose `from` names that source. Its id is read from where that source
-    /// reads it, such as a header, and gets the source's [scope](crate::InboxBuilder::id_scope).
-    ///
-    /// By default, a message reaches only handlers without `from`. Its id is read as the inbox's sources would read
-    /// it, or from a CloudEvent if the inbox has no source. If that finds no id, [`Envelope::id`] is used. You must
-    /// name the source if one has a scope, or if they look for ids or tenants in different places.
-    ///
-    /// The name can also be that of a [format](crate::InboxBuilder::format). A source whose format sets a type, a key
-    /// or a transform is the default if it is the only one, and must be named otherwise.
+    /// The message is identified by that source's [configuration](crate::SourceConfig), and reaches its handlers. The
+    /// source [need not have a broker](crate::SourceConfig::without_broker). An inbox that declares no source has one
+    /// named `direct`, which reads the id of a CloudEvent, or else [`Envelope::id`].
     ///
     /// # Examples
     ///
@@ -195,7 +185,7 @@ pub enum ProcessError {
     /// The message matches a handler with `mode = "stored"`.
     #[error(
         "the handler `{handler}` has `mode = \"stored\"`, so `process` cannot run it; deliver its messages through a \
-         source, or remove that option"
+         broker, or remove that option"
     )]
     StoredHandler {
         /// The name of the handler.
@@ -209,33 +199,26 @@ pub enum ProcessError {
         /// The names that a request can use.
         known: String,
     },
-    /// The request names no source, but its handler also listens to a source with an id rule of its own.
-    ///
-    /// That source has a scope or a format, or looks for ids in other places than the first source. A copy from it
-    /// could have a different id, and would then be processed a second time.
+    /// The request names no source, and the inbox has none named `direct`.
     #[error(
-        "the handler `{handler}` listens to the source `{name}`, which has an id rule of its own; name the message's \
-         source with `ProcessRequest::new(envelope).source(..)`"
+        "the message has no source; name one with `ProcessRequest::new(envelope).source(..)`, or add \
+         `.source(\"direct\", SourceConfig::without_broker())` to the builder; the sources are {known}"
     )]
     SourceRequired {
-        /// The name of the handler.
-        handler: &'static str,
-        /// The name of the source.
-        name: String,
+        /// The names that a request can use.
+        known: String,
     },
 }
 
 impl<Db: InboxDatabase> Processor<Db> {
-    pub(crate) fn new(
-        dispatcher: Arc<Dispatcher<Db>>,
-        direct: Route<Db>,
-        sources: Vec<Route<Db>>,
-    ) -> Self {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>, routes: &[Route<Db>]) -> Self {
+        let sources = routes
+            .iter()
+            .filter(|route| route.capabilities.peer != Peer::Client);
         Self(Arc::new(Shared {
             cx: Arc::clone(&dispatcher.cx),
             dispatcher,
-            direct,
-            sources,
+            sources: sources.cloned().collect(),
             calls: TaskTracker::new(),
             in_flight: InFlight::default(),
             histories: Mutex::default(),
@@ -278,9 +261,9 @@ impl<Db: InboxDatabase> Processor<Db> {
         })
     }
 
-    /// Returns the route for messages without a source, and those that a request can name.
+    /// Returns the routes that a request can name.
     pub(crate) fn routes(&self) -> impl Iterator<Item = &Route<Db>> {
-        once(&self.0.direct).chain(&self.0.sources)
+        self.0.sources.iter()
     }
 
     /// Waits until no call is running.
@@ -296,7 +279,7 @@ impl<Db: InboxDatabase> Shared<Db> {
         let mut received = Received::new(request.envelope);
         let (subscribers, unrouted) = match route.format.apply(&self.cx, &mut received).await {
             Ok(()) => {
-                let subscribers = self.subscribers(route, received.envelope())?;
+                let subscribers = Self::subscribers(route, received.envelope())?;
                 let unrouted = subscribers
                     .is_empty()
                     .then(|| without_handler(route, received.envelope(), None));
@@ -369,31 +352,19 @@ impl<Db: InboxDatabase> Shared<Db> {
     }
 
     fn route(&self, source: Option<&str>) -> Result<&Route<Db>, ProcessError> {
-        if let Some(name) = source {
-            let found = self.sources.iter().find(|route| route.source == name);
-            return found.ok_or_else(|| ProcessError::UnknownSource {
-                name: name.to_owned(),
-                known: list(self.sources.iter().map(|route| route.source.as_str())),
-            });
-        }
-        // Without the format, not even the type is known.
-        let formatted = self
-            .sources
-            .iter()
-            .find(|route| route.format.changes_envelopes());
-        match (formatted, self.direct.handlers().next()) {
-            (Some(only), _) if self.sources.len() == 1 => Ok(only),
-            (Some(route), Some(handler)) => Err(ProcessError::SourceRequired {
-                handler: handler.spec.name,
-                name: route.source.clone(),
-            }),
-            _ => Ok(&self.direct),
-        }
+        let name = source.unwrap_or(DIRECT);
+        let found = self.sources.iter().find(|route| route.source == name);
+        found.ok_or_else(|| {
+            let known = list(self.sources.iter().map(|route| route.source.as_str()));
+            match source.map(str::to_owned) {
+                Some(name) => ProcessError::UnknownSource { name, known },
+                None => ProcessError::SourceRequired { known },
+            }
+        })
     }
 
     /// Returns the handlers that take a message.
     fn subscribers<'r>(
-        &self,
         route: &'r Route<Db>,
         envelope: &Envelope,
     ) -> Result<Vec<&'r Subscriber<Db>>, ProcessError> {
@@ -403,20 +374,6 @@ impl<Db: InboxDatabase> Shared<Db> {
             let spec = &subscriber.handler.spec;
             if spec.is_stored() {
                 return Err(ProcessError::StoredHandler { handler: spec.name });
-            }
-            let has_own_rule = |source: &&Route<Db>| {
-                let differs = |first: &Route<Db>| first.id_places != source.id_places;
-                source.id_scope.is_some()
-                    || source.tenant != route.tenant
-                    || (spec.id == IdFrom::MessageId && self.sources.first().is_some_and(differs))
-            };
-            if std::ptr::eq(route, &self.direct)
-                && let Some(source) = self.sources.iter().find(has_own_rule)
-            {
-                return Err(ProcessError::SourceRequired {
-                    handler: spec.name,
-                    name: source.source.clone(),
-                });
             }
             subscribers.push(&**subscriber);
         }
@@ -533,7 +490,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 process::process(conn, group, &mut NoLookahead).await[0]
             }
             Err((_, invalid)) => {
-                let from = handler.map_or(IdFrom::MessageId, |handler| handler.spec.id);
+                let from = handler.and_then(|handler| handler.spec.id);
                 let id = route.id_of(content.envelope, from).ok();
                 let tenant = route.tenant_of(content.envelope).ok().flatten();
                 dead_letter_invalid(conn, &message, id, tenant, invalid, &route.owners).await

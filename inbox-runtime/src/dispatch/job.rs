@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{IdFrom, MessageId, OnDeadLetter, Peer, Reply};
+use inbox_core::{MessageId, OnDeadLetter, Peer, Reply};
 
 use super::breaker::{Admission, Breaker, Probe};
 use super::queue::{Ordered, OrderingKey};
@@ -172,7 +172,7 @@ impl<Db: InboxDatabase> Job<Db> {
     /// Returns the id for the dead letter of a message that no handler can take.
     pub(super) fn any_id(&self) -> Option<MessageId> {
         let subscriber = self.subscriber.as_ref();
-        let from = subscriber.map_or(IdFrom::MessageId, |it| it.handler.spec.id);
+        let from = subscriber.ok().and_then(|it| it.handler.spec.id);
         let of_row = self.row().and_then(|row| row.id.clone());
         of_row.or_else(|| self.route.id_of(self.received.envelope(), from).ok())
     }

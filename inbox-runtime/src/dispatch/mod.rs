@@ -10,7 +10,7 @@
 //! A delivery that runs no handler skips the queue. Routing acks it if its type is ignored, and otherwise sends it to
 //! `stored/store.rs`.
 //!
-//! `direct.rs` is the path without a source, a queue or an ack.
+//! `direct.rs` is the path without a broker, a queue or an ack.
 
 mod backlog;
 mod breaker;
@@ -33,7 +33,6 @@ mod worker;
 
 pub(crate) use backlog::{Backlog, Cursor, Flag, LaneBacklog};
 pub(crate) use breaker::Breaker;
-pub(crate) use direct::DIRECT;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub(crate) use dispatcher::Dispatcher;
 pub(crate) use intake::Intake;

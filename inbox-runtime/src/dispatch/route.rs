@@ -8,8 +8,7 @@ use std::time::{Instant, SystemTime};
 
 use inbox_core::__private::stored_id;
 use inbox_core::{
-    Capabilities, Envelope, HandlerSpec, IdFrom, InvalidTenant, MessageId, Mode, OrderBy, Place,
-    Tenant,
+    Capabilities, Envelope, HandlerSpec, InvalidTenant, MessageId, Mode, Place, Tenant,
 };
 use tokio::sync::watch;
 
@@ -122,8 +121,11 @@ impl<Db: InboxDatabase> Route<Db> {
         subscriber: &Subscriber<Db>,
     ) -> Option<Cow<'e, str>> {
         let spec = &subscriber.handler.spec;
-        let by_source = self.capabilities.orders_by_key.then_some(OrderBy::Key);
-        let key = envelope.ordering_key(spec.order_by.or(by_source)?);
+        let by_source = self
+            .capabilities
+            .orders_by_key
+            .then_some(&Place::KeyProperty);
+        let key = envelope.text_in(spec.order_by.or(by_source)?);
         // In stored mode, a message without a key is dead-lettered instead.
         if let (None, Some(by), false) = (&key, spec.order_by, spec.is_stored()) {
             subscriber.missing_key_warning.call_once(|| {
@@ -166,10 +168,14 @@ impl<Db: InboxDatabase> Route<Db> {
         Ok((id, created_at.transpose().map_err(Invalid::NoCreatedAt)?))
     }
 
-    pub(crate) fn id_of(&self, envelope: &Envelope, from: IdFrom) -> Result<MessageId, Invalid> {
+    pub(crate) fn id_of(
+        &self,
+        envelope: &Envelope,
+        from: Option<&Place>,
+    ) -> Result<MessageId, Invalid> {
         let scope = self.id_scope.as_deref();
-        let identify =
-            |tenant: Option<&Tenant>| envelope.identify(from, &self.id_places, scope, tenant);
+        let places = from.map_or(&self.id_places[..], std::slice::from_ref);
+        let identify = |tenant: Option<&Tenant>| envelope.identify(places, scope, tenant);
         match self.tenant_of(envelope) {
             Ok(tenant) => identify(tenant.as_ref()).map_err(Invalid::NoId),
             Err(problem) => Err(Invalid::NoTenant(problem, identify(None).ok())),

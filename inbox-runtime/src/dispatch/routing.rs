@@ -111,7 +111,7 @@ pub(super) fn without_handler<Db: InboxDatabase>(
         None => match envelope.body() {
             Ok(_) => format!(
                 "the message has no type, and the handlers of its source take only {}; set the type in the producer \
-                 (see the guide's chapter on producers), locate it with a `Format`, or remove `on` from a handler",
+                 (see the guide's chapter on producers), locate it with a `SourceConfig`, or remove a handler's `on`",
                 types_taken(route, consumer)
             ),
             Err(why) => format!("the message has no type that can be read: {why}"),

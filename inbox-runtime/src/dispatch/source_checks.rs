@@ -20,8 +20,6 @@ pub(crate) struct SourceChecks {
     /// The stored handlers that listen to the source.
     pub(crate) stored: Vec<HandlerSpec>,
     pub(crate) retention: Duration,
-    /// The window that was declared in the builder.
-    pub(crate) redelivery_window: Option<Duration>,
     /// The largest payload that the database stores, once that is known.
     pub(crate) payload_limit: Option<PayloadLimit>,
     /// The warnings of the last check.
@@ -103,11 +101,14 @@ impl SourceChecks {
 
     /// Claims must outlive the last redelivery of their message, unless its creation time shows that it is late.
     fn check_retention(&self, capabilities: &Capabilities) -> Option<String> {
-        let mut handlers = self.handlers.iter().chain(&self.stored).peekable();
-        if handlers.peek().is_some() && handlers.all(|spec| spec.created_at.is_some()) {
+        let mut handlers = self.handlers.iter().chain(&self.stored);
+        if handlers.all(|spec| spec.created_at.is_some()) {
             return None;
         }
-        let (stated, known) = (self.redelivery_window, capabilities.redelivery_window);
+        let (stated, known) = (
+            self.limits.redelivery_window,
+            capabilities.redelivery_window,
+        );
         let window = stated.max(known).filter(|window| !window.is_zero())?;
         let needed = window.saturating_add(RETENTION_MARGIN);
         let is_possible = (MIN_RETENTION..=MAX_RETENTION).contains(&self.retention);
@@ -175,7 +176,6 @@ mod tests {
             handlers: vec![HandlerSpec::new("billing", "app::handler")],
             stored: Vec::new(),
             retention,
-            redelivery_window: None,
             warned: Vec::new(),
             payload_limit: None,
         }
@@ -188,10 +188,8 @@ mod tests {
             let mut capabilities = Capabilities::new().redelivery_setting("max_age");
             capabilities.redelivery_window = window;
             let of_broker = checks(retention).problems(&BrokerInfo::new(capabilities));
-            let stated = SourceChecks {
-                redelivery_window: window,
-                ..checks(retention)
-            };
+            let mut stated = checks(retention);
+            stated.limits.redelivery_window = window;
             let stated = stated.problems(&BrokerInfo::new(Capabilities::new()));
             assert_eq!(of_broker.len(), stated.len());
             for (of_broker, stated) in of_broker.iter().zip(&stated) {

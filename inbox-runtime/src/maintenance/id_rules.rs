@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::db::ConsumerRow;
-use crate::settings::RoutingEntry;
+use crate::settings::{DIRECT, RoutingEntry, scope_call};
 
 /// The number of hexadecimal digits in a fingerprint.
 pub(crate) const FINGERPRINT_DIGITS: usize = 12;
@@ -127,11 +127,8 @@ fn replaced_by(entry: &RoutingEntry, configured: &Rules, recorded: &Rules) -> Ve
             (Some(one), Some(other)) if one != other => return false,
             (one, other) => one.or(other),
         };
-        // A rule without a source does not tell where a source looked for ids.
         let has_started = predecessors.iter().any(|rule| {
-            rule.identifies_like(entry)
-                && (type_of(rule).is_none() || type_of(rule) == shared_type)
-                && (rule.subscription.source.is_some() || same_source(rule, old))
+            rule.identifies_like(entry) && (type_of(rule).is_none() || type_of(rule) == shared_type)
         });
         !has_started && (is_known || !has_other_successor(old))
     };
@@ -145,6 +142,32 @@ fn same_source(one: &RoutingEntry, other: &RoutingEntry) -> bool {
 
 fn type_of(entry: &RoutingEntry) -> Option<&str> {
     entry.subscription.message_type.as_deref()
+}
+
+impl IdChange {
+    /// Names the settings that would keep the recorded ids, if they may have been defaults that nobody wrote down.
+    fn remedies(&self) -> BTreeSet<String> {
+        let mut remedies = BTreeSet::new();
+        for old in &self.recorded {
+            let source = old.subscription.source.as_deref().unwrap_or_default();
+            let is_gone = !self.configured.iter().any(|new| same_source(new, old));
+            let mut successors = self
+                .configured
+                .iter()
+                .filter(|new| is_gone || same_source(new, old));
+            if is_gone && source == DIRECT {
+                remedies.insert(format!(
+                    "to keep the ids of `process`, add `.source({DIRECT:?}, SourceConfig::without_broker())`"
+                ));
+            } else if successors.any(|new| new.scope() != old.scope()) {
+                remedies.insert(format!(
+                    "to keep the ids of `{source}`, call {} on each `SourceConfig` that delivers its messages",
+                    scope_call(old.scope())
+                ));
+            }
+        }
+        remedies
+    }
 }
 
 impl fmt::Display for IdChange {
@@ -174,6 +197,9 @@ impl fmt::Display for IdChange {
         for entry in &self.configured {
             write!(f, "\n    configured: {entry}")?;
         }
+        for remedy in self.remedies() {
+            write!(f, "\n  {remedy}")?;
+        }
         write!(
             f,
             "\n  either restore the recorded rules, or accept the change and start again:\
@@ -187,18 +213,16 @@ impl fmt::Display for IdChange {
 mod tests {
     use super::*;
 
-    /// Parses rules such as `eu Paid property`, separated by commas. `*` is no source or any type.
+    /// Parses rules such as `eu Paid property`, separated by commas. `*` is any type.
     fn rules(text: &str) -> Rules {
         let rule = |text: &str| {
             let words = Vec::from_iter(text.split_whitespace());
             let name = |word: usize| Some(words[word]).filter(|name| *name != "*");
-            let is_own = words[2].starts_with("payload:");
             let entry = json!({
                 "consumer": "billing",
                 "source": name(0),
                 "type": name(1),
                 "id": words[2],
-                "option": if is_own { words[2] } else { "message_id" },
                 "scope": words.get(3),
             });
             serde_json::from_value::<RoutingEntry>(entry).unwrap()
@@ -230,8 +254,8 @@ mod tests {
             ("eu * a, hook * b hook", "hook * b hook"),
             ("eu Paid a", "hook Sent b hook"),
             ("eu Paid a, eu Paid b", "eu * b"),
-            ("eu * a", "* * message_id"),
-            ("* * message_id", "eu * a"),
+            ("eu * a", "direct * a"),
+            ("direct * a", "direct * a, eu * b"),
         ] {
             assert!(
                 !is_change(recorded, configured),
@@ -249,9 +273,9 @@ mod tests {
             ("eu * a, hook * b hook", "eu * a, stripe * b stripe"),
             ("eu * a eu, us * a us", "eu * a us, us * a eu"),
             ("eu Paid a, eu Sent b", "europe * a"),
-            ("eu * a, * * message_id", "europe * b"),
-            ("eu * a eu", "* * message_id"),
-            ("eu * a", "* * payload:/id"),
+            ("direct * a", "eu * b"),
+            ("eu * a eu", "direct * a"),
+            ("eu * a", "direct * b"),
         ] {
             assert!(
                 is_change(recorded, configured),

@@ -34,7 +34,7 @@ pub struct Health {
     /// The sources whose [circuit breaker](crate::CircuitBreaker) is open because their messages match no handler,
     /// or because their transform keeps failing.
     pub sources_with_open_breaker: Vec<String>,
-    /// The ordered sources that are [held](crate::Format::max_hold) by a message whose transform keeps failing.
+    /// The ordered sources that are [held](crate::SourceConfig::max_hold) by a message whose transform keeps failing.
     pub held_sources: Vec<String>,
     /// A description of each [gap](crate::adapter::Gap) that a source reported in the last hour.
     pub gaps: Vec<String>,

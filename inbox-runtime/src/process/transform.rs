@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use inbox_core::__private::{restore_unsigned, take_unsigned};
 use inbox_core::{Envelope, ErrorAction, HandlerError};
 
 use super::call::{Interrupted, supervise};
@@ -96,8 +97,8 @@ impl Format {
     pub(crate) fn apply_places(&self, received: &mut Received) -> Result<(), TransformError> {
         if received.needs_transform {
             return Err(TransformError::not_now(
-                "the message was received with a transform that this process lacks; pass the same `Format` to \
-                 `.format(source, ..)` here",
+                "the message was received with a transform that this process lacks; add its source here with the same \
+                 transform, for example as `SourceConfig::without_broker()`",
             ));
         }
         if self.changes_envelopes() {
@@ -114,9 +115,12 @@ impl Format {
     ) -> Result<Box<Envelope>, TransformError> {
         let running = async {
             if let Some(transform) = self.transforms.first() {
+                // Whatever the transform reads can become part of the identity.
+                let unsigned = take_unsigned(&mut envelope);
                 envelope = transform(envelope)
                     .await
                     .map_err(|error| TransformError::of(cx, &error))?;
+                restore_unsigned(&mut envelope, unsigned);
             }
             Ok(Box::new(self.resolve(envelope)))
         };

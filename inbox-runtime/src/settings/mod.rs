@@ -6,17 +6,20 @@ mod format;
 mod relay;
 mod retention;
 mod retry;
+mod source;
 mod subscription;
 
 use std::time::Duration;
 
 pub use self::breaker::CircuitBreaker;
 pub use self::durability::Durability;
-pub use self::format::Format;
+pub(crate) use self::format::Format;
 pub use self::relay::RelayPolicy;
 pub(crate) use self::retention::{MAX_RETENTION, MIN_RETENTION};
 pub use self::retention::{Partitions, PurgePolicy, Retention};
 pub use self::retry::RetryPolicy;
+pub(crate) use self::source::{DIRECT, scope_call};
+pub use self::source::{IntoSourceConfig, SourceConfig};
 pub use self::subscription::Subscription;
 pub(crate) use self::subscription::{IdRule, RoutingEntry, SubscriptionCounter};
 

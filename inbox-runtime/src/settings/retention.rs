@@ -86,7 +86,7 @@ impl Retention {
     /// Sets how long a processed message is remembered, from 1 minute to 100 years. Defaults to 15 days.
     ///
     /// **A message that is delivered again after this time is processed again.** The time must therefore exceed the
-    /// [redelivery window](crate::InboxBuilder::redelivery_window) of every source by at least an hour. Attempt counts
+    /// [redelivery window](crate::SourceConfig::redelivery_window) of every source by at least an hour. Attempt counts
     /// expire after the same time. The results of steps do too, unless their message can still be replayed.
     ///
     /// A handler with `created_at` dead-letters such a message instead, so it can have a shorter retention.

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
-use inbox_core::{HandlerSpec, IdFrom, Place, Source};
+use inbox_core::{HandlerSpec, Place, Source};
 use serde::{Deserialize, Serialize};
 
-use super::format::Format;
+use super::source::SourceConfig;
 
 /// A consumer, a source, and a message type that the consumer receives from that source.
 ///
@@ -26,7 +26,7 @@ use super::format::Format;
 pub struct Subscription {
     /// The consumer's name.
     pub consumer: String,
-    /// The source's name, or `None` in an inbox without sources.
+    /// The source's name, or `None` in a worker that takes the stored messages of any source.
     pub source: Option<String>,
     /// The message type, or `None` for all types.
     #[serde(rename = "type")]
@@ -49,9 +49,6 @@ pub(crate) struct IdRule {
     /// The places that may hold the id, in the order in which they are tried.
     id: String,
     scope: Option<String>,
-    /// The handler's `id` option. It replaces `id` in a comparison with a process that has no sources.
-    #[serde(default)]
-    option: String,
     /// The handler's `created_at` option.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     created_at: Option<String>,
@@ -64,40 +61,24 @@ pub(crate) struct IdRule {
 }
 
 impl IdRule {
-    /// Returns the rule for messages that have no source. The format of the text must not change.
-    pub(crate) fn new(spec: &HandlerSpec, tenant: Option<&Place>) -> Self {
-        Self {
-            id: spec.id.to_string(),
-            scope: None,
-            option: spec.id.to_string(),
-            created_at: spec.created_at.map(|from| from.to_string()),
-            transform: false,
-            tenant: tenant.map(Place::to_string),
-        }
-    }
-
-    /// Combines a handler's options with its source's format and scope. `source` is `None` if only `process` feeds it.
-    pub(crate) fn of_source(
+    /// Combines a handler's options with the configuration of the source `name`. The texts must not change.
+    pub(crate) fn new(
         spec: &HandlerSpec,
-        source: Option<&dyn Source>,
-        format: &Format,
-        scope: Option<String>,
+        name: &str,
+        source: &SourceConfig,
         tenant: Option<&Place>,
     ) -> Self {
-        let mut rule = Self {
-            scope,
-            transform: format.has_transform(),
-            ..Self::new(spec, tenant)
-        };
-        if spec.id == IdFrom::MessageId {
-            let origin = source.and_then(Source::id_origin);
-            rule.id = names(&format.id_places(source), origin.as_deref()).join(",");
-            // The same calls of `process` found other ids before they had this format.
-            if source.is_none() && format.id.is_some() {
-                rule.option.clone_from(&rule.id);
-            }
+        let places = spec
+            .id
+            .map_or_else(|| source.id_places(), |place| vec![place.clone()]);
+        let origin = source.broker.as_deref().and_then(Source::id_origin);
+        Self {
+            id: names(&places, origin.as_deref()).join(","),
+            scope: source.scope(name).map(str::to_owned),
+            created_at: spec.created_at.map(Place::to_string),
+            transform: source.format.has_transform(),
+            tenant: tenant.map(Place::to_string),
         }
-        rule
     }
 }
 
@@ -135,6 +116,10 @@ impl RoutingEntry {
             .is_some_and(|rule| rule.tenant.is_some())
     }
 
+    pub(crate) fn scope(&self) -> Option<&str> {
+        self.id_rule.as_ref()?.scope.as_deref()
+    }
+
     pub(crate) fn without_time(&self) -> Self {
         let mut entry = self.clone();
         if let Some(rule) = &mut entry.id_rule {
@@ -145,17 +130,7 @@ impl RoutingEntry {
 
     /// Returns `true` if both entries give a message the same id.
     pub(crate) fn identifies_like(&self, other: &Self) -> bool {
-        let have_sources =
-            self.subscription.source.is_some() && other.subscription.source.is_some();
-        let comparable = |entry: &Self| {
-            let mut rule = entry.id_rule.clone()?;
-            match have_sources {
-                true => rule.option.clear(),
-                false => rule.id.clear(),
-            }
-            Some(rule)
-        };
-        comparable(self) == comparable(other)
+        self.id_rule == other.id_rule
     }
 }
 
@@ -179,7 +154,6 @@ impl fmt::Display for RoutingEntry {
             created_at,
             transform,
             tenant,
-            ..
         }) = &self.id_rule
         {
             write!(f, " id={}", Value(id))?;

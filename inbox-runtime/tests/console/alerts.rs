@@ -7,8 +7,8 @@ use inbox_guarantees::{OrderPlaced, Running, TestDatabase, eventually, on_each_d
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
 use inbox_runtime::{
-    CircuitBreaker, Envelope, Format, HandlerError, Inbox, InboxBuilder, MessageId, Place,
-    Retention, RetryPolicy, State, Tx, inbox_handler,
+    CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, Retention,
+    RetryPolicy, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres};
 use tokio::sync::watch;
@@ -167,7 +167,7 @@ async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_releases_a_source_that_a_transform_holds() {
     let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
-    let format = Format::new()
+    let bills = SourceConfig::new(broker.queue("bills"))
         .id([Place::IdProperty])
         .max_hold(HOUR)
         .transform(|envelope| async {
@@ -177,8 +177,8 @@ async fn an_operator_releases_a_source_that_a_transform_holds() {
             }
         });
     let [_, invoice] = Postgres::handlers();
-    let inbox = builder(&sandbox.pool).source("bills", broker.queue("bills"));
-    let running = start(inbox.format("bills", format).register(invoice)).await;
+    let inbox = builder(&sandbox.pool).source("bills", bills);
+    let running = start(inbox.register(invoice)).await;
     for id in ["ok-1", "ok-2", "ok-3"] {
         broker.publish("bills", order(id).key("ada"));
     }

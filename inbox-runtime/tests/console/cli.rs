@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_guarantees::{
     DROP_INBOX_TABLES, Running, Sandbox, TestDatabase, eventually, on_each_database,
 };
-use inbox_runtime::{Inbox, Retention};
+use inbox_runtime::{Inbox, Retention, SourceConfig};
 use serde_json::{Value, json};
 use sqlx::Postgres;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -145,8 +145,8 @@ on_each_database! {
 
         let scoped = || {
             let [charge, _] = Db::handlers();
-            let builder = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
-            builder.state(scene.world.clone()).id_scope("orders", "eu").build()
+            let orders = SourceConfig::new(scene.broker.queue("orders")).id_scope("eu");
+            Inbox::builder(pool.clone()).source("orders", orders).register(charge).state(scene.world.clone()).build()
         };
         let refused = scoped().await.unwrap_err().to_string();
         let (_, suggested) = refused.rsplit_once(" inbox ").unwrap();

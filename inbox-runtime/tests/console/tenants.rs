@@ -6,7 +6,7 @@ use inbox_guarantees::{Running, TestDatabase as _, all_acked, on_each_database, 
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{AdminError, Envelope, Format, HandlerError, Inbox, Place, Tables};
+use inbox_runtime::{AdminError, Envelope, HandlerError, Inbox, Place, SourceConfig, Tables};
 use serde_json::Value;
 use sqlx::Postgres;
 
@@ -27,20 +27,17 @@ fn order_of(tenant: &str, id: &str) -> Envelope {
 async fn incident<Db: Served>() -> Scene<Db> {
     let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
     let ([charge, invoice], vault) = (Db::handlers(), world.clone());
-    let format = Format::new().transform(move |envelope: Envelope| {
+    let queue = broker
+        .queue("orders")
+        .with_capabilities(Capabilities::new());
+    let orders = SourceConfig::new(queue).transform(move |envelope: Envelope| {
         let is_open = vault.is_fixed() || envelope.id.as_deref() != Some("sealed");
         let down = HandlerError::retry_after(Duration::from_hours(1), "the vault is down");
         std::future::ready(is_open.then_some(envelope).ok_or(down))
     });
     let inbox = Inbox::builder(sandbox.pool.clone())
         .tenant(Place::Header("tenant".into()))
-        .source(
-            "orders",
-            broker
-                .queue("orders")
-                .with_capabilities(Capabilities::new()),
-        )
-        .format("orders", format.id([Place::IdProperty]))
+        .source("orders", orders.id(Place::IdProperty))
         .source("bills", broker.queue("bills"))
         .register(charge)
         .register(invoice)

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use hmac::Mac as _;
 use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook};
-use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, MessageId, SourceConfig, State, Tx, inbox_handler};
 use sqlx::{Executor as _, PgPool, Postgres};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -160,12 +160,14 @@ async fn by_framework(
     work: &Work,
     handlers_run: bool,
 ) -> Result<(Taken, Latencies)> {
-    let hook = Webhook::new(PATH, HmacHeader::new("x-signature", SECRET))
-        .redelivery_window(Duration::from_secs(3600));
+    let hook = Webhook::new(PATH, HmacHeader::new("x-signature", SECRET));
     let router = hook.router();
     let gate = watch::Sender::new(handlers_run);
     let inbox = Inbox::builder(pool.clone())
-        .source("orders", hook)
+        .source(
+            "orders",
+            SourceConfig::new(hook).redelivery_window(Duration::from_secs(3600)),
+        )
         .register(charge::handler())
         .state(gate.subscribe())
         .build()

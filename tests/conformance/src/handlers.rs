@@ -11,7 +11,8 @@ use inbox_runtime::handler::{
 };
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
-    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, RetryPolicy, ShutdownReport, Tx,
+    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, RetryPolicy, ShutdownReport,
+    SourceConfig, Tx,
 };
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::{Semaphore, oneshot};
@@ -222,11 +223,12 @@ async fn bill(
     Ok(())
 }
 
-/// The shared id space lets handlers see ids exactly as published, even if the peer is a sender.
+/// Without a scope, handlers see ids exactly as published, even if the peer is a sender.
 pub(crate) fn without_handlers(pool: &SqlitePool, source: impl Source) -> InboxBuilder<Sqlite> {
-    Inbox::builder(pool.clone())
-        .source("orders", source)
-        .shared_id_space(["orders"])
+    let source = SourceConfig::new(source)
+        .without_id_scope()
+        .redelivery_window(Duration::from_hours(1));
+    Inbox::builder(pool.clone()).source("orders", source)
 }
 
 /// Builds a case's inbox, with the consumer `billing` and one message per transaction.

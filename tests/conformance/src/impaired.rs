@@ -10,7 +10,6 @@ use inbox_runtime::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
     Settle, SettleError, SettleToken, Source, SourceError,
 };
-use inbox_runtime::handler::IdFrom;
 use tokio::sync::Notify;
 
 /// Loses the first ack of a message together with its assignment.
@@ -91,7 +90,7 @@ impl Deliveries for LosesAckDeliveries {
             && !self.lost.happened.load(Ordering::SeqCst)
             && delivery
                 .envelope
-                .identify(IdFrom::MessageId, &self.id_places, None, None)
+                .identify(&self.id_places, None, None)
                 .is_ok_and(|id| id.as_str() == self.message)
         {
             let _ = self.token.set(delivery.token.number());

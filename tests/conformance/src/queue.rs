@@ -11,7 +11,6 @@ use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
     Source,
 };
-use inbox_runtime::handler::IdFrom;
 use inbox_runtime::testing::TimeLimit;
 
 use crate::rig::{Ability, Rig, Setup};
@@ -174,9 +173,7 @@ impl Opened {
     }
 
     fn named(&self, delivery: Delivery) -> Taken {
-        let id = delivery
-            .envelope
-            .identify(IdFrom::MessageId, &self.id_places, None, None);
+        let id = delivery.envelope.identify(&self.id_places, None, None);
         Taken {
             id: id.map(|id| id.to_string()).unwrap_or_default(),
             delivery,

@@ -11,7 +11,6 @@ use inbox_runtime::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
     Reservation, Settle, SettleError, SettleToken, Source, SourceError,
 };
-use inbox_runtime::handler::IdFrom;
 use inbox_runtime::testing::FailPoint;
 
 /// An event of a [`Recorded`] source.
@@ -255,9 +254,7 @@ impl Deliveries for RecordedDeliveries {
     async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
         let next = self.deliveries.next().await?;
         if let Some(delivery) = &next {
-            let id = delivery
-                .envelope
-                .identify(IdFrom::MessageId, &self.id_places, None, None);
+            let id = delivery.envelope.identify(&self.id_places, None, None);
             let id = id.map(|id| id.to_string()).unwrap_or_default();
             self.names
                 .lock()

@@ -53,6 +53,6 @@ pub use environment::{environment, unique};
 pub use event_log::EventLog;
 pub use id_rules::accept_ids;
 pub use inbox_conformance::recorded;
-pub use orders::{OrderPlaced, order};
+pub use orders::{OrderPlaced, from_orders, order};
 pub use running::Running;
 pub use waiting::{all_acked, eventually, wait_for};

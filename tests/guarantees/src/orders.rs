@@ -1,6 +1,6 @@
 //! The message that tests send, and the usual work of its handler.
 
-use inbox_runtime::Envelope;
+use inbox_runtime::{Envelope, ProcessRequest};
 
 /// An order of `amount` for `account`.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
@@ -17,6 +17,11 @@ pub fn order(id: &str) -> Envelope {
     Envelope::new(r#"{"account":"acc-1","amount":100}"#)
         .id(id)
         .message_type("OrderPlaced")
+}
+
+/// Returns a request for `process` that names the source `orders`.
+pub fn from_orders(envelope: Envelope) -> ProcessRequest {
+    ProcessRequest::new(envelope).source("orders")
 }
 
 /// Inserts a ledger row and adds the amount to the account on `$db`, as most test handlers do.

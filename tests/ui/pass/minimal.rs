@@ -35,7 +35,7 @@ fn the_handler_knows_its_place_and_the_documented_defaults() {
     assert!(spec.file.ends_with("minimal.rs"), "{}", spec.file);
     assert_eq!(spec.line, LINE_ABOVE + 3);
     assert!(spec.on.is_empty() && spec.from.is_empty());
-    assert_eq!(spec.id, inbox_core::IdFrom::MessageId);
+    assert_eq!(spec.id, None);
     assert_eq!(spec.timeout, std::time::Duration::from_secs(30));
     assert_eq!(spec.max_attempts, None);
     assert_eq!(spec.isolation, inbox_core::Isolation::ReadCommitted);

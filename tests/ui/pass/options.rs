@@ -1,7 +1,5 @@
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{
-    CreatedAt, Handler as _, IdFrom, Isolation, OrderBy, RetryDelays, Tx, inbox_handler,
-};
+use inbox_core::{Handler as _, Isolation, Place, RetryDelays, Tx, inbox_handler};
 use sqlx::Postgres;
 use std::time::Duration;
 
@@ -57,8 +55,8 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.consumer, "billing.eu-1_b");
     assert_eq!(spec.on, ["OrderPlaced", "OrderChanged"]);
     assert_eq!(spec.from, ["orders"]);
-    assert_eq!(spec.id, IdFrom::Payload("/order/id~0a~1b"));
-    assert_eq!(spec.created_at, Some(CreatedAt::Payload("/at")));
+    assert_eq!(spec.id, Some(&Place::payload("/order/id~0a~1b")));
+    assert_eq!(spec.created_at, Some(&Place::payload("/at")));
     assert_eq!(spec.timeout, Duration::from_millis(1500));
     assert_eq!(spec.max_attempts, Some(1000));
     let (millis, seconds) = (Duration::from_millis, Duration::from_secs);
@@ -68,25 +66,25 @@ fn the_handler_knows_its_options() {
         delays.first(millis(200)).max_delay(seconds(86_400))
     );
     assert_eq!(spec.isolation, Isolation::RepeatableRead);
-    assert_eq!(spec.order_by, Some(OrderBy::Payload("/order/account~1a")));
+    assert_eq!(spec.order_by, Some(&Place::payload("/order/account~1a")));
     assert!(spec.own_transaction);
 
     let spec = by_header::handler().spec();
     assert_eq!(spec.on, ["OrderPlaced"]);
-    assert_eq!(spec.id, IdFrom::Header("x-event-id"));
-    assert_eq!(spec.created_at, Some(CreatedAt::Header("created-at")));
+    assert_eq!(spec.id, Some(&Place::header("x-event-id")));
+    assert_eq!(spec.created_at, Some(&Place::header("created-at")));
     assert_eq!(spec.timeout, Duration::from_secs(7200));
     assert_eq!(spec.retry, delays.max_delay(seconds(120)));
     assert_eq!(spec.isolation, Isolation::Serializable);
-    assert_eq!(spec.order_by, Some(OrderBy::Header("x-account")));
+    assert_eq!(spec.order_by, Some(&Place::header("x-account")));
     assert!(!spec.own_transaction);
 
     let spec = by_cloud_event::handler().spec();
     assert_eq!(spec.from, ["a", "b"]);
-    assert_eq!(spec.id, IdFrom::CloudEvents);
-    assert_eq!(spec.created_at, Some(CreatedAt::CloudEvents));
+    assert_eq!(spec.id, Some(&Place::CloudEventId));
+    assert_eq!(spec.created_at, Some(&Place::CloudEventTime));
     assert_eq!(spec.isolation, Isolation::ReadCommitted);
     assert_eq!(spec.max_attempts, Some(1));
     assert_eq!(spec.retry, delays.first(seconds(86_400)));
-    assert_eq!(spec.order_by, Some(OrderBy::Key));
+    assert_eq!(spec.order_by, Some(&Place::KeyProperty));
 }

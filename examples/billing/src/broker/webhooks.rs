@@ -13,7 +13,7 @@ use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook, serve};
 use inbox_runtime::brokers::{PublishError, Publisher};
-use inbox_runtime::{BoxError, Envelope, Format, Place};
+use inbox_runtime::{BoxError, Envelope, Place, SourceConfig};
 use sha2::Sha256;
 use tokio::net::TcpListener;
 
@@ -30,12 +30,13 @@ impl Broker for OnWebhooks {
         let (address, mut router) = (address()?, Router::new());
         for &name in names {
             let hook = Webhook::new(format!("/{name}"), StandardWebhooks::new(secret()?))
-                .keep_header(TYPE_HEADER)
-                .redelivery_window(Duration::from_hours(24));
+                .keep_header(TYPE_HEADER);
             works(&hook, "WEBHOOK_SECRET")?;
             router = router.merge(hook.router());
-            let format = Format::new().message_type([Place::header(TYPE_HEADER)]);
-            inbox = inbox.source(name, hook).format(name, format);
+            let source = SourceConfig::new(hook)
+                .message_type(Place::header(TYPE_HEADER))
+                .redelivery_window(Duration::from_hours(24));
+            inbox = inbox.source(name, source);
         }
         let listener = TcpListener::bind(&address)
             .await

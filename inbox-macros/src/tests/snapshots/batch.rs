@@ -14,7 +14,7 @@ impl post {
             Postgres,
         > as ::inbox_core::__private::HandlerTx>::handler(
             ::inbox_core::__private::HandlerSpec::of::<Self>("billing")
-                .order_by(::inbox_core::__private::OrderBy::Key)
+                .order_by(const { &::inbox_core::__private::Place::KeyProperty })
                 .batch(
                     ::inbox_core::__private::BatchLimits::new(500usize)
                         .linger(::core::time::Duration::from_millis(5u64)),

@@ -40,8 +40,8 @@ const _: () = {
                 __inbox::__private::HandlerSpec::of::<Self>("billing")
                     .on(&["OrderPlaced", "OrderChanged"])
                     .from(&["orders"])
-                    .id(__inbox::__private::IdFrom::Header("x-event-id"))
-                    .created_at(__inbox::__private::CreatedAt::Id)
+                    .id(const { &__inbox::__private::Place::header("x-event-id") })
+                    .created_at(const { &__inbox::__private::Place::TimeInId })
                     .timeout(::core::time::Duration::from_millis(120000u64))
                     .max_attempts(3u32)
                     .retry(
@@ -50,11 +50,11 @@ const _: () = {
                             .max_delay(::core::time::Duration::from_millis(300000u64)),
                     )
                     .isolation(__inbox::__private::Isolation::Serializable)
-                    .order_by(__inbox::__private::OrderBy::Payload("/account"))
+                    .order_by(const { &__inbox::__private::Place::payload("/account") })
                     .own_transaction(true)
                     .mode(__inbox::__private::Mode::Stored)
                     .on_dead_letter(__inbox::__private::OnDeadLetter::Continue)
-                    .not_before(__inbox::__private::NotBefore::Header("x-due")),
+                    .not_before(const { &__inbox::__private::Place::header("x-due") }),
                 &[
                     <State<Rates> as __inbox::__private::FromDelivery>::requirements,
                     <Attempt<'_> as __inbox::__private::FromDelivery>::requirements,

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, Gap, Place, Source, SourceError};
+use inbox_core::{Assignment, Capabilities, Gap, Place, Purpose, Source, SourceError};
 use jiff::Timestamp;
 
 use super::assignment;
@@ -136,8 +136,9 @@ impl Source for Cron {
         vec![Place::IdProperty]
     }
 
-    fn tenant_problem(&self, _: &Place) -> Option<String> {
-        Some("a tick has none; give this source the format `Format::new().tenant(None)`".to_owned())
+    fn place_problem(&self, purpose: Purpose, _: &[Place], is_transformed: bool) -> Option<String> {
+        let problem = "a tick has none; add the source as `SourceConfig::new(cron).tenant(None)`";
+        (purpose == Purpose::Tenant && !is_transformed).then(|| problem.to_owned())
     }
 
     fn id_origin(&self) -> Option<String> {

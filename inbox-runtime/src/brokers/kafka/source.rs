@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, Reservation, Source,
+    SourceError,
 };
 use rdkafka::config::ClientConfig;
 
@@ -14,14 +15,14 @@ use super::broker::{Kafka, Settings, config_error, is_on};
 use super::member::{Fencing, Options};
 use super::message::{ID, OrderedBy};
 use super::{assignment, topic};
-use crate::brokers::common::sole_reader;
+use crate::brokers::common::{identifies_by_key, sole_reader};
 
 const MAX_TOPIC_BYTES: usize = 249;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const REDELIVERY_REMEDY: &str = "limit the topic's retention, or call `KafkaSource::redelivery_window` with the age of \
-    the oldest record that you would ever replay";
+const REDELIVERY_REMEDY: &str = "limit the topic's retention, or call `SourceConfig::redelivery_window` with the age \
+    of the oldest record that you would ever replay";
 
 /// The smallest `max.poll.interval.ms`. The client is polled at least four times a second, and a revoked partition gets
 /// half of the interval to finish its records in flight.
@@ -126,7 +127,6 @@ pub struct KafkaSource {
     skips_null_bodies: bool,
     revoke_timeout: Duration,
     max_payload: Option<u64>,
-    redelivery_window: Option<Duration>,
     fencing: Fencing,
 }
 
@@ -160,7 +160,6 @@ impl Kafka {
             skips_null_bodies: false,
             revoke_timeout: REVOKE_TIMEOUT,
             max_payload: None,
-            redelivery_window: None,
             fencing: Fencing::default(),
         }
     }
@@ -252,25 +251,6 @@ impl KafkaSource {
     #[must_use]
     pub const fn revoke_timeout(mut self, wait: Duration) -> Self {
         self.revoke_timeout = wait;
-        self
-    }
-
-    /// Declares the furthest that you will ever rewind the group's offsets.
-    ///
-    /// At startup, the inbox checks that its retention covers this window. Defaults to the topic's `retention.ms` plus
-    /// `segment.ms`. Set it for topics that keep records forever, such as compacted topics.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
-    /// let week = Duration::from_secs(7 * 24 * 60 * 60);
-    /// let source = cluster.topic("customers").group("billing").redelivery_window(week);
-    /// ```
-    #[must_use]
-    pub const fn redelivery_window(mut self, window: Duration) -> Self {
-        self.redelivery_window = Some(window);
         self
     }
 
@@ -377,7 +357,6 @@ impl Source for KafkaSource {
             .orders_by_key(true)
             .redelivers_in_order(true);
         capabilities.max_payload = self.max_payload;
-        capabilities.redelivery_window = self.redelivery_window;
         capabilities
     }
 
@@ -385,23 +364,17 @@ impl Source for KafkaSource {
         vec![Place::CloudEventId, Place::header(ID), Place::header("id")]
     }
 
-    fn place_problems(&self, id: &[Place], _: &[Place]) -> Vec<String> {
-        let has_key = id
-            .iter()
-            .flat_map(Place::flatten)
-            .any(|place| *place == Place::KeyProperty);
-        let problem = "with `ordered_by_partition`, the key is the partition, which cannot identify a message; use \
-                       the header `kafka-key`";
-        Vec::from_iter(
-            (has_key && self.ordered_by == OrderedBy::Partition).then(|| problem.to_owned()),
-        )
-    }
-
-    fn tenant_problem(&self, place: &Place) -> Option<String> {
+    fn place_problem(
+        &self,
+        purpose: Purpose,
+        places: &[Place],
+        is_transformed: bool,
+    ) -> Option<String> {
         let problem =
             "with `ordered_by_partition`, the key is the partition; use the header `kafka-key`";
-        (*place == Place::KeyProperty && self.ordered_by == OrderedBy::Partition)
-            .then(|| problem.to_owned())
+        (self.ordered_by == OrderedBy::Partition
+            && identifies_by_key(purpose, places, is_transformed))
+        .then(|| problem.to_owned())
     }
 
     fn queue_name(&self) -> Option<String> {
@@ -464,16 +437,16 @@ impl Source for KafkaSource {
     }
 
     /// Reads the topics' retention and maximum message size from the brokers.
-    async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut capabilities = self.capabilities();
-        if self.redelivery_window.is_some() && self.max_payload.is_some() {
+        if limits.redelivery_window.is_some() && self.max_payload.is_some() {
             return Ok(BrokerInfo::new(capabilities));
         }
 
         let config = self.cluster.config(&[], &self.settings);
         let config = self.cluster.locate(config).await?;
         let topics = topic::describe(config, self.topics.iter().cloned().collect()).await?;
-        if self.redelivery_window.is_none() {
+        if limits.redelivery_window.is_none() {
             capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
             capabilities.redelivery_remedy = Some(REDELIVERY_REMEDY);

@@ -77,7 +77,8 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 /// - The consumer is a durable pull consumer that uses explicit acks and delivers payloads.
 /// - `max_ack_pending` is at least the prefetch.
 /// - A [declared](Self::declare) consumer matches its declaration.
-/// - The inbox's retention is longer than the stream's `max_age`. See [`redelivery_window`](Self::redelivery_window).
+/// - The inbox's retention is longer than the stream's `max_age`, or than a declared
+///   [redelivery window](crate::SourceConfig::redelivery_window).
 /// - `max_deliver` is greater than the handlers' `max_attempts`.
 ///
 /// Prefer an unlimited `max_deliver`, because every crash uses up a delivery. With a limit, retries wait in memory or
@@ -97,7 +98,6 @@ pub struct JetStreamSource {
     declaration: Option<ConsumerDeclaration>,
     is_extended: bool,
     max_delay: Duration,
-    redelivery_window: Option<Duration>,
     orders_by_subject: bool,
     /// Whether the last assignment was lost, possibly because of a message that the client cannot parse.
     was_lost: Arc<AtomicBool>,
@@ -124,7 +124,6 @@ impl Nats {
             declaration: None,
             is_extended: true,
             max_delay: MAX_DELAY,
-            redelivery_window: None,
             orders_by_subject: false,
             was_lost: Arc::default(),
         }
@@ -184,26 +183,6 @@ impl JetStreamSource {
     #[must_use]
     pub const fn max_delay(mut self, delay: Duration) -> Self {
         self.max_delay = delay;
-        self
-    }
-
-    /// Declares the maximum age of the messages that you will replay by creating or resetting a JetStream consumer.
-    ///
-    /// The inbox's retention must be longer than this window. Defaults to the stream's `max_age`. The source does not
-    /// enforce the window, so older messages that you replay may be processed again.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example(broker: inbox_runtime::brokers::Nats) {
-    /// let week = Duration::from_hours(7 * 24);
-    /// let orders = broker.consumer("ORDERS", "billing").redelivery_window(week);
-    /// # }
-    /// ```
-    #[must_use]
-    pub const fn redelivery_window(mut self, window: Duration) -> Self {
-        self.redelivery_window = Some(window);
         self
     }
 
@@ -292,7 +271,7 @@ impl JetStreamSource {
 const ORDER_REMEDY: &str =
     "set the JetStream consumer's `max_ack_pending` to 1, and `.prefetch(1)` in the builder";
 
-const REDELIVERY_REMEDY: &str = "set `max_age` on the stream, or call `JetStreamSource::redelivery_window` with the \
+const REDELIVERY_REMEDY: &str = "set `max_age` on the stream, or call `SourceConfig::redelivery_window` with the \
     age of the oldest message that you would ever replay";
 
 /// The action to take if a declared consumer does not exist yet.
@@ -374,7 +353,7 @@ impl Source for JetStreamSource {
         let capabilities = info.refine(
             self.capabilities(),
             self.is_extended,
-            self.redelivery_window,
+            limits.redelivery_window,
         );
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), limits);
         let mut broker_info = BrokerInfo::new(capabilities).problems(problems);

@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// RabbitMQ deletes a message when it is acked, so it never redelivers an acked message. A duplicate can still arrive
 /// later, for example when a producer retries or an operator moves messages back from a dead letter queue. Declare how
-/// late that can happen with [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window).
+/// late that can happen with [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window).
 ///
 /// # Examples
 ///

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, Reservation, Source,
+    SourceError,
 };
 use lapin::options::{BasicConsumeOptions, BasicQosOptions};
 use lapin::types::FieldTable;
@@ -16,7 +17,7 @@ use super::broker::RabbitMq;
 use super::declaration::{Declaration, QueueKind, UNLIMITED};
 use super::queue::Queue;
 use super::renewal::Renewal;
-use crate::brokers::common::sole_reader;
+use crate::brokers::common::{identifies_by_key, sole_reader};
 
 /// RabbitMQ's default `consumer_timeout`.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -387,19 +388,14 @@ impl Source for RabbitMqSource {
         ]
     }
 
-    fn place_problems(&self, id: &[Place], _: &[Place]) -> Vec<String> {
-        let has_key = id
-            .iter()
-            .flat_map(Place::flatten)
-            .any(|place| *place == Place::KeyProperty);
-        let problem = "the routing key cannot identify a message, because it changes when the message is republished; \
-                       use a header or a field of the payload";
-        Vec::from_iter(has_key.then(|| problem.to_owned()))
-    }
-
-    fn tenant_problem(&self, place: &Place) -> Option<String> {
+    fn place_problem(
+        &self,
+        purpose: Purpose,
+        places: &[Place],
+        is_transformed: bool,
+    ) -> Option<String> {
         let problem = "the routing key changes when a message is republished; use a header or a field of the payload";
-        (*place == Place::KeyProperty).then(|| problem.to_owned())
+        identifies_by_key(purpose, places, is_transformed).then(|| problem.to_owned())
     }
 
     fn queue_name(&self) -> Option<String> {
@@ -548,7 +544,11 @@ mod tests {
         assert!(source().declare(right).problems().is_empty());
         assert!(source().declare(QueueKind::Classic).problems().is_empty());
         assert!(source().problems().is_empty());
-        assert_eq!(source().place_problems(&[Place::KeyProperty], &[]).len(), 1);
+        assert!(
+            source()
+                .place_problem(Purpose::Id, &[Place::KeyProperty], false)
+                .is_some()
+        );
     }
 
     #[test]

@@ -65,7 +65,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// # Trimming
 ///
 /// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
-/// [`InboxBuilder::redelivery_window`](crate::InboxBuilder::redelivery_window). The source logs an error if pending
+/// [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window). The source logs an error if pending
 /// entries are trimmed. Every 15 seconds, it looks for entries that were trimmed unread, and raises an alert. See also
 /// [Durability](Redis#durability).
 ///

@@ -9,7 +9,7 @@ use inbox_core::{CLOUD_EVENTS_JSON, CONTENT_ENCODING, Envelope, Place};
 use super::client;
 use super::response::Rejection;
 use super::scheme::{Scheme, copy_headers, header};
-use super::settings::{Access, Settings};
+use super::settings::{Access, Settings, describes_body};
 use crate::brokers::common::property;
 
 pub(super) fn envelope(
@@ -44,7 +44,30 @@ pub(super) fn envelope(
             .find_map(|name| property(&envelope.headers, name));
         scheme.describe(request, &mut envelope);
     }
+    if settings.has_signed_id() {
+        envelope.unsigned_headers = unsigned_headers(settings, &envelope)?;
+    }
     Ok(envelope)
+}
+
+/// Names every header but the signed id. The attempt's timestamp is among them, because it differs between copies.
+fn unsigned_headers(settings: &Settings, envelope: &Envelope) -> Result<Vec<String>, Rejection> {
+    let headers = &envelope.headers;
+    let id_header = settings
+        .id_headers()
+        .find(|name| headers.get(name).is_some());
+    // The signature covers only one of the values.
+    if let Some(name) = id_header
+        && property(headers, name).is_none()
+    {
+        return Err(Rejection::invalid(format!(
+            "the header `{name}` must have one value"
+        )));
+    }
+    let is_id = |name: &str| id_header.is_some_and(|id| id.eq_ignore_ascii_case(name));
+    let names = headers.iter().map(|(name, _)| name);
+    let unsigned = names.filter(|name| !is_id(name) && !describes_body(name));
+    Ok(unsigned.map(str::to_owned).collect())
 }
 
 /// Verifies the signature. The returned payload is exactly the bytes that were verified.
@@ -88,10 +111,10 @@ fn with_signed_format(envelope: Envelope, limit: usize) -> Envelope {
     }
 }
 
-/// Returns `true` if this header could override an id that is signed, or that is part of a structured CloudEvent.
+/// Returns `true` if this header could override a signed id or attribute, or the id of a structured CloudEvent.
 fn is_rival_id(settings: &Settings, is_event: bool, name: &str) -> bool {
-    if name == "ce-id" {
-        return settings.has_signed_id();
+    if settings.has_signed_id() && name.starts_with("ce-") {
+        return is_event || name == "ce-id";
     }
     is_event
         && settings.id_places.contains(&Place::CloudEventId)

@@ -49,7 +49,7 @@ pub trait Scheme: Send + Sync + 'static {
     /// Defaults to the `webhook-id` header, then the CloudEvents attributes. The id of a structured CloudEvent takes
     /// precedence over headers. [`Place::IdProperty`] refers to the id that [`describe`](Self::describe) sets.
     fn id_places(&self) -> Vec<Place> {
-        vec![Place::Header("webhook-id".to_owned()), Place::CloudEventId]
+        vec![Place::header("webhook-id"), Place::CloudEventId]
     }
 
     /// Names the place from which [`describe`](Self::describe) reads the id, such as `payload:/id`. Defaults to `None`.
@@ -61,8 +61,8 @@ pub trait Scheme: Send + Sync + 'static {
 
     /// Returns `true` if the signature covers the id in every one of the [`id_places`](Self::id_places).
     ///
-    /// In that case, the endpoint drops the `ce-id` header, and `build()` fails if the source's format reads the id
-    /// from other headers. Defaults to `false`.
+    /// In that case, all other headers are [unsigned](Envelope::unsigned_headers), and `build()` fails if an id, a
+    /// tenant or a creation time is read from one. Defaults to `false`.
     fn signs_id(&self) -> bool {
         false
     }

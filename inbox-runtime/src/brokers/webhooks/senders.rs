@@ -117,9 +117,7 @@ impl Scheme for StandardWebhooks {
     }
 
     fn id_places(&self) -> Vec<Place> {
-        Self::HEADERS
-            .map(|[id, ..]| Place::Header(id.to_owned()))
-            .into()
+        Self::HEADERS.map(|[id, ..]| Place::header(id)).into()
     }
 
     fn signs_id(&self) -> bool {
@@ -344,7 +342,7 @@ impl Scheme for GitHub {
     }
 
     fn id_places(&self) -> Vec<Place> {
-        vec![Place::Header("x-github-delivery".to_owned())]
+        vec![Place::header("x-github-delivery")]
     }
 
     fn describe(&self, request: &Parts, envelope: &mut Envelope) {
@@ -400,7 +398,7 @@ impl Scheme for Shopify {
     }
 
     fn id_places(&self) -> Vec<Place> {
-        vec![Place::Header("x-shopify-webhook-id".to_owned())]
+        vec![Place::header("x-shopify-webhook-id")]
     }
 
     fn describe(&self, request: &Parts, envelope: &mut Envelope) {
@@ -421,7 +419,7 @@ impl Scheme for Shopify {
 /// A scheme for senders that put an HMAC-SHA256 of the body in a header.
 ///
 /// The signature may be hexadecimal or Base64, with or without a `sha256=` prefix. It [covers only the
-/// body](crate::guide::webhooks#senders). A [`Format`](crate::Format) says where to find the message id and type.
+/// body](crate::guide::webhooks#senders). A [`SourceConfig`](crate::SourceConfig) says where the id and type are.
 ///
 /// # Examples
 ///
@@ -429,8 +427,8 @@ impl Scheme for Shopify {
 /// # use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook};
 /// # let secret = "secret";
 /// let bank = Webhook::new("/bank", HmacHeader::new("x-signature", secret)).keep_header("x-event-id");
-/// # use inbox_runtime::{Format, Place};
-/// let format = Format::new().id([Place::header("x-event-id")]).message_type([Place::payload("/event")]);
+/// # use inbox_runtime::{Place, SourceConfig};
+/// let source = SourceConfig::new(bank).id(Place::header("x-event-id")).message_type(Place::payload("/event"));
 /// ```
 #[derive(Debug, Clone)]
 pub struct HmacHeader {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::http::HeaderName;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::{CONTENT_ENCODING, Peer, Place};
+use inbox_core::{CONTENT_ENCODING, Peer, Place, Purpose};
 
 use super::client::{CALLER, PATH};
 use super::scheme::Scheme;
@@ -37,14 +37,13 @@ pub(super) struct Settings {
     pub(super) max_buffered: usize,
     pub(super) body_timeout: Duration,
     pub(super) deadline: Duration,
-    pub(super) redelivery_window: Duration,
 }
 
 impl Settings {
     pub(super) fn new(path: String, access: Access) -> Self {
-        let (id_places, methods, days) = match &access {
-            Access::Sender(scheme) => (scheme.id_places(), scheme.methods(), 30),
-            Access::Client(_) => (vec![Place::IdProperty], MethodFilter::POST, 1),
+        let (id_places, methods) = match &access {
+            Access::Sender(scheme) => (scheme.id_places(), scheme.methods()),
+            Access::Client(_) => (vec![Place::IdProperty], MethodFilter::POST),
         };
         Self {
             path,
@@ -58,7 +57,6 @@ impl Settings {
             max_buffered: 64 << 20,
             body_timeout: Duration::from_secs(10),
             deadline: Duration::from_secs(30),
-            redelivery_window: Duration::from_hours(24 * days),
         }
     }
 
@@ -69,9 +67,9 @@ impl Settings {
         }
     }
 
-    pub(super) fn id_headers(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn id_headers(&self) -> impl Iterator<Item = &str> {
         self.id_places.iter().filter_map(|place| match place {
-            Place::Header(name) => Some(name),
+            Place::Header(name) => Some(&**name),
             _ => None,
         })
     }
@@ -81,8 +79,9 @@ impl Settings {
     }
 
     /// Returns the headers that the settings refer to.
-    pub(super) fn named_headers(&self) -> impl Iterator<Item = &String> {
-        self.id_headers().chain(&self.kept_headers)
+    pub(super) fn named_headers(&self) -> impl Iterator<Item = &str> {
+        self.id_headers()
+            .chain(self.kept_headers.iter().map(String::as_str))
     }
 
     /// Checks the path with stricter rules than axum's, because axum panics on an invalid path.
@@ -104,51 +103,32 @@ impl Settings {
             && path.matches('{').count() <= MAX_CAPTURES
     }
 
-    /// Checks the places of a format. No unsigned input may override a signed id.
-    pub(super) fn place_problems(&self, id: &[Place], others: &[Place]) -> Vec<String> {
-        let mut problems = Vec::new();
-        for place in id.iter().chain(others).flat_map(Place::flatten) {
-            if let Place::Header(name) = place
-                && !self.has_header(&name.to_ascii_lowercase())
-            {
-                problems.push(format!(
-                    "the endpoint may drop the header {name:?} that its format reads; add `.keep_header({name:?})`"
-                ));
-            }
-        }
-        let id = if id.is_empty() { &self.id_places } else { id };
-        if id != self.id_places
-            && let Some(place) = self.unsigned_rival(id)
+    /// Checks the places of a value. No unsigned input may change the identity of a message with a signed id.
+    pub(super) fn place_problem(
+        &self,
+        purpose: Purpose,
+        places: &[Place],
+        is_transformed: bool,
+    ) -> Option<String> {
+        if purpose.is_identity()
+            && let Some(place) = self.unsigned_rival(purpose, places, is_transformed)
         {
-            problems.push(format!(
-                "the sender signs its ids, but with the id in `{place}`, a captured request could be resent as a new \
-                 message; remove that place from the format's `id`"
+            return Some(format!(
+                "the sender signs its ids, but with another value in `{place}`, a captured request could be resent as \
+                 a new message; read the {purpose} from the payload, or from a header that only a transform sets"
             ));
         }
-        let mut parts = id.iter().flat_map(Place::flatten);
-        if self.retries_vary && parts.any(|place| *place == Place::PayloadHash) {
-            problems.push(
-                "the sender's retries vary, so `Place::PayloadHash` would make each of them a new message; use the \
-                 sender's id instead"
+        let mut parts = places.iter().flat_map(Place::flatten);
+        parts.find_map(|part| match part {
+            Place::Header(name) if !is_transformed && !self.has_header(name) => Some(format!(
+                "the endpoint may drop that header; add `.keep_header({name:?})`"
+            )),
+            Place::PayloadHash if self.retries_vary && purpose.is_identity() => Some(
+                "the sender's retries vary, so each of them would be a new message; use the sender's id instead"
                     .to_owned(),
-            );
-        }
-        problems
-    }
-
-    /// The tenant is part of the message's identity, so it must be signed if the id is.
-    pub(super) fn tenant_problem(&self, place: &Place) -> Option<String> {
-        let Place::Header(name) = place else {
-            return None;
-        };
-        let identity = [std::slice::from_ref(place), &self.id_places[..]].concat();
-        if self.unsigned_rival(&identity).is_some() {
-            let problem = "the sender does not sign that header, so a captured request could be resent for another \
-                           tenant; read it from the payload with `Format::tenant`";
-            return Some(problem.to_owned());
-        }
-        let is_dropped = !self.has_header(&name.to_ascii_lowercase());
-        is_dropped.then(|| format!("the endpoint drops that header; add `.keep_header({name:?})`"))
+            ),
+            _ => None,
+        })
     }
 
     /// Keeps only known or requested headers, because envelopes are stored and any header could hold a credential.
@@ -166,25 +146,53 @@ impl Settings {
     }
 
     fn has_header(&self, name: &str) -> bool {
+        let name = &*name.to_ascii_lowercase();
         self.keeps(name) || (self.peer() == Peer::Client && [CALLER, PATH].contains(&name))
     }
 
     /// Returns an unsigned place that would take precedence over a signed id.
-    fn unsigned_rival<'p>(&self, id: &'p [Place]) -> Option<&'p Place> {
+    fn unsigned_rival<'p>(
+        &self,
+        purpose: Purpose,
+        places: &'p [Place],
+        is_transformed: bool,
+    ) -> Option<&'p Place> {
+        if places == self.id_places {
+            return None;
+        }
+        // A captured id can be moved to another of the scheme's headers, and a later place would then apply.
+        let id_header = self.id_headers().next().filter(|_| places.len() == 1);
         let is_signed = |place: &Place| {
             place.flatten().into_iter().all(|part| match part {
                 Place::Payload(_)
                 | Place::Variant(_)
                 | Place::PayloadHash
                 | Place::CloudEventId
+                | Place::CloudEventTime
+                | Place::TimeInId
                 | Place::Parts(_) => self.is_signed,
-                Place::IdProperty => self.has_signed_id(),
+                _ if !self.has_signed_id() => false,
+                Place::IdProperty => true,
+                Place::Header(name)
+                    if id_header.is_some_and(|id| id.eq_ignore_ascii_case(name)) =>
+                {
+                    true
+                }
+                // A transform sees only signed input, so its output counts as signed.
+                Place::Header(name) => {
+                    is_transformed && !self.has_header(name) && !describes_body(name)
+                }
+                Place::KeyProperty | Place::CorrelationIdProperty => is_transformed,
                 _ => false,
             })
         };
-        let mut rest = id.iter().skip_while(|place| is_signed(place));
+        let mut rest = places.iter().skip_while(|place| is_signed(place));
         let unsigned = rest.next()?;
-        (self.has_signed_id() || rest.any(is_signed)).then_some(unsigned)
+        let is_id_signed = match purpose {
+            Purpose::Tenant if !is_transformed => self.id_places.iter().any(is_signed),
+            _ => rest.any(is_signed),
+        };
+        (self.has_signed_id() || is_id_signed).then_some(unsigned)
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
@@ -231,4 +239,9 @@ impl Settings {
         }
         problems
     }
+}
+
+/// Returns `true` for the headers that are needed to read the body.
+pub(super) fn describes_body(name: &str) -> bool {
+    name.eq_ignore_ascii_case(CONTENT_ENCODING) || name.eq_ignore_ascii_case("content-type")
 }

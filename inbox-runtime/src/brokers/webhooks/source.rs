@@ -9,7 +9,10 @@ use async_trait::async_trait;
 use axum::Router;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::{Assignment, Capabilities, Place, Reservation, Source, SourceError};
+use inbox_core::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, Reservation, Source,
+    SourceError,
+};
 
 use super::assignment::Requests;
 use super::route;
@@ -158,7 +161,7 @@ impl Webhook {
         self
     }
 
-    /// Makes a header available to handlers, to a [`Format`](crate::Format), and to options such as
+    /// Makes a header available to handlers, to a [`SourceConfig`](crate::SourceConfig), and to options such as
     /// `order_by = "header:.."`.
     ///
     /// Headers are stored with their message and may contain credentials, so most are dropped by default. The endpoint
@@ -252,26 +255,6 @@ impl Webhook {
         self
     }
 
-    /// Declares how long after the original request a sender may repeat it.
-    ///
-    /// `build()` fails unless the [retention](crate::InboxBuilder::retention) is longer than this window. Defaults to
-    /// 30 days, which is how long Stripe allows resending an event. For an [idempotent](Self::idempotent) endpoint, it
-    /// defaults to 24 hours.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
-    /// let webhook = webhook.redelivery_window(Duration::from_hours(3 * 24));
-    /// # }
-    /// ```
-    #[must_use]
-    pub const fn redelivery_window(mut self, window: Duration) -> Self {
-        self.settings.redelivery_window = window;
-        self
-    }
-
     /// Returns an axum router for this endpoint.
     ///
     /// Pass it to [`serve`](crate::brokers::webhooks::serve), or merge or nest it into your own router. Middleware must
@@ -314,8 +297,6 @@ impl Source for Webhook {
             .max_delay(Duration::MAX)
             .counts_nacks(false)
             .retries_vary(self.settings.retries_vary)
-            .redelivery_window(self.settings.redelivery_window)
-            .redelivery_setting("Webhook::redelivery_window")
             .max_payload(self.settings.max_body as u64)
     }
 
@@ -323,12 +304,13 @@ impl Source for Webhook {
         self.settings.id_places.clone()
     }
 
-    fn place_problems(&self, id: &[Place], others: &[Place]) -> Vec<String> {
-        self.settings.place_problems(id, others)
-    }
-
-    fn tenant_problem(&self, place: &Place) -> Option<String> {
-        self.settings.tenant_problem(place)
+    fn place_problem(
+        &self,
+        purpose: Purpose,
+        places: &[Place],
+        is_transformed: bool,
+    ) -> Option<String> {
+        self.settings.place_problem(purpose, places, is_transformed)
     }
 
     fn id_origin(&self) -> Option<String> {
@@ -345,6 +327,19 @@ impl Source for Webhook {
     fn reservations(&self) -> Vec<Reservation> {
         let endpoint = format!("the endpoint `{}`", self.settings.path);
         vec![sole_reader(Arc::as_ptr(&self.requests), &endpoint)]
+    }
+
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        let default = match self.settings.access {
+            // Stripe allows resending an event for this long.
+            Access::Sender(_) => Duration::from_hours(30 * 24),
+            Access::Client(_) => Duration::from_hours(24),
+        };
+        let capabilities = self
+            .capabilities()
+            .redelivery_window(limits.redelivery_window.unwrap_or(default))
+            .redelivery_setting("SourceConfig::redelivery_window");
+        Ok(BrokerInfo::new(capabilities))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::broker_side_time;
-use inbox_core::{
-    ConsumerName, CreatedAt, HandlerSpec, IdFrom, RetryDelays, broker_side_identifier,
-};
+use inbox_core::{ConsumerName, HandlerSpec, Place, RetryDelays};
 
 use crate::config::values::{Candidate, Config};
 use crate::db::InboxDatabase;
@@ -85,7 +82,7 @@ fn handler_problems<Db: InboxDatabase>(
         ));
     }
     // A worker for stored messages names the sources of other processes.
-    let is_worker = config.sources.is_empty() && spec.is_stored();
+    let is_worker = !config.has_broker() && spec.is_stored();
     for from in spec.from {
         if !is_worker && !config.has_source(from) {
             problems.push(format!(
@@ -94,19 +91,9 @@ fn handler_problems<Db: InboxDatabase>(
             ));
         }
     }
-    if let IdFrom::Header(name) = spec.id
-        && let Some(reason) = broker_side_identifier(name)
-    {
-        problems.push(format!(
-            "the header `{name}` cannot identify a message: {reason}"
-        ));
-    }
-    if let Some(CreatedAt::Header(name)) = spec.created_at
-        && let Some(reason) = broker_side_time(name)
-    {
-        problems.push(format!(
-            "the header `{name}` cannot be a creation time: {reason}"
-        ));
+    if [spec.order_by, spec.not_before].contains(&Some(&Place::TimeInId)) {
+        problems
+            .push("`Place::TimeInId` is only for `created_at`; choose another place".to_owned());
     }
     if spec.timeout.is_zero() || spec.timeout > MAX_TIMEOUT {
         problems.push(format!(

@@ -1,8 +1,8 @@
 //! Validates a configuration without contacting a server. Each problem is one sentence that includes the remedy.
 
-mod formats;
 mod handlers;
 mod limits;
+mod places;
 mod sources;
 mod tenants;
 #[cfg(all(test, feature = "sqlite"))]

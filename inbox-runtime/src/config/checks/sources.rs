@@ -2,32 +2,41 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use inbox_core::{IdFrom, Peer};
+use inbox_core::{Peer, Place};
 
-use super::formats;
-use crate::config::values::Config;
+use super::places;
+use crate::config::values::{Config, identifies_for};
 use crate::db::InboxDatabase;
 use crate::process::listens_to;
+use crate::settings::scope_call;
 use crate::wording::{list, place};
 
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
-    for (index, (name, source)) in config.sources.iter().enumerate() {
+    for (index, (name, source)) in config.all_sources().enumerate() {
         if name.trim().is_empty() || name.contains(char::is_control) {
             problems.push(format!(
                 "the source name {name:?} is blank or has a control character; choose another name"
             ));
         }
-        for problem in source.problems() {
+        let mut found = places::problems(config, name, source);
+        found.extend(scope_problem(source.scope(name)));
+        if let Some(broker) = &source.broker {
+            found.extend(broker.problems());
+            check_listeners(config, name, broker.capabilities().peer, problems);
+        }
+        for problem in found {
             problems.push(format!("source `{name}`: {problem}"));
         }
-        check_listeners(config, name, source.capabilities().peer, problems);
-        for (other, earlier) in &config.sources[..index] {
+        for (other, earlier) in config.all_sources().take(index) {
             if other == name {
                 problems.push(format!(
                     "two sources are named `{name}`; rename one of them"
                 ));
             }
-            for reservation in source.reservations() {
+            let (Some(broker), Some(earlier)) = (&source.broker, &earlier.broker) else {
+                continue;
+            };
+            for reservation in broker.reservations() {
                 if earlier.reservations().contains(&reservation) {
                     problems.push(format!(
                         "the sources `{other}` and `{name}` share {reservation}"
@@ -36,25 +45,43 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
             }
         }
     }
-    for (name, source) in config.all_sources() {
-        let found = formats::problems(config, name, source).into_iter();
-        for problem in found.chain(scope_problem(config.scope_of(name, source).as_deref())) {
-            problems.push(format!("source `{name}`: {problem}"));
-        }
-    }
-    let scoped = config.id_scopes.iter().map(|(name, _)| ("id_scope", name));
     let shared = config.shared_id_spaces.iter().flatten();
     let shared = shared.map(|name| ("shared_id_space", name));
-    let windows = config.redelivery_windows.iter();
-    let windows = windows.map(|(name, _)| ("redelivery_window", name));
-    for (method, name) in scoped.chain(shared).chain(windows) {
+    let windows = config.redelivery_windows.keys();
+    let windows = windows.map(|name| ("redelivery_window", name));
+    for (method, name) in shared.chain(windows) {
         if !config.has_source(name) {
             problems.push(format!(
                 "{method} names the source `{name}`, which does not exist"
             ));
         }
     }
+    let spaces = config.shared_id_spaces.iter();
+    problems.extend(spaces.filter_map(|space| shared_space_problem(config, space)));
     check_id_spaces(config, problems);
+}
+
+/// Equal ids identify the same message only if they get the same scope.
+fn shared_space_problem<Db: InboxDatabase>(
+    config: &Config<Db>,
+    space: &BTreeSet<String>,
+) -> Option<String> {
+    let members = config
+        .all_sources()
+        .filter(|(name, _)| space.contains(*name));
+    let by_scope = BTreeMap::from_iter(members.map(|(name, source)| (source.scope(name), name)));
+    let choices = by_scope
+        .iter()
+        .rev()
+        .map(|(scope, name)| format!("{} keeps the ids of `{name}`", scope_call(*scope)));
+    (by_scope.len() > 1).then(|| {
+        format!(
+            "the sources {} share an id space but differ in their scope, so a message from both would be applied \
+             twice; give each `SourceConfig` the scope of the source that has already run: {}",
+            list(space.iter().map(String::as_str)),
+            Vec::from_iter(choices).join(", and "),
+        )
+})
 }
 
 fn scope_problem(scope: Option<&str>) -> Option<String> {
@@ -79,7 +106,7 @@ fn check_listeners<Db: InboxDatabase>(
             continue;
         }
         consumers.insert(spec.consumer);
-        if has_client && spec.id != IdFrom::MessageId {
+        if has_client && spec.id.is_some() {
             problems.push(format!(
                 "{handler} sets the `id` option, so one client of source `{name}` could receive another's response; \
                  remove the option, or list the handler's sources in `from`"
@@ -120,11 +147,11 @@ fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<St
         let mut scopes = BTreeMap::new();
         for (name, source) in config.all_sources() {
             // The id of a CloudEvent includes its producer.
-            let mut specs = config.specs().filter(|spec| {
-                spec.id != IdFrom::CloudEvents && (source.is_some() || !spec.is_stored())
-            });
-            if specs.any(|spec| spec.consumer == consumer && listens_to(&spec, name)) {
-                scopes.insert(name, config.scope_of(name, source));
+            let mut specs = config
+                .specs()
+                .filter(|spec| spec.id != Some(&Place::CloudEventId));
+            if specs.any(|spec| spec.consumer == consumer && identifies_for(&spec, name, source)) {
+                scopes.insert(name, source.scope(name));
             }
         }
         groups.entry(scopes).or_default().push(consumer);
@@ -136,20 +163,25 @@ fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<St
             .partition(|name| matches!(scopes.get(**name), Some(Some(_))));
         let spaces = || config.shared_id_spaces.iter();
         // A source that is added with a scope leaves the ids of the others alone. A default scope declares nothing.
-        let is_set_apart = |name: &&str| {
-            config.id_scopes.iter().any(|(of, _)| of == *name)
-                && !spaces().any(|space| space.contains(*name))
+        // If it shares a space with an unscoped source, that is already reported.
+        let is_scope_declared = |name: &&str| {
+            let mut sources = config.all_sources();
+            sources.any(|(of, source)| source.scope.is_some() && source.scope(of) == scopes[name])
+                || spaces().any(|space| {
+                    space.contains(*name) && unscoped.iter().any(|other| space.contains(*other))
+                })
         };
         let is_one_space = unscoped.len() == 1
             || spaces().any(|space| unscoped.iter().all(|name| space.contains(*name)));
-        let is_declared = unscoped.is_empty() || (is_one_space && scoped.iter().all(is_set_apart));
+        let is_declared =
+            unscoped.is_empty() || (is_one_space && scoped.iter().all(is_scope_declared));
         if let [first, _, ..] = names[..]
             && !is_declared
         {
             problems.push(format!(
                 "the messages of several sources ({}) all go to {}; give each handler its source, as in `from = \
                  {first:?}`. If a handler should read all of them, declare whether equal ids identify the same \
-                 message (`.shared_id_space({names:?})` and no scopes) or not (`.id_scope(source, scope)` for each, \
+                 message (`.shared_id_space({names:?})`) or not (`SourceConfig::id_scope` for each, \
                  except for a source whose messages were already processed without a scope)",
                 list(names.iter().copied()),
                 list(consumers.into_iter()),

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Handler, HandlerFuture, HandlerSpec, Hooks, IdFrom, Incoming, Isolation, Mode, NotBefore,
-    Place, Requirements, RetryDelays, Tx,
+    Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Isolation, Mode, Place, Requirements,
+    RetryDelays, Tx,
 };
 use sqlx::Sqlite;
 use sqlx::pool::PoolOptions;
@@ -16,7 +16,7 @@ use crate::brokers::MemoryBroker;
 use crate::brokers::webhooks::{Stripe, Webhook};
 use crate::config::InboxBuilder;
 use crate::inbox::Inbox;
-use crate::settings::Format;
+use crate::settings::SourceConfig;
 
 struct Stub(HandlerSpec);
 
@@ -53,6 +53,10 @@ fn builder(sources: &[&str], specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
         .fold(builder, |builder, spec| builder.register(Stub(*spec)))
 }
 
+fn queue() -> SourceConfig {
+    SourceConfig::new(MemoryBroker::new().queue("queue"))
+}
+
 fn one_source(specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
     builder(&["orders"], specs)
 }
@@ -74,10 +78,10 @@ fn retrying(delays: RetryDelays) -> InboxBuilder<Sqlite> {
 
 #[tokio::test]
 async fn each_mistake_is_one_problem() {
-    let formatted = |format| one_source(&[spec()]).format("orders", format);
-    let ids_from = |places: &[Place]| formatted(Format::new().id(places.to_vec()));
+    let formatted = |source: SourceConfig| builder(&[], &[spec()]).source("orders", source);
+    let ids_from = |places: &[Place]| formatted(queue().id(places.to_vec()));
     let unchanged = |envelope| std::future::ready(Ok(envelope));
-    let header = |name: &str| Place::Header(name.to_owned());
+    let header = Place::header;
     let (plain, seconds) = (|| one_source(&[spec()]), Duration::from_secs);
     let stock = HandlerSpec::new("stock", "app::other");
     let delays = RetryDelays::new();
@@ -89,18 +93,18 @@ async fn each_mistake_is_one_problem() {
             "serializable",
         ),
         (
-            one_source(&[spec().id(IdFrom::Header("x-death"))]),
+            one_source(&[spec().id(const { &Place::header("x-death") })]),
             "`x-death`",
         ),
         (
-            one_source(&[spec().not_before(NotBefore::Header("due"))]),
+            one_source(&[spec().not_before(const { &Place::header("due") })]),
             "not_before",
         ),
         (retrying(delays.first(seconds(301))), "301s"),
         (retrying(delays.first(seconds(0))), "0ns"),
         (retrying(delays.max_delay(seconds(1) / 2)), "500ms"),
         (retrying(delays.max_delay(seconds(90_000))), "90000s"),
-        (ids_from(&[]), "Format::id"),
+        (ids_from(&[]), "at least one place"),
         (ids_from(&[header("")]), "Place::header"),
         (
             ids_from(&[Place::parts([header("a"), header("offset")])]),
@@ -109,46 +113,40 @@ async fn each_mistake_is_one_problem() {
         (ids_from(&[Place::parts([])]), "two places"),
         (ids_from(&[Place::CorrelationIdProperty]), "not unique"),
         (
-            formatted(Format::new().key([Place::payload("id")])),
+            formatted(queue().key([Place::payload("id")])),
             "JSON pointer",
         ),
         (
-            formatted(Format::new().key([header("a")]).id([Place::KeyProperty])),
+            formatted(queue().key([header("a")]).id([Place::KeyProperty])),
             "replaces",
         ),
         (
-            formatted(Format::new().transform(unchanged)),
+            formatted(queue().transform(unchanged)),
             "must say where the id is",
         ),
         (
             formatted(
-                Format::new()
+                queue()
                     .id([Place::IdProperty])
                     .transform(unchanged)
                     .transform(unchanged),
             ),
             "several transforms",
         ),
-        (
-            formatted(Format::new()).format("orders", Format::new()),
-            "several formats",
-        ),
-        (
-            one_source(&[spec().from(&["orders"])]).format("oders", Format::new()),
-            "`oders`",
-        ),
+        (ids_from(&[Place::TimeInId]), "only for `created_at`"),
         #[cfg(feature = "webhooks")]
         (
-            builder(&[], &[spec()])
-                .source("api", Webhook::idempotent("/", |_| None))
-                .format("api", Format::new().id([Place::payload("/id")])),
+            builder(&[], &[spec()]).source(
+                "api",
+                SourceConfig::new(Webhook::idempotent("/", |_| None)).id([Place::payload("/id")]),
+            ),
             "another caller's response",
         ),
         (plain().tenant(Place::payload("shop")), "JSON pointer"),
         (plain().tenant(header("x-death")), "header:x-death"),
         (
-            formatted(Format::new().key([header("a")])).tenant(Place::KeyProperty),
-            "`Format::tenant`",
+            formatted(queue().key([header("a")])).tenant(Place::KeyProperty),
+            "replaces",
         ),
         #[cfg(feature = "cron")]
         (
@@ -162,15 +160,15 @@ async fn each_mistake_is_one_problem() {
             with_tenants(
                 Webhook::new("/", Stripe::new("whsec_0123456789abcdef")).keep_header("x-tenant"),
             ),
-            "another tenant",
+            "captured request",
         ),
         (ids_from(&[header("x-death")]), "`x-death`"),
         (two_sources(&[spec(), stock]), "`billing`, `stock`"),
         (
-            two_sources(&[spec()])
-                .shared_id_space(["eu", "us"])
-                .id_scope("eu", "eu"),
-            "no scopes",
+            plain()
+                .source("eu", queue().id_scope("eu"))
+                .shared_id_space(["eu", "orders"]),
+            r#"`.id_scope("eu")` keeps the ids of `eu`"#,
         ),
         (plain().retention(seconds(59)), "retention(59 seconds)"),
         (plain().retention(Duration::MAX), "Retention::forever()"),
@@ -201,11 +199,11 @@ async fn correct_configurations_have_no_problems() {
         one_source(&[spec().on(&["A"]), spec().on(&["B"]), stock]),
         retrying(RetryDelays::new().first(long).max_delay(long)),
         two_sources(&[spec()]).shared_id_space(["eu", "us"]),
-        two_sources(&[spec()])
-            .id_scope("eu", "eu")
-            .id_scope("us", "us"),
-        two_sources(&[spec()]).id_scope("us", "us"),
-        two_sources(&[spec().id(IdFrom::CloudEvents)]),
+        builder(&[], &[spec()])
+            .source("eu", queue().id_scope("eu"))
+            .source("us", queue().id_scope("us")),
+        one_source(&[spec()]).source("us", queue().id_scope("us")),
+        two_sources(&[spec().id(&Place::CloudEventId)]),
         // The type is handled in one source and ignored in the other.
         two_sources(&[eu, us]).ignore(["A"]),
     ] {

@@ -4,7 +4,7 @@ use config::{Environment, File, FileFormat};
 use sqlx::{Sqlite, SqlitePool};
 
 use super::*;
-use crate::{Inbox, InboxBuilder, Retention, RetryPolicy};
+use crate::{Inbox, InboxBuilder, Retention, RetryPolicy, SourceConfig};
 
 fn load(toml: &str, variables: &[(&str, &str)]) -> Result<InboxSettings, config::ConfigError> {
     let variables = variables
@@ -27,7 +27,10 @@ fn values(InboxBuilder { config }: InboxBuilder<Sqlite>) -> String {
         config.messages_per_transaction,
         config.prefetch,
     );
-    let named = (config.consumer_concurrency, config.redelivery_windows);
+    let windows = config
+        .all_sources()
+        .map(|(name, source)| config.redelivery_window_of(name, source));
+    let named = (Vec::from_iter(windows), config.consumer_concurrency);
     let storage = (config.durability, config.migrate, config.namespace);
     format!("{:?}", (config.settings, sizes, named, storage))
 }
@@ -57,7 +60,10 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
             .durability(Durability::standbys(1))
             .retry(retry.max_delay(seconds(600)))
             .retention(retention)
-            .redelivery_window("orders", 7 * day)
+            .source(
+                "orders",
+                SourceConfig::without_broker().redelivery_window(7 * day),
+            )
             .consumer_concurrency("billing", 3)
     };
     let guide = include_str!("../../../docs/guide/settings.md");
@@ -67,7 +73,9 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
         ("BEHIND_TRANSACTION_POOLER", "true"),
         ("CONSUMERS__BILLING__CONCURRENCY", "3"),
     ];
-    let loaded = builder().settings(load(toml.unwrap(), &variables).unwrap());
+    let loaded = builder()
+        .source("orders", SourceConfig::without_broker())
+        .settings(load(toml.unwrap(), &variables).unwrap());
     assert_eq!(values(loaded), values(expected()));
 
     let unchanged = expected().settings(load("", &[]).unwrap());

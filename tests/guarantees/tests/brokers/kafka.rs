@@ -20,7 +20,8 @@ use inbox_guarantees::{
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, InboxSettings, MessageId, RetryPolicy, State, Tx,
+    inbox_handler,
 };
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -57,6 +58,12 @@ impl Scene {
 
 /// Longer than any delay here, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
+
+/// Declares the redelivery window of the source `orders`.
+fn window(time: &str) -> InboxSettings {
+    let settings = serde_json::json!({ "sources": { "orders": { "redelivery_window": time } } });
+    serde_json::from_value(settings).unwrap()
+}
 
 on_each_database! {
     slow: mysql, sqlite;
@@ -696,11 +703,10 @@ async fn a_commit_that_the_broker_rejects_is_sent_again() {
     // The mock broker cannot report the topic's settings.
     let source = topic
         .source()
-        .redelivery_window(Duration::from_secs(60))
         .max_payload(1_000_000)
         .set("partition.assignment.strategy", "range");
     let (builder, record) = inbox(&sandbox, &scene, source);
-    let running = Running::start(builder.build().await.unwrap());
+    let running = Running::start(builder.settings(window("60s")).build().await.unwrap());
     topic.until_committed().await;
     running.stop().await;
     assert_eq!(record.deliveries("m-0"), 1);
@@ -822,12 +828,8 @@ async fn a_retention_shorter_than_the_topics_is_rejected_with_both_values() {
     );
     let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
     builder.retention(32 * day).build().await.unwrap();
-    let (builder, _) = inbox(
-        &sandbox,
-        &Scene::new(),
-        topic.source().redelivery_window(7 * day),
-    );
-    builder.build().await.unwrap();
+    let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
+    builder.settings(window("7d")).build().await.unwrap();
     let compacted = TestTopic::on(&brokers, 1, &[("cleanup.policy", "compact")]).await;
     let (builder, _) = inbox(&sandbox, &Scene::new(), compacted.source());
     let error = builder.build().await.unwrap_err().to_string();
@@ -927,12 +929,7 @@ async fn published_records_arrive_and_publish_failures_are_reported() {
         .unwrap()
         .envelope;
     assert_eq!(event.type_name().as_deref(), Some("OrderPlaced"));
-    let id = event.identify(
-        inbox_core::IdFrom::MessageId,
-        &source.id_places(),
-        None,
-        None,
-    );
+    let id = event.identify(&source.id_places(), None, None);
     assert_eq!(id.unwrap().as_str(), "5:/shop:e-1");
 }
 

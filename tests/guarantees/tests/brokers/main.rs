@@ -15,6 +15,7 @@ mod redis;
 mod relay;
 mod scene;
 mod schemes;
+mod signed_ids;
 mod sqs;
 mod surroundings;
 mod webhooks;

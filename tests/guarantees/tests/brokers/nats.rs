@@ -18,8 +18,8 @@ use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
 use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
-    inbox_handler,
+    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, SourceConfig,
+    State, Tx, inbox_handler,
 };
 use serde_json::json;
 use sqlx::Postgres;
@@ -504,7 +504,7 @@ async fn an_incompatible_broker_setting_is_rejected_by_name() {
             [
                 "forever (`max_age`)",
                 "15 days",
-                "`JetStreamSource::redelivery_window`",
+                "`SourceConfig::redelivery_window`",
             ],
         ),
     ] {
@@ -533,7 +533,7 @@ async fn an_incompatible_broker_setting_is_rejected_by_name() {
 
     // A declared redelivery window is accepted, and so is a stream that deletes acked messages.
     let stream = TestStream::on(&url, forever, json!({})).await;
-    let source = stream.source().redelivery_window(60 * SECOND);
+    let source = SourceConfig::new(stream.source()).redelivery_window(60 * SECOND);
     let builder = of(&sandbox, &Scene::new()).source("orders", source);
     builder.build().await.unwrap();
     let stream = json!({ "max_age": 0, "retention": "workqueue" });

@@ -471,12 +471,7 @@ async fn an_id_header_without_a_value_is_a_missing_id() {
     let properties = BasicProperties::default().with_headers(headers);
     server.publish(&queue, b"{}", properties).await;
     let delivery = next(&mut assignment).await;
-    let problem = delivery.envelope.identify(
-        inbox_runtime::handler::IdFrom::MessageId,
-        &source.id_places(),
-        None,
-        None,
-    );
+    let problem = delivery.envelope.identify(&source.id_places(), None, None);
     assert!(
         matches!(&problem, Err(IdProblem::Missing { searched }) if searched.contains("x-message-id")),
         "{problem:?}"
@@ -505,12 +500,7 @@ async fn no_message_is_too_odd_to_be_delivered() {
     server.publish_ids(&queue, &["ordinary"]).await;
 
     let odd = next(&mut assignment).await;
-    let problem = odd.envelope.identify(
-        inbox_runtime::handler::IdFrom::MessageId,
-        &source.id_places(),
-        None,
-        None,
-    );
+    let problem = odd.envelope.identify(&source.id_places(), None, None);
     assert!(
         matches!(problem, Err(IdProblem::Invalid { .. })),
         "{problem:?}"

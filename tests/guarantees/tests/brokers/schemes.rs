@@ -16,7 +16,7 @@ use inbox_runtime::brokers::webhooks::{
     GitHub, Scheme, SignatureError, Slack, Stripe, Webhook, serve,
 };
 use inbox_runtime::{
-    Admin, Attempt, Format, HandlerError, Inbox, MessageId, Monitor, Place, State, Steps, Tx,
+    Admin, Attempt, HandlerError, Inbox, MessageId, Monitor, Place, SourceConfig, State, Steps, Tx,
     inbox_handler,
 };
 use sha2::Sha256;
@@ -89,17 +89,19 @@ struct Site {
 
 impl Site {
     async fn new(hook: Webhook) -> Self {
-        Self::with_format(hook, Format::new()).await
+        Self::configured(hook, |source| source).await
     }
 
-    async fn with_format(hook: Webhook, format: Format) -> Self {
+    async fn configured(hook: Webhook, configure: fn(SourceConfig) -> SourceConfig) -> Self {
         let sandbox = Postgres::fresh(2).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, hook.router(), pending()));
         let builder = Inbox::builder(sandbox.another_pool(12).await)
-            .source("hook", hook.redelivery_window(Duration::from_hours(1)))
-            .format("hook", format)
+            .source(
+                "hook",
+                configure(SourceConfig::new(hook)).redelivery_window(Duration::from_hours(1)),
+            )
             .register(inline::handler())
             .register(stored::handler())
             .register(rejects_once::handler())
@@ -197,7 +199,7 @@ fn form(json: &str) -> String {
 #[tokio::test]
 async fn a_request_identified_by_its_body_takes_effect_once_under_any_unsigned_id() {
     let hook = Webhook::new("/hook", GitHub::new(SECRET));
-    let site = Site::with_format(hook, Format::new().id([Place::PayloadHash])).await;
+    let site = Site::configured(hook, |source| source.id(Place::PayloadHash)).await;
     assert!(
         site.manifest.contains("id=payload_hash"),
         "{}",

@@ -73,8 +73,7 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
         // This scheme does not sign the id, so a request without one reaches the runtime.
         let hook = Webhook::new(&path, Typed(HmacHeader::new("x-signature", SECRET)))
             .keep_header("x-umlaut")
-            .deadline(Duration::from_secs(300))
-            .redelivery_window(Duration::from_secs(3600));
+            .deadline(Duration::from_secs(300));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}{path}", listener.local_addr()?);
         let sender = Arc::new(Sender::to(url));

@@ -1,4 +1,4 @@
-//! `Inbox::process` gives the same guarantee without a source.
+//! `Inbox::process` gives the same guarantee without a broker.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Envelope, Format, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, ProcessError,
-    ProcessRequest, PurgePolicy, Retention, State, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, ProcessError,
+    ProcessRequest, PurgePolicy, Retention, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolOptions;
 use sqlx::{Pool, Postgres, Sqlite};
@@ -274,8 +274,10 @@ async fn calls_share_ids_with_a_running_source_and_their_dead_letters_can_be_rep
     let fails = || vec![Step::Fail("no")];
     let script = Script::default().first("shop/m-2", [fails(), fails(), Vec::new()]);
     let builder = sqlite::builder(&sandbox.pool, script)
-        .source("orders", broker.queue("orders"))
-        .id_scope("orders", "shop")
+        .source(
+            "orders",
+            SourceConfig::new(broker.queue("orders")).id_scope("shop"),
+        )
         .poll_interval(Duration::from_millis(20));
     let inbox = builder.build().await.unwrap();
     let (processor, admin, running) = (inbox.processor(), inbox.admin(), Running::start(inbox));
@@ -308,39 +310,29 @@ async fn calls_share_ids_with_a_running_source_and_their_dead_letters_can_be_rep
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_names_no_source_finds_the_same_id_as_a_source() {
-    let event = order("m-1")
-        .header("ce-source", "/shop")
-        .header("ce-id", "m-1")
-        .header("x-id", "x-1");
-    for has_default_ids in [true, false] {
-        let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
-        let builder = || sqlite::builder(&sandbox.pool, Script::default());
-        let format = match has_default_ids {
-            true => Format::new(),
-            false => Format::new().id([Place::header("x-id")]),
-        };
-        let inbox = builder()
-            .source("orders", broker.queue("orders"))
-            .format("orders", format)
-            .build()
-            .await
-            .unwrap();
-        let (processor, running) = (inbox.processor(), Running::start(inbox));
-        broker.publish("orders", event.clone());
-        all_acked(&broker).await;
+#[tokio::test]
+async fn calls_keep_their_ids_when_a_source_with_another_rule_is_added() {
+    let sandbox = Postgres::fresh(5).await;
+    let builder = || postgres::builder(&sandbox.pool, Script::default());
+    let before = builder().build().await.unwrap();
+    assert_eq!(before.process(order("m-1")).await, Ok(Outcome::Processed));
 
-        let outcome = processor.process(event.clone()).await;
-        assert_eq!(outcome, Ok(Outcome::Duplicate));
-        if has_default_ids {
-            let without_source = builder().build().await.unwrap();
-            let outcome = without_source.process(event.clone()).await;
-            assert_eq!(outcome, Ok(Outcome::Duplicate));
-        }
-        running.stop().await;
-        assert_eq!(sandbox.ledger_total().await, 1);
+    let orders =
+        SourceConfig::new(MemoryBroker::new().queue("orders")).id(Place::payload("/account"));
+    let added = || builder().source("orders", orders.clone());
+    let refused = added().build().await.unwrap_err().to_string();
+    assert!(refused.contains("without_broker()"), "{refused}");
+
+    let both = added()
+        .source("direct", SourceConfig::without_broker())
+        .shared_id_space(["direct", "orders"]);
+    let after = both.build().await.unwrap();
+    for id in ["m-1", "m-2"] {
+        let _ = after.process(order(id)).await.unwrap();
     }
+    sandbox
+        .assert_stored_exactly(["m-1", "m-2"].map(String::from))
+        .await;
 }
 
 #[tokio::test]
@@ -348,8 +340,10 @@ async fn a_call_must_name_its_source_if_the_sources_read_ids_differently() {
     let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
     let builder = sqlite::builder(&sandbox.pool, Script::default())
         .source("old", broker.queue("old"))
-        .source("new", broker.queue("new"))
-        .format("new", Format::new().id([Place::header("x-id")]))
+        .source(
+            "new",
+            SourceConfig::new(broker.queue("new")).id([Place::header("x-id")]),
+        )
         .shared_id_space(["old", "new"]);
     let inbox = builder.build().await.unwrap();
     let envelope = order("m-1").header("x-id", "x-1");
@@ -385,9 +379,10 @@ async fn a_message_for_a_stored_handler_is_rejected_before_any_handler_runs() {
 async fn a_call_that_names_a_source_reads_the_id_only_where_that_source_does() {
     let sandbox = Sqlite::fresh(4).await;
     let source = MemoryBroker::new().queue("orders");
-    let builder = sqlite::builder(&sandbox.pool, Script::default())
-        .source("orders", source)
-        .format("orders", Format::new().id([Place::header("x-id")]));
+    let builder = sqlite::builder(&sandbox.pool, Script::default()).source(
+        "orders",
+        SourceConfig::new(source).id([Place::header("x-id")]),
+    );
     let inbox = builder.build().await.unwrap();
     let process = |envelope| inbox.process(ProcessRequest::new(envelope).source("orders"));
 

@@ -12,8 +12,8 @@ use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::{self, TestInbox};
 use inbox_runtime::{
-    CircuitBreaker, Envelope, Format, HandlerError, Inbox, InboxBuilder, MessageId, Monitor,
-    Outcome, Place, Tx, inbox_handler,
+    CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, Outcome,
+    Place, SourceConfig, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 
@@ -41,9 +41,9 @@ impl Vault {
         self.is_fixed.store(true, SeqCst);
     }
 
-    fn format(&self) -> Format {
+    fn reading(&self, source: SourceConfig) -> SourceConfig {
         let vault = self.clone();
-        Format::new()
+        source
             .transform(move |envelope| vault.clone().open(envelope))
             .id([Place::IdProperty])
             .message_type([Place::payload("/type")])
@@ -73,13 +73,14 @@ fn builder<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
 /// Returns a broker with these messages, and a builder that reads them.
 fn receiving<Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
-    format: Format,
+    configure: impl FnOnce(SourceConfig) -> SourceConfig,
     ids: &[&str],
 ) -> (MemoryBroker, InboxBuilder<Db>) {
     let broker = MemoryBroker::new();
-    let builder = builder(sandbox)
-        .source("orders", broker.queue("orders"))
-        .format("orders", format);
+    let builder = builder(sandbox).source(
+        "orders",
+        configure(SourceConfig::new(broker.queue("orders"))),
+    );
     for id in ids {
         broker.publish("orders", sealed(id));
     }
@@ -134,8 +135,8 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_original_is_stored_and_only_a_worker_with_the_transform_runs_it() {
-        let (sandbox, format) = (Db::fresh(10).await, Vault::default().format());
-        let (broker, receiver) = receiving(&sandbox, format.clone(), &["m-1", "m-1"]);
+        let (sandbox, vault) = (Db::fresh(10).await, Vault::default());
+        let (broker, receiver) = receiving(&sandbox, |it| vault.reading(it), &["m-1", "m-1"]);
         let running = Running::start(receiver.register(stored::handler()).build().await.unwrap());
         all_acked(&broker).await;
         ledger_of(&sandbox, 1).await;
@@ -144,7 +145,7 @@ on_each_database! {
         assert_eq!(Db::bytes(&sandbox.pool, rows).await, [sealed("m-1").payload]);
 
         let worker = || builder(&sandbox).register(stored::handler());
-        let (without, with) = (worker().build().await.unwrap(), worker().format("orders", format));
+        let (without, with) = (worker().build().await.unwrap(), worker().source("orders", vault.reading(SourceConfig::without_broker())));
         let (with, filter) = (with.build().await.unwrap(), Filter::new().consumer("billing"));
         assert_eq!(with.dry_run(&filter, |_| {}).await.unwrap().succeeded, 1);
         let request = inbox_runtime::admin::ReplayRequest { id: "again", by: "ada", reason: "a test" };
@@ -165,7 +166,11 @@ on_each_database! {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
     let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
-    let format = vault.format().timeout(Duration::from_millis(20));
+    let format = |it| {
+        vault
+            .reading(it)
+            .transform_timeout(Duration::from_millis(20))
+    };
     let ids = ["never", "panics", "later", "hangs", "m-1", "unwanted"];
     let (broker, builder) = receiving(&sandbox, format, &ids);
     let inbox = builder
@@ -206,8 +211,11 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
     let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
-    let (_broker, builder) =
-        receiving(&sandbox, vault.format(), &["later-1", "later-2", "later-3"]);
+    let (_broker, builder) = receiving(
+        &sandbox,
+        |it| vault.reading(it),
+        &["later-1", "later-2", "later-3"],
+    );
     let builder = builder.circuit_breaker(CircuitBreaker::default().failure_threshold(2));
     let inbox = builder.register(inline::handler()).build().await.unwrap();
     let (monitor, running) = (inbox.monitor(), Running::start(inbox));
@@ -229,7 +237,7 @@ async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
 async fn stored_messages_keep_their_order_while_a_transform_waits() {
     let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
     let ids = ["later-1", "m-2", "later-3", "m-4"];
-    let (_broker, builder) = receiving(&sandbox, vault.format(), &ids);
+    let (_broker, builder) = receiving(&sandbox, |it| vault.reading(it), &ids);
     let inbox = builder.register(ordered::handler()).build().await.unwrap();
     let (monitor, running) = (inbox.monitor(), Running::start(inbox));
     alerted(&monitor, "the vault is down").await;
@@ -245,10 +253,12 @@ async fn stored_messages_keep_their_order_while_a_transform_waits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_the_source_nor_the_shutdown_waits_forever_for_a_transform() {
     let sandbox = Sqlite::fresh(6).await;
-    let format = Vault::default()
-        .format()
-        .max_hold(Duration::from_millis(20))
-        .timeout(Duration::MAX);
+    let format = |it| {
+        Vault::default()
+            .reading(it)
+            .max_hold(Duration::from_millis(20))
+            .transform_timeout(Duration::MAX)
+    };
     let (broker, builder) = receiving(&sandbox, format, &["later", "m-1", "hangs"]);
     let running = Running::start(builder.register(ordered::handler()).build().await.unwrap());
     ledger_of(&sandbox, 1).await;
@@ -257,9 +267,10 @@ async fn neither_the_source_nor_the_shutdown_waits_forever_for_a_transform() {
 
     let vault = Vault::default();
     vault.fix();
-    let next = self::builder(&sandbox)
-        .source("orders", broker.queue("orders"))
-        .format("orders", vault.format());
+    let next = self::builder(&sandbox).source(
+        "orders",
+        vault.reading(SourceConfig::new(broker.queue("orders"))),
+    );
     let running = Running::start(next.register(ordered::handler()).build().await.unwrap());
     ledger_of(&sandbox, 2).await;
     running.stop().await;
@@ -278,26 +289,31 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
     }
 
     let (sandbox, vault) = (Postgres::fresh(10).await, Vault::default());
-    let format = vault.format().timeout(Duration::from_millis(20));
+    let format = |it| {
+        vault
+            .reading(it)
+            .transform_timeout(Duration::from_millis(20))
+    };
     let (broker, first) = receiving(&sandbox, format, &["hangs", "later"]);
     let running = Running::start(first.register(charge::handler()).build().await.unwrap());
     all_acked(&broker).await;
     running.stop().await;
 
     vault.fix();
-    let format = Format::new()
-        .id([Place::IdProperty])
-        .message_type([Place::payload("/type")])
-        .timeout(Duration::MAX);
-    let format = format.transform(move |envelope| {
-        let hangs = envelope.payload == sealed("hangs").payload;
-        if hangs {
-            Vault::default()
-        } else {
-            vault.clone()
-        }
-        .open(envelope)
-    });
+    let format = |it: SourceConfig| {
+        it.id([Place::IdProperty])
+            .message_type([Place::payload("/type")])
+            .transform_timeout(Duration::MAX)
+            .transform(move |envelope| {
+                let hangs = envelope.payload == sealed("hangs").payload;
+                if hangs {
+                    Vault::default()
+                } else {
+                    vault.clone()
+                }
+                .open(envelope)
+            })
+    };
     let inbox = receiving(&sandbox, format, &[])
         .1
         .register(charge::handler())
@@ -317,12 +333,14 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
 
 #[tokio::test]
 async fn process_applies_the_format_and_its_id_rule_is_recorded() {
-    let (sandbox, format) = (Sqlite::fresh(6).await, Vault::default().format());
-    let with = |format| {
+    let (sandbox, format) = (
+        Sqlite::fresh(6).await,
+        Vault::default().reading(SourceConfig::without_broker()),
+    );
+    let with = |source: SourceConfig| {
         builder(&sandbox)
             .register(inline::handler())
-            .format("orders", format)
-            .id_scope("orders", "eu")
+            .source("direct", source.id_scope("eu"))
     };
     let inbox = with(format.clone()).build().await.unwrap();
     for (id, expected) in [
@@ -334,7 +352,10 @@ async fn process_applies_the_format_and_its_id_rule_is_recorded() {
         assert_eq!(inbox.process(sealed(id)).await, Ok(expected));
     }
     sandbox.assert_stored_exactly(["eu/m-1".to_owned()]).await;
-    for changed in [Format::new(), format.id([Place::payload("/account")])] {
+    for changed in [
+        SourceConfig::without_broker(),
+        format.id([Place::payload("/account")]),
+    ] {
         let error = with(changed).build().await.unwrap_err().to_string();
         assert!(
             error.contains("accept-ids") && error.contains("transform=true"),
@@ -349,7 +370,7 @@ async fn the_test_kit_retries_a_transform_when_its_clock_advances() {
     let inbox = TestInbox::start(&sandbox.pool, |builder| {
         builder
             .register(ordered::handler())
-            .format("orders", vault.format())
+            .source("orders", vault.reading(SourceConfig::without_broker()))
     })
     .await;
     assert_eq!(

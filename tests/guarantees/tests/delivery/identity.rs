@@ -7,11 +7,12 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, unique,
 };
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
+use inbox_runtime::adapter::IntoSourceConfig;
+use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, Format, HandlerError, IdempotencyKey, Inbox, InboxBuilder, InboxDatabase, MessageId,
-    Place, RetryPolicy, State, Tx, inbox_handler,
+    Envelope, HandlerError, IdempotencyKey, Inbox, InboxBuilder, InboxDatabase, MessageId, Place,
+    RetryPolicy, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::Pool;
 
@@ -40,7 +41,7 @@ impl Calls {
 
 fn inbox_of<H: Handler<Db: InboxDatabase>>(
     pool: &Pool<H::Db>,
-    source: MemorySource,
+    source: impl IntoSourceConfig,
     handler: H,
 ) -> InboxBuilder<H::Db> {
     Inbox::builder(pool.clone())
@@ -195,8 +196,8 @@ on_each_database! {
     async fn missing_empty_blank_and_null_ids_are_kept_as_dead_letters_and_nothing_is_retried() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let format = Format::new().id([Place::IdProperty, Place::header("order-id")]);
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler()).format("orders", format);
+        let source = SourceConfig::new(broker.queue("orders")).id([Place::IdProperty, Place::header("order-id")]);
+        let inbox = inbox_of(&sandbox.pool, source, charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let without_id = |note: &str| {
             Envelope::new(format!(r#"{{"account":"acc-1","amount":100,"note":"{note}"}}"#))
@@ -330,10 +331,8 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("eu", broker.queue("eu"))
-            .source("us", broker.queue("us"))
-            .id_scope("eu", "eu")
-            .id_scope("us", "us")
+            .source("eu", SourceConfig::new(broker.queue("eu")).id_scope("eu"))
+            .source("us", SourceConfig::new(broker.queue("us")).id_scope("us"))
             .serve(charge::handler())
             .build()
             .await

@@ -3,31 +3,31 @@
 use inbox_guarantees::{OrderPlaced, TestDatabase, bill, order};
 use inbox_runtime::testing::{Outcome, TestInbox};
 use inbox_runtime::{
-    Envelope, Format, HandlerError, MessageId, Place, Protobuf, RawBytes, Tx, inbox_handler,
+    Envelope, HandlerError, MessageId, Place, Protobuf, RawBytes, SourceConfig, Tx, inbox_handler,
 };
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 
-fn mass_transit() -> Format {
-    Format::new()
+fn mass_transit(source: SourceConfig) -> SourceConfig {
+    source
         .id([Place::payload("/messageId")])
         .message_type([Place::payload("/messageType/0")])
 }
 
-fn spring_amqp() -> Format {
-    Format::new().message_type([Place::header("__TypeId__")])
+fn spring_amqp(source: SourceConfig) -> SourceConfig {
+    source.message_type([Place::header("__TypeId__")])
 }
 
-fn event_bridge() -> Format {
+fn event_bridge(source: SourceConfig) -> SourceConfig {
     let source_and_type = ["/source", "/detail-type"].map(Place::payload);
-    Format::new()
+    source
         .id([Place::payload("/id")])
         .message_type([Place::parts(source_and_type)])
 }
 
-fn s3() -> Format {
+fn s3(source: SourceConfig) -> SourceConfig {
     let bucket = Place::payload("/Records/0/s3/bucket/name");
-    Format::new()
+    source
         .transform(|envelope| async move {
             let event: Value =
                 serde_json::from_slice(&envelope.payload).map_err(HandlerError::reject)?;
@@ -43,8 +43,8 @@ fn s3() -> Format {
         .message_type(["/Event", "/Records/0/eventSource"].map(Place::payload))
 }
 
-fn debezium_outbox() -> Format {
-    Format::new()
+fn debezium_outbox(source: SourceConfig) -> SourceConfig {
+    source
         .transform(|envelope| async move {
             let json = envelope.text_at("/payload").or(envelope.text_at(""));
             let json = json.ok_or_else(|| HandlerError::reject("expected JSON in a string"))?;
@@ -54,9 +54,9 @@ fn debezium_outbox() -> Format {
         .message_type([Place::header("eventType")])
 }
 
-fn confluent_protobuf() -> Format {
-    let format = Format::new().id([Place::header("id")]);
-    format.transform(|envelope| async move {
+fn confluent_protobuf(source: SourceConfig) -> SourceConfig {
+    let source = source.id([Place::header("id")]);
+    source.transform(|envelope| async move {
         let [0, _, _, _, _, ..] = envelope.payload[..] else {
             return Err(HandlerError::reject("expected Confluent's framing"));
         };
@@ -74,7 +74,7 @@ fn confluent_protobuf() -> Format {
 fn the_guide_has_these_recipes() {
     let guide = include_str!("../../../../inbox-runtime/docs/guide/formats.md");
     let items = include_str!("recipes.rs").split("\n\n");
-    let recipes = Vec::from_iter(items.filter(|item| item.contains("() -> Format {\n")));
+    let recipes = Vec::from_iter(items.filter(|item| item.contains(") -> SourceConfig {\n")));
     assert_eq!(recipes.len(), 6);
     for recipe in recipes {
         assert!(guide.contains(recipe), "the guide differs from:\n{recipe}");
@@ -150,11 +150,14 @@ async fn uploaded(event: Value, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<()
 }
 
 /// Delivers each message twice, and returns the balance. A message that is not ignored must be processed once.
-async fn balance_after(format: Format, messages: &[Envelope]) -> i64 {
+async fn balance_after(
+    recipe: impl Fn(SourceConfig) -> SourceConfig + Send + Sync,
+    messages: &[Envelope],
+) -> i64 {
     let sandbox = Sqlite::fresh(4).await;
     let inbox = TestInbox::start(&sandbox.pool, |builder| {
         builder
-            .format("orders", format.clone())
+            .source("orders", recipe(SourceConfig::without_broker()))
             .ignore(["s3:TestEvent"])
             .register(plain::handler())
             .register(wrapped::handler())
@@ -191,7 +194,7 @@ async fn a_mass_transit_envelope_takes_effect_once() {
         "headers": {},
     });
     let sent = Envelope::new(sent.to_string()).content_type("application/vnd.masstransit+json");
-    assert_eq!(balance_after(mass_transit(), &[sent]).await, 100);
+    assert_eq!(balance_after(mass_transit, &[sent]).await, 100);
 }
 
 #[tokio::test]
@@ -201,7 +204,7 @@ async fn a_spring_amqp_message_takes_effect_once() {
         .id(ID)
         .header("content-encoding", "UTF-8")
         .header("__TypeId__", "com.shop.OrderPlaced");
-    assert_eq!(balance_after(spring_amqp(), &[sent]).await, 100);
+    assert_eq!(balance_after(spring_amqp, &[sent]).await, 100);
 }
 
 #[tokio::test]
@@ -218,7 +221,7 @@ async fn an_event_bridge_event_takes_effect_once() {
         "detail": body(),
     });
     assert_eq!(
-        balance_after(event_bridge(), &[Envelope::new(sent.to_string())]).await,
+        balance_after(event_bridge, &[Envelope::new(sent.to_string())]).await,
         100
     );
 }
@@ -246,7 +249,7 @@ async fn every_record_of_an_s3_event_is_part_of_its_id() {
         json!({ "Records": [record("a.pdf", "0065E1A7A02"), record(&"b".repeat(1024), "0065E1A7A03")] }),
     ];
     let sent = sent.map(|event| Envelope::new(event.to_string()));
-    assert_eq!(balance_after(s3(), &sent).await, 4);
+    assert_eq!(balance_after(s3, &sent).await, 4);
 }
 
 #[tokio::test]
@@ -263,7 +266,7 @@ async fn a_debezium_outbox_record_takes_effect_once_with_or_without_a_schema() {
             .header("id", id)
             .header("eventType", "OrderPlaced")
     });
-    assert_eq!(balance_after(debezium_outbox(), &sent).await, 200);
+    assert_eq!(balance_after(debezium_outbox, &sent).await, 200);
 }
 
 #[tokio::test]
@@ -275,7 +278,7 @@ async fn protobuf_in_confluents_framing_takes_effect_once() {
             .header("id", id)
             .message_type("proto")
     });
-    assert_eq!(balance_after(confluent_protobuf(), &sent).await, 200);
+    assert_eq!(balance_after(confluent_protobuf, &sent).await, 200);
 }
 
 #[tokio::test]
@@ -291,7 +294,7 @@ async fn enum_tags_select_handlers_and_raw_bytes_are_not_decoded() {
         Envelope::new(vec![255, 0, 1]).id("3").message_type("raw"),
     ];
     assert_eq!(
-        balance_after(Format::new().message_type(places), &sent).await,
+        balance_after(|source| source.message_type(places.clone()), &sent).await,
         456
     );
 }

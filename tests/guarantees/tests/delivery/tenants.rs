@@ -13,8 +13,8 @@ use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::testing::{self, TestInbox};
 use inbox_runtime::{
-    Attempt, Batch, Envelope, FailedMessage, Format, HandlerError, Inbox, InboxBuilder, MessageId,
-    Outcome, Place, ProcessError, Response, Steps, Tenant, Tx, inbox_handler,
+    Attempt, Batch, Envelope, FailedMessage, HandlerError, Inbox, InboxBuilder, MessageId, Outcome,
+    Place, ProcessError, Response, SourceConfig, Steps, Tenant, Tx, inbox_handler,
 };
 use sqlx::{Postgres, Sqlite};
 use tokio::net::TcpListener;
@@ -115,11 +115,15 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
             broker.publish("orders", of("a", id));
             broker.publish("orders", of("b", id));
         }
+        let source = |name| match name {
+            "global" => SourceConfig::new(broker.queue(name))
+                .tenant(None)
+                .id_scope("g"),
+            _ => SourceConfig::new(broker.queue(name)),
+        };
         let inbox = builder(&sandbox)
-            .source(first, broker.queue(first))
-            .source(second, broker.queue(second))
-            .format("global", Format::new().tenant(None))
-            .id_scope("global", "g")
+            .source(first, source(first))
+            .source(second, source(second))
             .register(handler)
             .concurrency(1)
             .skip_slow_start();
@@ -191,7 +195,7 @@ async fn with_step(
 #[tokio::test]
 async fn a_tenant_from_a_transform_has_its_own_steps_and_survives_parking() {
     let sandbox = Sqlite::fresh(5).await;
-    let format = Format::new()
+    let source = SourceConfig::without_broker()
         .id([Place::IdProperty])
         .transform(|envelope| async move {
             let tenant = envelope.key.clone().unwrap_or_default();
@@ -199,7 +203,7 @@ async fn a_tenant_from_a_transform_has_its_own_steps_and_survives_parking() {
         });
     let inbox = TestInbox::start(&sandbox.pool, |it| {
         with_tenants(it)
-            .format("orders", format.clone())
+            .source("orders", source.clone())
             .register(with_step::handler())
     })
     .await;
@@ -283,7 +287,8 @@ async fn adding_tenants_is_a_change_of_the_id_rules() {
 async fn a_tenant_is_never_assumed() {
     let sandbox = Sqlite::fresh(5).await;
     let plain = || Inbox::builder(sandbox.pool.clone()).register(sqlite::charge::handler());
-    let with_exception = with_tenants(plain()).format("global", Format::new().tenant(None));
+    let with_exception =
+        with_tenants(plain()).source("global", SourceConfig::without_broker().tenant(None));
     for (builder, says) in [(plain(), "`.tenant(place)`"), (with_exception, "`global`")] {
         let error = builder.build().await.unwrap_err();
         assert!(
@@ -291,7 +296,10 @@ async fn a_tenant_is_never_assumed() {
             "{error}"
         );
     }
-    let inbox = plain().format("orders", Format::new().tenant(Place::KeyProperty));
+    let inbox = plain().source(
+        "orders",
+        SourceConfig::without_broker().tenant(Place::KeyProperty),
+    );
     let result = inbox.build().await.unwrap().process(order("1")).await;
     assert!(matches!(result, Err(ProcessError::SourceRequired { .. })));
 }

@@ -12,8 +12,8 @@ use inbox_runtime::admin::{Filter, RecordKind};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{
-    Admin, AdminError, Envelope, FailedMessage, Format, HandlerError, Inbox, InboxBuilder,
-    MessageId, Place, Retention, State, Tables, Tx, inbox_handler,
+    Admin, AdminError, Envelope, FailedMessage, HandlerError, Inbox, InboxBuilder, MessageId,
+    Place, Retention, SourceConfig, State, Tables, Tx, inbox_handler,
 };
 use sqlx::Database as _;
 
@@ -45,14 +45,17 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Returns an inbox in which each of the messages `failing` fails once, so that a copy of it would succeed.
     fn inbox(&self, handler: HandlerFn<Db>, failing: &[&str]) -> InboxBuilder<Db> {
+        let queue = self
+            .broker
+            .queue("orders")
+            .with_capabilities(self.capabilities.clone());
+        self.without_source(handler, failing)
+            .source("orders", queue)
+    }
+
+    fn without_source(&self, handler: HandlerFn<Db>, failing: &[&str]) -> InboxBuilder<Db> {
         let fail = |script: Script, id: &&str| script.once(id, [Step::Fail("no")]);
         Inbox::builder(self.sandbox.pool.clone())
-            .source(
-                "orders",
-                self.broker
-                    .queue("orders")
-                    .with_capabilities(self.capabilities.clone()),
-            )
             .register(handler)
             .state(failing.iter().fold(Script::default(), fail))
             .concurrency(1)
@@ -222,10 +225,11 @@ on_each_database! {
     async fn a_rejected_copy_needs_force_once_the_claim_of_its_original_may_have_expired() {
         let scene = Scene::<Db>::new().await;
         let deploy = |is_broken| {
-            let format = Format::new().id([Place::IdProperty]).transform(move |envelope: Envelope| async move {
+            let source = SourceConfig::new(scene.broker.queue("orders")).id(Place::IdProperty);
+            let source = source.transform(move |envelope: Envelope| async move {
                 if is_broken { Err(HandlerError::reject("no key")) } else { Ok(envelope.id("inner")) }
             });
-            start(scene.inbox(charge::handler(), &[]).format("orders", format))
+            start(scene.without_source(charge::handler(), &[]).source("orders", source))
         };
         for is_broken in [false, true] {
             let running = deploy(is_broken).await;

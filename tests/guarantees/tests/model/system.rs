@@ -11,7 +11,7 @@ use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, workers};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Filter, ReplayOutcome};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::handler::{CreatedAt, HandlerSpec, Isolation, Mode, OrderBy};
+use inbox_runtime::handler::{HandlerSpec, Isolation, Mode};
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
     Admin, AdminError, Envelope, Inbox, InboxBuilder, Partitions, Place, Retention, Tables,
@@ -366,7 +366,7 @@ impl<Db: TestDatabase> System<Db> {
             } else {
                 Mode::Inline
             })
-            .order_by(OrderBy::Header("key"))
+            .order_by(const { &Place::header("key") })
             .max_attempts(1000);
         let processed =
             Duration::from_secs(u64::from(settings.retention_days) * DAY + extra_seconds);
@@ -374,7 +374,7 @@ impl<Db: TestDatabase> System<Db> {
             .stored(Duration::from_hours(1))
             .purge(None);
         if settings.has_created_at {
-            spec = spec.created_at(CreatedAt::Header("created-at"));
+            spec = spec.created_at(const { &Place::header("created-at") });
             if self.is_partitioned() {
                 retention = retention.partitioned(Partitions::Daily);
             }

@@ -1,7 +1,7 @@
 //! The manifest is stable text that needs no database.
 
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, SourceConfig, Tx, inbox_handler};
 use sqlx::{Sqlite, SqlitePool};
 
 #[inbox_handler(consumer = "billing", on = ["Refunded", "Order placed"], from = "us", id = "payload:/order")]
@@ -22,8 +22,10 @@ async fn the_manifest_lists_each_subscription_with_its_id_rule_in_a_stable_order
     );
     let builder = Inbox::builder(pool.clone())
         .source("us", broker.queue("us"))
-        .source("eu", broker.queue("eu"))
-        .id_scope("eu", "europe")
+        .source(
+            "eu",
+            SourceConfig::new(broker.queue("eu")).id_scope("europe"),
+        )
         .register(charge::handler())
         .register(audit::handler());
     assert_eq!(

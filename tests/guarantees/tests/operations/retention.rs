@@ -11,7 +11,8 @@ use inbox_guarantees::{
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Retention, Tx, inbox_handler,
+    BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Retention, SourceConfig, Tx,
+    inbox_handler,
 };
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 use tokio::runtime::Handle;
@@ -290,18 +291,18 @@ on_each_database! {
         let knows = Capabilities::new().redelivery_window(14 * DAY);
         for (of_source, declared) in [(Some(knows.clone()), None), (None, Some(14 * DAY)), (Some(knows), Some(DAY))] {
             let source = broker.queue("orders");
-            let source = match of_source {
+            let mut source = SourceConfig::new(match of_source {
                 Some(capabilities) => source.with_capabilities(capabilities),
                 None => source,
-            };
-            let mut builder = Inbox::builder(sandbox.pool.clone())
+            });
+            if let Some(window) = declared {
+                source = source.redelivery_window(window);
+            }
+            let builder = Inbox::builder(sandbox.pool.clone())
                 .source("orders", source)
                 .serve(charge::handler())
                 // The retention is too short even if something else does the purging.
                 .retention(Retention::from(Duration::from_secs(5 * 60)).purge(None));
-            if let Some(window) = declared {
-                builder = builder.redelivery_window("orders", window);
-            }
             let refused = builder.build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{refused}");
             assert_reported(&refused, &["`orders`", "14 days", "5 minutes", ".retention("]);
@@ -323,13 +324,12 @@ on_each_database! {
             assert_reported(&refused, &["retention(", "forever"]);
         }
         let refused = builder()
-            .redelivery_window("oders", HOUR)
             .retention(Retention::from(1_000_000 * DAY).purge(PurgePolicy::default().rows(0).pause(Duration::MAX).interval(Duration::ZERO)))
             .build()
             .await
             .unwrap_err();
-        assert_eq!(refused.problems().len(), 5, "{refused}");
-        for words in [["1000000 days", "retention("], ["`oders`", "redelivery_window"], ["rows(0)", "purge"], ["pause(", "purge"], ["interval(", "purge"]] {
+        assert_eq!(refused.problems().len(), 4, "{refused}");
+        for words in [["1000000 days", "retention("], ["rows(0)", "purge"], ["pause(", "purge"], ["interval(", "purge"]] {
             assert_reported(&refused, &words);
         }
         // The database must handle both the shortest and the longest valid retention.

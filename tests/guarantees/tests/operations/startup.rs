@@ -14,12 +14,12 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
-use inbox_runtime::handler::{Handler, HandlerSpec, Hooks, IdFrom, Incoming, Requirements};
+use inbox_runtime::handler::{Handler, HandlerSpec, Hooks, Incoming, Requirements};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{
-    BuildError, Format, HandlerError, Inbox, InboxDatabase, MessageId, Place, RetryPolicy, State,
-    Tx, inbox_handler, migrate,
+    BuildError, HandlerError, Inbox, InboxDatabase, MessageId, Place, RetryPolicy, SourceConfig,
+    State, Tx, inbox_handler, migrate,
 };
 use sqlx::Pool;
 use sqlx::migrate::{Migration, MigrationType, Migrator};
@@ -34,7 +34,8 @@ impl<Db: InboxDatabase> Handler for ByDeliveryCount<Db> {
     type Db = Db;
 
     fn spec(&self) -> HandlerSpec {
-        HandlerSpec::new("by_header", "by_delivery_count").id(IdFrom::Header("x-delivery-count"))
+        HandlerSpec::new("by_header", "by_delivery_count")
+            .id(const { &Place::header("x-delivery-count") })
     }
 
     fn requirements(&self, _needs: &mut Requirements) {}
@@ -201,13 +202,10 @@ on_each_database! {
         Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was").await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .format("orders", Format::new().id(["x-delivery-tag", "deliveryTag"].map(Place::header)))
-            .source("more", broker.queue("more"))
+            .source("orders", SourceConfig::new(broker.queue("orders")).id(["x-delivery-tag", "deliveryTag"].map(Place::header)))
+            .source("more", SourceConfig::new(broker.queue("more")).id_scope("a/b"))
             .source("more", broker.queue("more"))
             .source("unnamed", broker.queue(""))
-            .id_scope("nobody", "x")
-            .id_scope("more", "a/b")
             .shared_id_space(["orders", "missing"])
             .serve(charge::handler())
             .serve(charge_again::handler())
@@ -235,7 +233,7 @@ on_each_database! {
         assert_reported(&refused, &["`by_delivery_count`", here, "`x-delivery-count`"]);
         assert_reported(&refused, &["two sources are named `more`"]);
         assert_reported(&refused, &["source `unnamed`", "no name"]);
-        assert_reported(&refused, &["id_scope", "`nobody`"]);
+        assert_reported(&refused, &["id scope", "a/b"]);
         assert_reported(&refused, &["shared_id_space", "`missing`"]);
         assert_reported(&refused, &["two values of type `u8`"]);
         assert_reported(&refused, &["prefetch(0)"]);

@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, all_acked, bill, on_each_database, order};
 use inbox_runtime::brokers::PublishError;
-use inbox_runtime::handler::CreatedAt;
 use inbox_runtime::outbox::{CAUSATION_ID, CREATED_AT};
 use inbox_runtime::{
-    Attempt, Batch, Envelope, HandlerError, MessageId, Publish as _, Tables, Tx, inbox_handler,
+    Attempt, Batch, Envelope, HandlerError, MessageId, Place, Publish as _, Tables, Tx,
+    inbox_handler,
 };
 use sqlx::Sqlite;
 
@@ -106,7 +106,7 @@ async fn a_message_without_a_cause_is_dated_when_it_is_due_unless_its_time_is_se
     let time = |row: &str| {
         let envelope = Envelope::from_document(row, "").unwrap();
         envelope
-            .created_at(CreatedAt::Header(CREATED_AT), &id)
+            .created_at(&Place::header(CREATED_AT), &id)
             .unwrap()
     };
     assert!((earliest..=SystemTime::now() + delay).contains(&time(&rows[0])));

@@ -1,9 +1,8 @@
 //! Each consumer's record: its id rules, its retention, and whether it is paused.
 
 use inbox_guarantees::{accept_ids, all_acked, eventually, on_each_database};
-use inbox_runtime::HandlerError;
 use inbox_runtime::brokers::Cron;
-use inbox_runtime::handler::IdFrom;
+use inbox_runtime::{HandlerError, Place, SourceConfig};
 
 use crate::scene::{
     AUDIT, HOUR, INLINE, ORDERED, STORED, Scene, ids, message, several_polls, start, watch,
@@ -19,7 +18,7 @@ on_each_database! {
         let (first, second) = tokio::join!(original().build(), original().build());
         let admin = first.and(second).unwrap().admin();
 
-        let refunds = INLINE.on(&["Refunded"]).id(IdFrom::Payload("/customer"));
+        let refunds = INLINE.on(&["Refunded"]).id(const { &Place::payload("/customer") });
         original().register(scene.clerk.handler::<Db>(refunds)).build().await.unwrap();
         scene.inbox(STORED.on(&["Paid", "Sent"])).retention(480 * HOUR).build().await.unwrap();
         scene.worker(STORED).build().await.unwrap();
@@ -35,7 +34,7 @@ on_each_database! {
         let admin = scene.inbox(INLINE).build().await.unwrap().admin();
         let record = admin.consumers().await.unwrap();
         scene.run("CREATE TABLE older AS SELECT id_rules FROM inbox_consumers").await;
-        let changed = || scene.inbox(INLINE.id(IdFrom::Payload("/customer"))).retention(480 * HOUR).build();
+        let changed = || scene.inbox(INLINE.id(const { &Place::payload("/customer") })).retention(480 * HOUR).build();
         let refused = changed().await.unwrap_err();
         for part in ["id=cloudevents,property", "id=payload:/customer", "inbox consumers accept-ids billing "] {
             assert!(refused.to_string().contains(part), "{refused}");
@@ -48,7 +47,7 @@ on_each_database! {
             changed().await.unwrap();
             scene.inbox(INLINE).build().await.unwrap();
             changed().await.unwrap();
-            scene.inbox(INLINE).id_scope("orders", "eu").build().await.unwrap_err();
+            scene.scoped(INLINE).build().await.unwrap_err();
             scene.run("UPDATE inbox_consumers SET id_rules = (SELECT id_rules FROM older)").await;
             assert_eq!(changed().await.unwrap_err(), refused);
         }
@@ -58,7 +57,7 @@ on_each_database! {
     #[tokio::test]
     async fn only_one_of_two_id_rules_that_start_together_is_recorded() {
         let scene = Scene::<Db>::new().await;
-        let (one, other) = tokio::join!(scene.inbox(INLINE).build(), scene.inbox(INLINE).id_scope("orders", "eu").build());
+        let (one, other) = tokio::join!(scene.inbox(INLINE).build(), scene.scoped(INLINE).build());
         assert_ne!(one.is_ok(), other.is_ok());
     }
 
@@ -78,10 +77,10 @@ on_each_database! {
         scene.deliver(&["m-1"]).await;
         running.stop().await;
 
-        let both = || scene.inbox(INLINE).source("us", scene.broker.queue("us")).id_scope("us", "us");
-        let refused = both().id_scope("orders", "eu").build().await.unwrap_err().to_string();
+        let us = || SourceConfig::new(scene.broker.queue("us")).id_scope("us");
+        let refused = scene.scoped(INLINE).source("us", us()).build().await.unwrap_err().to_string();
         assert!(refused.contains("scope=eu"), "{refused}");
-        let running = start(both()).await;
+        let running = start(scene.inbox(INLINE).source("us", us())).await;
         for queue in ["orders", "us"] {
             scene.broker.publish(queue, message("m-1"));
         }

@@ -2,9 +2,9 @@
 
 use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
-use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter, OrderBy};
+use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter};
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, HandlerError, Tables};
+use inbox_runtime::{Envelope, HandlerError, Place, Tables};
 
 use crate::scene::{
     AUDIT, Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,
@@ -42,7 +42,7 @@ on_each_database! {
             ("billing", "b-1") => Some("never".into()),
             _ => None,
         });
-        let audit = scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored).order_by(OrderBy::Payload("/customer")));
+        let audit = scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored).order_by(const { &Place::payload("/customer") }));
         let running = start(scene.inbox(ORDERED.max_attempts(2)).register(audit)).await;
         scene.deliver(&["a-1", "a-2", "a-3", "b-1", "c-1"]).await;
         scene.until_rows(2, "status = 'stopped'").await;
@@ -76,7 +76,7 @@ on_each_database! {
         let (long, longer) = (format!("{long}é"), format!("{long}éé"));
         let alike = [("k", "K"), ("p", "p "), ("e", "é"), ("z\0a", "z\0b"), ("'\\\"{,}", "NULL"), (&long, &longer)];
         scene.clerk.fail(|run| run.id.starts_with("head").then(|| HandlerError::reject("not for us")));
-        let running = start(scene.inbox(STORED.order_by(OrderBy::Key))).await;
+        let running = start(scene.inbox(STORED.order_by(&Place::KeyProperty))).await;
         for (n, (key, other)) in alike.into_iter().enumerate() {
             for (name, key) in [("head", key), ("behind", key), ("c0", other)] {
                 scene.deliver_one(message(&format!("{name}-{}", n + 1)).key(key)).await;

@@ -49,7 +49,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_worker_without_the_source_leaves_a_replay_to_a_process_that_knows_its_ids() {
         let scene = Scene::<Db>::new().await;
-        let scoped = |spec| scene.inbox(spec).id_scope("orders", "eu");
+        let scoped = |spec| scene.scoped(spec);
         dead_letter(&scene, scoped(STORED.on(&["Old"]))).await;
         let running = start(scoped(STORED)).await;
         scene.publish(&["a-1"]);

@@ -1,9 +1,8 @@
 //! A delivery is acked only after the whole message is stored, exactly once.
 
 use inbox_guarantees::{all_acked, eventually, on_each_database};
-use inbox_runtime::Envelope;
-use inbox_runtime::handler::OrderBy;
 use inbox_runtime::testing::FailPoint;
+use inbox_runtime::{Envelope, Place};
 
 use crate::scene::{Gate, ORDERED, STORED, Scene, ids, message, several_polls, start, watch};
 
@@ -15,7 +14,7 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_handler_gets_the_message_byte_for_byte() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox(STORED.order_by(OrderBy::Key))).await;
+        let running = start(scene.inbox(STORED.order_by(&Place::KeyProperty))).await;
         let sent = [
             Envelope::new(Vec::from_iter(0..=u8::MAX)).id("bytes").message_type("Placed").key("k")
                 .content_type("image/png").correlation_id("c-1").header("twice", &b"a\0\xff"[..]).header("twice", ""),

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use inbox_guarantees::{Running, Sandbox, TestDatabase, all_acked, eventually, wait_for};
 use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::handler::{HandlerSpec, Mode, NotBefore, OrderBy};
+use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, Inbox, InboxBuilder, Monitor, RetryPolicy};
+use inbox_runtime::{Envelope, Inbox, InboxBuilder, Monitor, Place, RetryPolicy, SourceConfig};
 use sqlx::Pool;
 
 use crate::clerk::Clerk;
 
 pub(crate) const INLINE: HandlerSpec = HandlerSpec::new("billing", "charge");
 pub(crate) const STORED: HandlerSpec = INLINE.mode(Mode::Stored).timeout(HOUR);
-pub(crate) const ORDERED: HandlerSpec = STORED.order_by(OrderBy::Payload("/customer"));
+pub(crate) const ORDERED: HandlerSpec = STORED.order_by(const { &Place::payload("/customer") });
 /// Another consumer, inline.
 pub(crate) const AUDIT: HandlerSpec = HandlerSpec::new("audit", "note");
-pub(crate) const DUE: NotBefore = NotBefore::Header("due");
+pub(crate) const DUE: &Place = &Place::header("due");
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any test.
@@ -78,6 +78,12 @@ impl<Db: TestDatabase> Scene<Db> {
     /// Returns an inbox that both receives and processes messages.
     pub(crate) fn inbox(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
         self.receiving(self.worker(spec))
+    }
+
+    /// Returns an inbox whose source has the id scope `eu`.
+    pub(crate) fn scoped(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
+        let source = SourceConfig::new(self.broker.queue("orders")).id_scope("eu");
+        self.worker(spec).source("orders", source)
     }
 
     pub(crate) fn receiving(&self, worker: InboxBuilder<Db>) -> InboxBuilder<Db> {

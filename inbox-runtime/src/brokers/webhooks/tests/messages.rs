@@ -5,7 +5,7 @@ use std::io::Read as _;
 
 use axum::Router;
 use axum::routing::MethodFilter;
-use inbox_core::{Envelope, IdFrom, Source as _};
+use inbox_core::{Envelope, Source as _};
 
 use super::support::{mac, post, receive, receive_through};
 use crate::brokers::webhooks::client::{CALLER, PATH};
@@ -115,7 +115,7 @@ async fn no_header_changes_the_id_or_the_body_of_a_signed_cloud_event() {
                 unsigned,
             ];
             let envelope = receive(&hook, post(&headers, body.clone())).await.unwrap();
-            let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None, None);
+            let id = envelope.identify(&hook.id_places(), None, None);
             assert_eq!(id.unwrap().as_str(), "5:/shop:1", "{unsigned:?}");
             assert_eq!(&*envelope.body().unwrap(), b"7");
             assert_eq!(envelope.payload, body);

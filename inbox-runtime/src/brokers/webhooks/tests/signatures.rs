@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use inbox_core::{IdFrom, Place, Source as _};
+use inbox_core::{Place, Purpose, Source as _};
 use proptest::prelude::*;
 
 use super::support::{mac, post, receive};
@@ -111,7 +111,7 @@ async fn gets_in(hook: &Webhook, headers: &Headers, body: &str) -> bool {
         assert_eq!(received, Err(401), "{headers:?}");
         return false;
     };
-    let id = envelope.identify(IdFrom::MessageId, &hook.id_places(), None, None);
+    let id = envelope.identify(&hook.id_places(), None, None);
     assert_eq!(id.unwrap().as_str(), "e-1");
     assert_eq!(envelope.type_name().as_deref(), Some("paid"));
     assert!(!envelope.to_document().contains(headers.last().unwrap().1));
@@ -186,17 +186,17 @@ async fn a_sender_that_signs_its_ids_cannot_be_given_a_cloud_event_id() {
             ("content-type", "application/cloudevents+json"),
         ]);
         let envelope = receive(hook, post(&headers, BODY)).await.unwrap();
-        let id = |from| {
+        let id = |places: Vec<Place>| {
             envelope
-                .identify(from, &hook.id_places(), None, None)
+                .identify(&places, None, None)
                 .ok()
                 .map(|id| id.to_string())
         };
         assert_eq!(
             [
-                IdFrom::MessageId,
-                IdFrom::Payload("/id"),
-                IdFrom::CloudEvents
+                hook.id_places(),
+                vec![Place::payload("/id")],
+                vec![Place::CloudEventId]
             ]
             .map(id),
             [Some("e-1".to_owned()), Some("e-1".to_owned()), None]
@@ -268,7 +268,7 @@ fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
 }
 
 #[test]
-fn a_format_cannot_put_unsigned_input_before_a_signed_id() {
+fn a_source_cannot_put_unsigned_input_before_a_signed_id() {
     let stripe = Webhook::new("/", Stripe::new("hush")).keep_header("x-id");
     let standard = Webhook::new("/", StandardWebhooks::new("hush"));
     let github = Webhook::new("/", GitHub::new("hush")).keep_header("x-id");
@@ -289,14 +289,20 @@ fn a_format_cannot_put_unsigned_input_before_a_signed_id() {
         (&stripe, vec![Place::PayloadHash], "retries vary"),
         (&github, vec![Place::header("x-other")], "keep_header"),
     ] {
-        let found = hook.place_problems(&id, &[]);
+        let found = Vec::from_iter(hook.place_problem(Purpose::Id, &id, false));
         assert!(
             found.len() == 1 && found[0].contains(says),
             "{id:?}: {found:?}"
         );
     }
-    assert!(stripe.place_problems(&[body()], &[header()]).is_empty());
-    assert!(github.place_problems(&[body(), header()], &[]).is_empty());
+    for (hook, purpose, places) in [
+        (&stripe, Purpose::Id, vec![body()]),
+        (&stripe, Purpose::Type, vec![header()]),
+        (&standard, Purpose::Id, vec![Place::header("webhook-id")]),
+        (&github, Purpose::Id, vec![body(), header()]),
+    ] {
+        assert_eq!(hook.place_problem(purpose, &places, false), None);
+    }
 }
 
 /// Returns the payload that reaches the inbox, if any. Leaves out the headers that HTTP cannot carry.

@@ -14,8 +14,8 @@ use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
 use inbox_runtime::{
-    Durability, Envelope, Inbox, InboxBuilder, MessageId, Monitor, Outcome, Processor, Tx,
-    inbox_handler,
+    Durability, Envelope, Inbox, InboxBuilder, MessageId, Monitor, Outcome, Processor,
+    SourceConfig, Tx, inbox_handler,
 };
 use sqlx::Postgres;
 use tokio::net::TcpListener;
@@ -117,7 +117,7 @@ impl Shop {
     async fn open(replication: Replication, durability: fn() -> Durability) -> Self {
         let cluster = Cluster::start(replication).await;
         let (broker, told) = (MemoryBroker::new(), Told::default());
-        let webhook = Webhook::unverified("/orders").redelivery_window(Duration::from_hours(1));
+        let webhook = Webhook::unverified("/orders");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/orders", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, webhook.router(), pending()));
@@ -130,7 +130,10 @@ impl Shop {
                 .source("stored", broker.queue("stored"))
                 .register(book_stored::handler()),
             named("webhook")
-                .source("webhook", webhook)
+                .source(
+                    "webhook",
+                    SourceConfig::new(webhook).redelivery_window(Duration::from_hours(1)),
+                )
                 .register(book_webhook::handler()),
             named("direct").register(book_direct::handler()),
             named("relay").relay(told.clone()),

@@ -18,7 +18,7 @@ use inbox_runtime::brokers::{MemoryBroker, QueueKind};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Attempt, Format, HandlerError, Inbox, MessageId, Place, State, Tx, inbox_handler,
+    Attempt, HandlerError, Inbox, MessageId, Place, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolConnection;
 use sqlx::{Executor as _, MySql, PgPool, Postgres, Sqlite};
@@ -44,8 +44,7 @@ where
     let (source, record) = Recorded::new(source);
     let commits = Commits::default();
     let inbox = Inbox::builder(database.pool(5))
-        .source("orders", source)
-        .format("orders", Format::new().id([Place::IdProperty]))
+        .source("orders", SourceConfig::new(source).id([Place::IdProperty]))
         .serve(handler)
         .state(brake)
         .concurrency(workers::<H::Db>(2))

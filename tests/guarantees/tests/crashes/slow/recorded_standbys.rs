@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use inbox_guarantees::replication::{Cluster, Replication};
-use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, all_acked, eventually, order};
+use inbox_guarantees::{
+    OrderPlaced, Running, TestDatabase as _, all_acked, eventually, from_orders, order,
+};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
     Durability, Inbox, MessageId, Monitor, Outcome, Publish as _, Tx, inbox_handler,
@@ -73,7 +75,7 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
     builder().durability(unreachable()).build().await.unwrap();
 
     let later = builder().build().await.unwrap();
-    let outcome = later.process(order("m-1")).await.unwrap();
+    let outcome = later.process(from_orders(order("m-1"))).await.unwrap();
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     eventually("the running process follows the record", || async {
         suggests(&monitor, "inbox consumers reset-durability billing")
@@ -85,7 +87,7 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
         sandbox.ledger_total().await == 2
     })
     .await;
-    let outcome = later.process(order("m-2")).await.unwrap();
+    let outcome = later.process(from_orders(order("m-2"))).await.unwrap();
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     assert!(broker.settled().is_empty());
 

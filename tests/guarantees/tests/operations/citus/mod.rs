@@ -9,7 +9,7 @@ use inbox_guarantees::citus::{self, Layout};
 use inbox_guarantees::script::{Script, run};
 use inbox_guarantees::{
     DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, environment,
-    eventually, order,
+    eventually, from_orders, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
@@ -186,7 +186,12 @@ async fn a_claim_or_an_outbox_row_on_the_coordinator_forces_two_phases() {
     let inbox = scene.inbox().register(inline::handler()).migrate_on_start();
     // It does not run, so that nothing else writes to the inbox's tables.
     let inbox = inbox.build().await.unwrap();
-    let claim = async { _ = inbox.process(scene.message("7", "m-1")).await.unwrap() };
+    let claim = async {
+        _ = inbox
+            .process(from_orders(scene.message("7", "m-1")))
+            .await
+            .unwrap()
+    };
     assert!(scene.has_two_phases(claim).await);
     let publish = "BEGIN; INSERT INTO bookings VALUES (7, 'own'); INSERT INTO inbox_outbox \
         (message_id, destination, headers, payload, status) VALUES ('o-1', 'out', '{}', '', 'pending'); COMMIT";
@@ -205,7 +210,12 @@ async fn a_handlers_write_to_a_plain_table_forces_two_phases() {
         .build()
         .await
         .unwrap();
-    let claim = async { _ = inbox.process(scene.message("7", "m-1")).await.unwrap() };
+    let claim = async {
+        _ = inbox
+            .process(from_orders(scene.message("7", "m-1")))
+            .await
+            .unwrap()
+    };
     assert!(scene.has_two_phases(claim).await);
     assert_eq!(scene.bookings().await, ["7:m-1"]);
 }
@@ -413,7 +423,10 @@ async fn a_commit_that_a_worker_node_refuses_is_dead_lettered_with_its_cause() {
         .await
         .unwrap();
     for _ in 0..2 {
-        _ = inbox.process(scene.message("7", "m-1")).await.unwrap();
+        _ = inbox
+            .process(from_orders(scene.message("7", "m-1")))
+            .await
+            .unwrap();
     }
     assert_eq!(
         scene

@@ -2,12 +2,14 @@
 
 use inbox_guarantees::dispatch::InBatches;
 use inbox_guarantees::{
-    OrderPlaced, TestDatabase as _, accept_ids, eventually, on_database, on_each_database, order,
+    OrderPlaced, TestDatabase as _, accept_ids, eventually, from_orders, on_database,
+    on_each_database, order,
 };
 use inbox_runtime::admin::ReplayOutcome;
 use inbox_runtime::testing::TestInbox;
 use inbox_runtime::{
-    AdminError, HandlerError, MessageId, Outcome, Partitions, State, Tx, inbox_handler,
+    AdminError, HandlerError, MessageId, Outcome, Partitions, SourceConfig, State, Tx,
+    inbox_handler,
 };
 use sqlx::{Executor as _, Postgres};
 
@@ -50,11 +52,11 @@ in_each_layout! {
         let direct = scene.inbox().register(charge::handler()).build().await.unwrap();
         let mut expected = ["alone", "batch", "shared", "stored", "direct"].map(String::from).to_vec();
         for id in &expected {
-            assert_eq!(direct.process(scene.old(id)).await.unwrap(), Outcome::Processed);
-            assert_eq!(direct.process(scene.old(id)).await.unwrap(), Outcome::Duplicate);
+            assert_eq!(direct.process(from_orders(scene.old(id))).await.unwrap(), Outcome::Processed);
+            assert_eq!(direct.process(from_orders(scene.old(id))).await.unwrap(), Outcome::Duplicate);
         }
         scene.expire().await;
-        assert_eq!(direct.process(scene.old("direct")).await.unwrap(), Outcome::DeadLettered);
+        assert_eq!(direct.process(from_orders(scene.old("direct"))).await.unwrap(), Outcome::DeadLettered);
 
         for (mode, builder) in modes {
             let inbox = builder.build().await.unwrap();
@@ -274,10 +276,13 @@ pub(super) async fn audit(order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Re
 async fn a_source_may_keep_messages_forever_only_if_all_its_handlers_have_a_time() {
     let scene = Scene::<Postgres>::new(None).await;
     let timed = || {
+        let archive = SourceConfig::new(scene.broker.queue("archive"))
+            .id_scope("archive")
+            .redelivery_window(std::time::Duration::MAX);
         scene
             .inbox()
             .register(charge::handler())
-            .redelivery_window("orders", std::time::Duration::MAX)
+            .source("archive", archive)
     };
     let refused = timed()
         .register(audit::handler())

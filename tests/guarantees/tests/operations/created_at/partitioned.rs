@@ -7,6 +7,7 @@ use std::time::Duration;
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase as _, accept_ids, all_acked, environment, eventually,
+    from_orders,
 };
 use inbox_runtime::admin::{Filter, Partition, ReplayRequest};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
@@ -253,7 +254,7 @@ async fn claims_proceed_while_a_drop_waits_for_a_handler() {
         .build()
         .await
         .unwrap();
-    let process = async |message| inbox.process(message).await.unwrap();
+    let process = async |message| inbox.process(from_orders(message)).await.unwrap();
     let meanwhile = async {
         Postgres::until_one_waits(&scene.sandbox.pool).await;
         assert_eq!(process(scene.recent("m-1")).await, Outcome::Processed);
@@ -312,7 +313,7 @@ async fn a_copy_waits_while_its_claim_is_in_a_detached_partition() {
     let build = || scene.inbox().register(charge::handler()).build();
     let (inbox, message) = (build().await.unwrap(), || scene.old("rejected"));
     assert_eq!(
-        inbox.process(message()).await.unwrap(),
+        inbox.process(from_orders(message())).await.unwrap(),
         Outcome::DeadLettered
     );
     scene.billing.fix();
@@ -322,10 +323,13 @@ async fn a_copy_waits_while_its_claim_is_in_a_detached_partition() {
 
     scene.detach().await;
     let inbox = build().await.unwrap();
-    let outcome = inbox.process(message()).await.unwrap();
+    let outcome = inbox.process(from_orders(message())).await.unwrap();
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     scene.purge().await;
-    assert_eq!(inbox.process(message()).await.unwrap(), Outcome::Duplicate);
+    assert_eq!(
+        inbox.process(from_orders(message())).await.unwrap(),
+        Outcome::Duplicate
+    );
     scene.sandbox.assert_stored_once("rejected").await;
 }
 
@@ -346,7 +350,10 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
         .build()
         .await
         .unwrap();
-    let outcome = inbox.process(scene.recent("m-1")).await.unwrap();
+    let outcome = inbox
+        .process(from_orders(scene.recent("m-1")))
+        .await
+        .unwrap();
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
 
     let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
@@ -401,7 +408,7 @@ async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted(
         scene.alerts().await,
     ];
     for message in messages.clone() {
-        let outcome = inbox.process(message).await.unwrap();
+        let outcome = inbox.process(from_orders(message)).await.unwrap();
         assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
         assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     }
@@ -489,7 +496,9 @@ async fn a_message_from_a_downtime_longer_than_the_retention_does_not_wait_for_a
         .await
         .unwrap();
     scene.purge().await;
-    let outcome = inbox.process(created("m-1", scene.now - 10 * DAY)).await;
+    let outcome = inbox
+        .process(from_orders(created("m-1", scene.now - 10 * DAY)))
+        .await;
     assert_eq!(outcome.unwrap(), Outcome::DeadLettered);
 }
 
@@ -539,7 +548,10 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
             .into_iter()
             .zip([Outcome::Processed, Outcome::Duplicate])
         {
-            assert_eq!(instance.process(scene.old(id)).await.unwrap(), outcome);
+            assert_eq!(
+                instance.process(from_orders(scene.old(id))).await.unwrap(),
+                outcome
+            );
         }
     }
 
@@ -571,14 +583,20 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
     let from = from - 5 * HOUR;
     for (instance, outcome) in [(&new, Outcome::Processed), (&other, Outcome::Duplicate)] {
         assert_eq!(
-            instance.process(scene.old("m-1")).await.unwrap(),
+            instance
+                .process(from_orders(scene.old("m-1")))
+                .await
+                .unwrap(),
             Outcome::Duplicate
         );
         for message in [
             created("m-3", from - Duration::from_secs(1)),
             created("m-4", from),
         ] {
-            assert_eq!(instance.process(message).await.unwrap(), outcome);
+            assert_eq!(
+                instance.process(from_orders(message)).await.unwrap(),
+                outcome
+            );
         }
     }
     assert_eq!(scene.ledger().await, ["m-1", "m-2", "m-3", "m-4"]);

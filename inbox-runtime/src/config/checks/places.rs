@@ -1,0 +1,148 @@
+//! Checks the transform of a source, and the places from which it and its handlers read values.
+
+use std::slice::from_ref;
+
+use inbox_core::__private::broker_side_time;
+use inbox_core::{Peer, Place, Purpose, broker_side_identifier};
+
+use crate::config::values::Config;
+use crate::db::InboxDatabase;
+use crate::process::listens_to;
+use crate::settings::SourceConfig;
+use crate::wording::{list, place};
+
+pub(super) fn problems<Db: InboxDatabase>(
+    config: &Config<Db>,
+    name: &str,
+    source: &SourceConfig,
+) -> Vec<String> {
+    let (mut problems, id) = (transform_problems(source), source.id_places());
+    for (purpose, places) in [
+        (Purpose::Id, Some(&id[..])),
+        (Purpose::Tenant, config.tenant_of(source).map(from_ref)),
+        (Purpose::Type, source.format.message_type.as_deref()),
+        (Purpose::Key, source.format.key.as_deref()),
+    ] {
+        if let Some(places) = places {
+            problems.extend(place_problems(source, purpose, places));
+        }
+    }
+    for spec in config.specs().filter(|spec| listens_to(spec, name)) {
+        for (purpose, option) in [
+            (Purpose::Id, spec.id),
+            (Purpose::CreatedAt, spec.created_at),
+        ] {
+            let Some(option) = option else { continue };
+            for problem in place_problems(source, purpose, from_ref(option)) {
+                problems.push(format!("{}: {problem}", place(&spec)));
+            }
+        }
+    }
+    problems
+}
+
+fn transform_problems(source: &SourceConfig) -> Vec<String> {
+    let (format, has_client) = (&source.format, source.peer() == Some(Peer::Client));
+    let mut problems = Vec::new();
+    for (applies, problem) in [
+        (
+            format.transforms.len() > 1,
+            "it has several transforms; combine them into one",
+        ),
+        (
+            format.timeout.is_zero(),
+            "its `transform_timeout` is zero; raise it",
+        ),
+        (
+            has_client && (source.id.is_some() || format.has_transform()),
+            "an `id` or a `transform` could give one caller another caller's response; remove it",
+        ),
+    ] {
+        problems.extend(applies.then(|| problem.to_owned()));
+    }
+    // Whether a transform has set the id cannot be told from its result, and a wrong guess would double effects.
+    if format.has_transform() && source.id.is_none() && !has_client {
+        problems.push(format!(
+            "a source with a transform must say where the id is; add `.id(Place::IdProperty)` if the transform sets \
+             it, or pass the source's own places to `.id(..)`: {:?}",
+            source.id_places()
+        ));
+    }
+    problems
+}
+
+/// Checks the places of one value. The adapter is asked only about places that would be valid for some source.
+fn place_problems(source: &SourceConfig, purpose: Purpose, places: &[Place]) -> Vec<String> {
+    if places.is_empty() {
+        return vec![format!("the {purpose} needs at least one place")];
+    }
+    let mut problems = Vec::new();
+    for place in places {
+        if purpose == Purpose::Id
+            && matches!(place, Place::TypeProperty | Place::CorrelationIdProperty)
+        {
+            problems.push(format!(
+                "the property `{place}` cannot identify a message: it is not unique; add to it with `Place::parts`"
+            ));
+        }
+        for part in place.flatten() {
+            if let Some(why) = syntax_problem(part).or_else(|| part_problem(source, purpose, part))
+            {
+                problems.push(format!("the {purpose} cannot be in `{part}`: {why}"));
+            }
+        }
+    }
+    if problems.is_empty()
+        && let Some(broker) = &source.broker
+        && let Some(why) = broker.place_problem(purpose, places, source.format.has_transform())
+    {
+        let names = Vec::from_iter(places.iter().map(Place::to_string));
+        let names = list(names.iter().map(String::as_str));
+        problems.push(format!("the {purpose} cannot be in {names}: {why}"));
+    }
+    problems
+}
+
+fn syntax_problem(place: &Place) -> Option<String> {
+    match place {
+        Place::Header(name) if name.is_empty() => {
+            Some("`Place::header` needs the name of a header".to_owned())
+        }
+        Place::Parts(parts) if parts.len() < 2 => Some(format!(
+            "`Place::parts` needs at least two places, but has `{place}`"
+        )),
+        Place::Payload(pointer) | Place::Variant(pointer)
+            if !pointer.is_empty() && !pointer.starts_with('/') =>
+        {
+            Some(format!(
+                "{pointer:?} is not a JSON pointer; start it with `/`"
+            ))
+        }
+        _ => None,
+    }
+}
+
+fn part_problem(source: &SourceConfig, purpose: Purpose, part: &Place) -> Option<String> {
+    // The id rule does not record the places of the type and the key, so the identity must not depend on them.
+    let replaced =
+        |_| "the source replaces that property; name the place that it is read from".to_owned();
+    match part {
+        Place::CloudEventTime | Place::TimeInId if purpose != Purpose::CreatedAt => Some(format!(
+            "`Place::{part:?}` is only for `created_at`; choose another place"
+        )),
+        _ if !purpose.is_identity() => None,
+        Place::Header(name) => {
+            let reason = match purpose {
+                Purpose::CreatedAt => broker_side_time(name),
+                _ => broker_side_identifier(name),
+            }?;
+            Some(format!(
+                "{reason}; replace `{name}` with a header that the producer sets once per message and repeats on \
+                 every retry"
+            ))
+        }
+        Place::TypeProperty => source.format.message_type.as_ref().map(replaced),
+        Place::KeyProperty => source.format.key.as_ref().map(replaced),
+        _ => None,
+    }
+}

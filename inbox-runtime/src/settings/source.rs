@@ -1,0 +1,327 @@
+//! The configuration of one source, which decides what its messages are.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{Envelope, HandlerError, Peer, Place, Source};
+
+use super::format::Format;
+
+/// The source of a message that is passed to `process` without the name of one.
+pub(crate) const DIRECT: &str = "direct";
+
+/// A source, with the rules for reading the id, type, key, tenant and body of its messages.
+///
+/// Pass it to [`InboxBuilder::source`](crate::InboxBuilder::source). The [guide](crate::guide::formats) has recipes for
+/// common producers.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::{Place, SourceConfig};
+///
+/// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+/// # let queue = inbox_runtime::brokers::MemoryBroker::new().queue("orders");
+/// let orders = SourceConfig::new(queue).id(Place::header("x-id")).id_scope("shop");
+/// let builder = builder.source("orders", orders);
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct SourceConfig {
+    pub(crate) broker: Option<Arc<dyn Source>>,
+    pub(crate) format: Format,
+    pub(crate) id: Option<Vec<Place>>,
+    /// Overrides the default. `Some(None)` means that the source has no scope.
+    pub(crate) scope: Option<Option<String>>,
+    /// Overrides the builder's place. `Some(None)` means that the source has no tenants.
+    pub(crate) tenant: Option<Option<Place>>,
+    pub(crate) redelivery_window: Option<Duration>,
+}
+
+impl SourceConfig {
+    /// Creates a configuration that receives from `source`, and keeps its defaults.
+    pub fn new(source: impl Source) -> Self {
+        Self {
+            broker: Some(Arc::new(source)),
+            ..Self::without_broker()
+        }
+    }
+
+    /// Creates a source that receives nothing itself.
+    ///
+    /// Its messages come from [`process`](crate::Inbox::process) calls that [name it](crate::ProcessRequest::source),
+    /// or were stored under its name by another process. By default, the id is that of a CloudEvent, or else
+    /// [`Envelope::id`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::SourceConfig;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// // An event that the webhook `stripe` has already delivered is a duplicate.
+    /// let builder = builder.source("backfill", SourceConfig::without_broker().id_scope("stripe"));
+    /// # }
+    /// ```
+    pub const fn without_broker() -> Self {
+        Self {
+            broker: None,
+            format: Format::new(),
+            id: None,
+            scope: None,
+            tenant: None,
+            redelivery_window: None,
+        }
+    }
+
+    /// Reads the message id from the first of these places that is present.
+    ///
+    /// Defaults to [the source's places](crate::guide::sources#message-ids). A handler's `id` option takes precedence.
+    ///
+    /// Use only values that the producer keeps the same on every retry. `build()` rejects those that a broker sets, and
+    /// rejects a change until [an operator accepts it](crate::guide::operating#consumer-records).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// # use inbox_runtime::Place;
+    /// let order_and_version = Place::parts([Place::payload("/order"), Place::payload("/version")]);
+    /// let source = source.id([Place::header("x-event-id"), order_and_version]);
+    /// ```
+    pub fn id(mut self, places: impl Into<Vec<Place>>) -> Self {
+        self.id = Some(places.into());
+        self
+    }
+
+    /// Reads the message type, which handlers select with `on`, from the first of these places that holds text.
+    ///
+    /// Defaults to the broker's type property. If no place holds text, a CloudEvent keeps its `type` attribute, and any
+    /// other message has no type.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// # use inbox_runtime::Place;
+    /// let source = source.message_type([Place::header("__TypeId__")]);
+    /// ```
+    pub fn message_type(mut self, places: impl Into<Vec<Place>>) -> Self {
+        self.format.message_type = Some(places.into());
+        self
+    }
+
+    /// Reads the key from the first of these places that holds text. Defaults to the broker's key.
+    ///
+    /// The key orders messages for handlers with `order_by = "key"`, and on sources that order by key, such as Kafka.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// # use inbox_runtime::Place;
+    /// let source = source.key([Place::parts([Place::header("x-region"), Place::payload("/account")])]);
+    /// ```
+    pub fn key(mut self, places: impl Into<Vec<Place>>) -> Self {
+        self.format.key = Some(places.into());
+        self
+    }
+
+    /// Reads this source's tenants from another place than [the builder's](crate::InboxBuilder::tenant).
+    ///
+    /// Pass `None` if its messages belong to no tenant, like the ticks of a schedule.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// # use inbox_runtime::Place;
+    /// let source = source.tenant(Place::payload("/account"));
+    /// ```
+    pub fn tenant(mut self, place: impl Into<Option<Place>>) -> Self {
+        self.tenant = Some(place.into());
+        self
+    }
+
+    /// Prefixes every message id with `scope/`.
+    ///
+    /// Use this when one consumer reads several sources whose producers might choose the same id for different
+    /// messages. Sources with the same scope share their ids. The scope must be 1 to 64 bytes long and cannot contain
+    /// `/`. By default, an HTTP endpoint uses its source name, and other sources have no scope.
+    ///
+    /// **The scope is part of the stored id,** so `build()` rejects a change until [an operator accepts
+    /// it](crate::guide::operating#consumer-records). When you add a second source, give only the new one a scope.
+    /// Choose a scope that no unscoped id starts with.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.id_scope("eu");
+    /// ```
+    pub fn id_scope(mut self, scope: impl Into<String>) -> Self {
+        self.scope = Some(Some(scope.into()));
+        self
+    }
+
+    /// Removes the default [scope](Self::id_scope) of an HTTP endpoint, so that it can share the ids of a queue.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.without_id_scope();
+    /// ```
+    pub fn without_id_scope(mut self) -> Self {
+        self.scope = Some(None);
+        self
+    }
+
+    /// Declares how long after its first delivery a message can arrive again, even after an ack.
+    ///
+    /// Include manual redeliveries, such as replaying a dead-letter queue or resetting offsets. `build()` fails unless
+    /// the [retention](crate::InboxBuilder::retention) is at least an hour longer than the window.
+    ///
+    /// Defaults to [the window that the source reports](crate::guide::retention#redelivery-windows). You can declare a
+    /// shorter one for Kafka, NATS and HTTP endpoints. For other sources, the longer of the two applies.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.redelivery_window(std::time::Duration::from_hours(7 * 24));
+    /// ```
+    pub const fn redelivery_window(mut self, window: Duration) -> Self {
+        self.redelivery_window = Some(window);
+        self
+    }
+
+    /// Rewrites each message before it is identified, outside any transaction. A source can have one transform.
+    ///
+    /// Handlers and this source's places see the result. You must also call [`id`](Self::id), with
+    /// [`Place::IdProperty`] if the transform sets [`Envelope::id`]. The inbox stores only the original, and transforms
+    /// it again whenever it reads it from the database. **The transform must give a message the same id every time.**
+    ///
+    /// If a webhook's sender signs its ids, the transform sees no [unsigned headers](Envelope::unsigned_headers).
+    ///
+    /// A [rejection](HandlerError::reject) or a panic dead-letters the message. After any other error, the message
+    /// [waits](crate::guide::formats#when-a-transform-fails) without spending an attempt.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// # use inbox_runtime::{HandlerError, Place};
+    /// let source = source.id([Place::header("id")]).transform(|envelope| async move {
+    ///     let inner = envelope.text_at("/json").ok_or_else(|| HandlerError::reject("`json` is missing"))?;
+    ///     Ok(envelope.with_body(inner))
+    /// });
+    /// ```
+    pub fn transform<F>(mut self, transform: impl Fn(Envelope) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Envelope, HandlerError>> + Send + 'static,
+    {
+        self.format
+            .transforms
+            .push(Arc::new(move |envelope| Box::pin(transform(envelope))));
+        self
+    }
+
+    /// Sets how long one call of the transform may take before it is dropped and retried. Defaults to 10 seconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.transform_timeout(std::time::Duration::from_secs(30));
+    /// ```
+    pub const fn transform_timeout(mut self, timeout: Duration) -> Self {
+        self.format.timeout = timeout;
+        self
+    }
+
+    /// Sets how long a message whose transform keeps failing may hold up its source. Defaults to 15 minutes.
+    ///
+    /// This applies only to a source with an ordered handler in stored mode. When the time is up, the message is
+    /// dead-lettered and later ones overtake it. Pass `Duration::MAX` to keep the order however long it takes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.max_hold(std::time::Duration::MAX);
+    /// ```
+    pub const fn max_hold(mut self, time: Duration) -> Self {
+        self.format.max_hold = Some(time);
+        self
+    }
+
+    /// Returns the places to search for an id.
+    pub(crate) fn id_places(&self) -> Vec<Place> {
+        match (&self.id, &self.broker) {
+            (Some(places), _) => places.clone(),
+            (None, Some(broker)) => broker.id_places(),
+            (None, None) => vec![Place::CloudEventId, Place::IdProperty],
+        }
+    }
+
+    /// An HTTP endpoint is scoped by default, because a sender uses the same event id for all of its endpoints.
+    pub(crate) fn scope<'a>(&'a self, name: &'a str) -> Option<&'a str> {
+        match &self.scope {
+            Some(scope) => scope.as_deref(),
+            None => (self.peer()? != Peer::Broker).then_some(name),
+        }
+    }
+
+    pub(crate) fn peer(&self) -> Option<Peer> {
+        Some(self.broker.as_ref()?.capabilities().peer)
+    }
+}
+
+/// Returns the call that gives a source this scope, for error messages.
+pub(crate) fn scope_call(scope: Option<&str>) -> String {
+    match scope {
+        Some(scope) => format!("`.id_scope({scope:?})`"),
+        None => "`.without_id_scope()`".to_owned(),
+    }
+}
+
+/// A [`Source`] or a [`SourceConfig`], as the argument of [`InboxBuilder::source`](crate::InboxBuilder::source).
+// With `Into`, the compiler would not show this message.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a source of messages",
+    label = "not a source",
+    note = "create a source with one of the adapters in `inbox_runtime::brokers`, for example `RabbitMq::new(\"amqp://localhost\").queue(\"orders\")`"
+)]
+pub trait IntoSourceConfig {
+    /// Returns the configuration, which for a plain source has its defaults.
+    fn into_source_config(self) -> SourceConfig;
+}
+
+impl IntoSourceConfig for SourceConfig {
+    fn into_source_config(self) -> Self {
+        self
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S: Source> IntoSourceConfig for S {
+    fn into_source_config(self) -> SourceConfig {
+        SourceConfig::new(self)
+    }
+}
+
+impl fmt::Debug for SourceConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SourceConfig")
+            .field("system", &self.broker.as_deref().map(Source::system))
+            .field("id", &self.id)
+            .field("scope", &self.scope)
+            .field("message_type", &self.format.message_type)
+            .field("key", &self.format.key)
+            .field("tenant", &self.tenant)
+            .field("has_transform", &self.format.has_transform())
+            .finish_non_exhaustive()
+    }
+}
