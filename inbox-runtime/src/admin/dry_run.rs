@@ -82,7 +82,9 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     mut progress: impl FnMut(Progress) + Send,
 ) -> Result<DryRunReport, AdminError> {
     check_filter(filter, "a dry run", &[STORED])?;
-    let (admin, mut scan) = (Admin::of(cx), Scan::new(filter, ended));
+    let admin = Admin::of(cx);
+    let filter = &admin.resolve_ids(filter).await?;
+    let mut scan = Scan::new(filter, ended);
     let total = admin
         .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
         .await?;

@@ -19,6 +19,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// Returns the same errors as `erase`, including [`AdminError::Unfinished`].
     pub async fn count_erasable(&self, filter: &Filter) -> Result<u64, AdminError> {
+        let filter = &self.resolve_ids(filter).await?;
         self.check_erasable(filter).await?;
         let mut count = 0;
         for table in Erasable::all::<Db>() {
@@ -54,6 +55,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Ok(()) }
     /// ```
     pub async fn erase(&self, filter: &Filter, by: &str) -> Result<u64, AdminError> {
+        let filter = &self.resolve_ids(filter).await?;
         self.check_erasable(filter).await?;
         let work = async {
             let mut erased = 0;

@@ -44,6 +44,14 @@ pub enum AdminError {
     /// The filter has neither message ids nor a tenant.
     #[error("the filter would select every message; pass a message id or a tenant")]
     EmptyFilter,
+    /// A message id in the filter exists in several [scopes](crate::SourceConfig::id_scope).
+    #[error("the id {id:?} matches several messages; pass one of {matches:?}")]
+    AmbiguousId {
+        /// The id in the filter.
+        id: String,
+        /// The matching ids, each with its scope.
+        matches: Vec<String>,
+    },
     /// Payloads cannot be erased, because they are still needed.
     #[error(
         "unfinished messages cannot be erased; let them finish, or dead-letter the waiting messages and discard the \

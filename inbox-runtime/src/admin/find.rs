@@ -36,6 +36,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             &[&["message_ids", "tenant", "limit"]],
         )?;
         check_selects_messages(filter)?;
+        let filter = &self.in_every_scope(filter).await?;
         let search = self
             .read(|conn, statements| Box::pin(Search::<Db>::new(conn, *statements, filter).all()));
         let mut records = search.await?;

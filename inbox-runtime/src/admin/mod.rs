@@ -17,6 +17,7 @@ mod outbox;
 mod partitions;
 mod purge;
 mod results;
+mod scopes;
 mod status;
 mod transaction;
 mod validate;

@@ -5,7 +5,7 @@ use super::table::Table;
 use crate::admin::{ConsumerRecord, MessageRecord, RecordKind, WaitingState};
 
 const NOT_FOUND: &str = "Not found. The message has not arrived or is still in flight, was dropped or forgotten, or \
-    is older than the retention.";
+    is older than the retention. The id of a CloudEvent includes its source, as in `8:/shop-eu:1`.";
 
 pub(super) fn records(title: &'static str, records: &[MessageRecord]) -> Table {
     let rows = records.iter().map(|record| {

@@ -11,7 +11,7 @@ use super::time::microseconds;
 use crate::db::dead_letter::DeadLetterReason;
 
 /// A filter with more message ids scans the table, because SQLite limits the depth of an expression.
-const MAX_ID_RANGES: usize = 500;
+pub(super) const MAX_ID_RANGES: usize = 500;
 
 /// The conditions that select entries for an [`Admin`](crate::Admin) method. An entry must meet every condition.
 ///
@@ -36,6 +36,8 @@ pub struct Filter {
     pub(super) message_type: Option<String>,
     /// Maps each id to an upper bound of its stored forms, whatever their tenant.
     pub(super) message_ids: Option<BTreeMap<String, String>>,
+    /// Whether the ids already have their scopes. A bulk action resolves them once, because it removes its matches.
+    pub(super) is_resolved: bool,
     pub(super) state: Option<DeadLetterState>,
     pub(super) since: Option<SystemTime>,
     pub(super) until: Option<SystemTime>,
@@ -175,6 +177,10 @@ impl Filter {
 
     /// Selects the messages with one of these ids, in every tenant unless you also set [`tenant`](Self::tenant).
     ///
+    /// You can omit an id's [scope](crate::SourceConfig::id_scope), as in `evt_1` for `stripe/evt_1`.
+    /// [`Admin::find`](crate::Admin::find) then searches every scope. Other methods prefer a message with exactly that
+    /// id, and otherwise return [an error](crate::AdminError::AmbiguousId) if the id exists in several scopes.
+    ///
     /// An empty list selects nothing. Up to 500 ids are looked up by index, and a database may reject more than 30,000.
     ///
     /// # Examples
@@ -309,6 +315,23 @@ impl Filter {
         self
     }
 
+    /// Returns the message ids that may lack their scope.
+    pub(crate) fn unresolved_ids(&self) -> impl Iterator<Item = &str> {
+        let ids = self.message_ids.as_ref().filter(|_| !self.is_resolved);
+        ids.into_iter().flat_map(BTreeMap::keys).map(String::as_str)
+    }
+
+    /// Replaces the unresolved ids, if there are any.
+    pub(crate) fn with_resolved_ids(&self, ids: impl IntoIterator<Item = String>) -> Self {
+        match self.unresolved_ids().next() {
+            Some(_) => Self {
+                is_resolved: true,
+                ..self.clone().message_ids(ids)
+            },
+            None => self.clone(),
+        }
+    }
+
     pub(crate) fn page_size(&self) -> u32 {
         self.limit.unwrap_or(50).clamp(1, 1000)
     }
@@ -368,6 +391,7 @@ impl Filter {
             cause,
             message_type,
             message_ids,
+            is_resolved: _,
             state,
             since,
             until,

@@ -1,12 +1,15 @@
 //! Collects the rows of a message from all tables. Claims are read separately, because they may be on other nodes.
 
+use std::collections::BTreeSet;
 use std::time::SystemTime;
+
+use inbox_core::__private::split_stored_id;
 
 use super::dead_letters::IS_OPEN_LETTER;
 use super::dialect::Dialect;
 use super::driver::{Row, run};
 use super::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants};
-use super::filter::Filter;
+use super::filter::{Filter, MAX_ID_RANGES};
 use super::stored::WaitingState;
 use super::tables::TableNames;
 use super::tenant::without_tenant;
@@ -293,6 +296,40 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         }
         Ok(())
     }
+}
+
+/// Returns those of `ids` under which the filter's consumer and tenant have received a message.
+pub(crate) async fn existing_ids<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    filter: &Filter,
+    ids: &[String],
+) -> sqlx::Result<BTreeSet<String>> {
+    let (names, mut existing) = (Db::table_names(statements), BTreeSet::new());
+    let mut tables = vec![
+        &names.attempts,
+        &names.steps,
+        &names.messages,
+        &names.dead_letters,
+    ];
+    tables.extend(Db::HAS_PARTITIONS.then_some(&names.partitioned));
+    tables.push(&names.processed);
+    for ids in ids.chunks(MAX_ID_RANGES) {
+        let filter = Filter {
+            consumer: filter.consumer.clone(),
+            tenant: filter.tenant.clone(),
+            ..Filter::new().message_ids(ids)
+        };
+        for table in &tables {
+            let query = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
+                format!("SELECT message_id FROM {table} WHERE TRUE{matches}")
+            });
+            for row in query.all(conn).await? {
+                existing.insert(split_stored_id(&row.text(0)?).0.to_owned());
+            }
+        }
+    }
+    Ok(existing)
 }
 
 fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {

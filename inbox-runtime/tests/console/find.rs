@@ -5,13 +5,15 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use inbox_guarantees::http::Client;
-use inbox_guarantees::{OrderPlaced, Running, TestDatabase, all_acked, on_each_database, order};
+use inbox_guarantees::{
+    OrderPlaced, Running, TestDatabase, all_acked, eventually, on_each_database, order,
+};
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::{
     AdminError, Envelope, HandlerError, Inbox, MessageId, Outcome, Partitions, Place,
-    ProcessRequest, Response, Retention, State, Steps, Tables, Tx, inbox_handler,
+    ProcessRequest, Response, Retention, SourceConfig, State, Steps, Tables, Tx, inbox_handler,
 };
 use serde_json::Value;
 use sqlx::Postgres;
@@ -86,6 +88,39 @@ on_each_database! {
     async fn pay(order: OrderPlaced, tx: &mut Tx<Db>) -> Result<Response, HandlerError> {
         Db::bill(tx, &order, "paid").await?;
         Response::json(201, &order)
+    }
+
+    #[inbox_handler(consumer = "scoped", mode = "stored")]
+    async fn scoped(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
+        Db::bill(tx, &order, id.as_str()).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_senders_id_selects_a_scoped_message_but_never_two() {
+        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
+        let mut builder = Inbox::builder(sandbox.pool.clone()).source("plain", broker.queue("plain"));
+        for name in ["bank", "shop"] {
+            builder = builder.source(name, SourceConfig::new(broker.queue(name)).id_scope(name));
+        }
+        for (queue, id) in [("bank", "1"), ("bank", "2"), ("shop", "2"), ("bank", "3"), ("plain", "3")] {
+            broker.publish(queue, order(id));
+        }
+        let running = Running::start(builder.register(scoped::handler()).build().await.unwrap());
+        eventually("all are booked", || async { sandbox.ledger_total().await == 5 }).await;
+        let url = &url_of(&sandbox);
+
+        assert_eq!(found(url, "1").await, ["scoped/processed", "scoped/stored"]);
+        assert_eq!(found(url, "2").await.len(), 4);
+        assert!(inbox(url, "erase 2 --yes", 2).await.contains("shop/2"));
+        assert!(inbox(url, "erase 4 --yes", 1).await.contains("Not found"));
+        for id in ["1", "3"] {
+            inbox(url, &format!("erase {id} --yes"), 0).await;
+        }
+        running.stop().await;
+        let erased = "SELECT count(*) FROM inbox_messages WHERE length(payload) = 0";
+        for condition in ["TRUE", "message_id IN ('bank/1', '3')"] {
+            assert_eq!(Db::number(&sandbox.pool, &format!("{erased} AND {condition}")).await, 2);
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -119,6 +119,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             "listing dead letters",
             &[CONDITIONS, &["oldest_first", "after", "limit"]],
         )?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let reading = self.admin.read(|conn, statements| {
             Box::pin(DeadLetterRows::<Db>::new(conn, statements).list(filter))
         });
@@ -136,6 +137,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn count(&self, filter: &Filter) -> Result<u64, AdminError> {
         check_filter(filter, "counting dead letters", &[CONDITIONS, &["limit"]])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         self.admin
             .read(|conn, statements| {
                 Box::pin(DeadLetterRows::<Db>::new(conn, statements).count(filter))
@@ -163,6 +165,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// ```
     pub async fn causes(&self, filter: &Filter) -> Result<Vec<DeadLetterCause>, AdminError> {
         check_filter(filter, "grouping dead letters", &[CONDITIONS, &["limit"]])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         self.admin
             .read(|conn, statements| {
                 Box::pin(DeadLetterRows::<Db>::new(conn, statements).causes(filter))
@@ -378,6 +381,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         force: Force,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let replay = |entry: DeadLetterEntry| async move {
             let may_force = entry.is_open() && ClaimKey::of_forced_replay(&entry).is_none();
             let force = if may_force { force } else { Force::No };
@@ -450,6 +454,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         record: Record,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let discard = |entry: DeadLetterEntry| async move {
             match self
                 .discard_one(entry.id, by, Some(entry.is_open()), record)

@@ -80,6 +80,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn waiting(&self, filter: &Filter) -> Result<Vec<WaitingEntry>, AdminError> {
         check_filter(filter, "listing waiting messages", &[WAITING, &["limit"]])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         self.admin
             .read_messages(|rows, _| Box::pin(rows.waiting(filter)))
             .await
@@ -149,6 +150,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn count_delayed(&self, filter: &Filter) -> Result<u64, AdminError> {
         check_filter(filter, "counting delayed messages", &[WAITING])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         self.admin
             .read_messages(|rows, _| Box::pin(rows.count_delayed(filter)))
             .await
@@ -175,6 +177,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         mut progress: impl FnMut(Progress) + Send,
     ) -> Result<u64, AdminError> {
         check_filter(filter, "retrying waiting messages", &[WAITING])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let work = async {
             let (total, mut next, mut done) = (self.count_delayed(filter).await?, Some(0), 0);
             while let Some(after) = next {
@@ -247,6 +250,7 @@ impl<Db: InboxDatabase> Messages<Db> {
             "listing blocked ordering keys",
             &[&["consumer", "tenant", "message_ids", "after", "limit"]],
         )?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let keys = self
             .admin
             .read_messages(|rows, _| Box::pin(rows.blocked(filter)))
@@ -331,6 +335,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn processed(&self, filter: &Filter) -> Result<Vec<StoredEntry>, AdminError> {
         check_filter(filter, "listing processed messages", &[STORED, &["limit"]])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let scan = Scan::new(filter, Ended::Done);
         self.admin
             .read_messages(|rows, _| Box::pin(rows.latest(&scan, filter.page_size())))
@@ -346,6 +351,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn count_processed(&self, filter: &Filter) -> Result<u64, AdminError> {
         check_filter(filter, "counting processed messages", &[STORED])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let mut scan = Scan::new(filter, Ended::Done);
         self.admin
             .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))

@@ -87,6 +87,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         progress: impl FnMut(Progress) + Send,
     ) -> Result<ReplayReport, AdminError> {
         check_filter(filter, "replaying processed messages", &[STORED])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         check_text("replay id", request.id, MAX_NAME_BYTES)?;
         check_name(request.by)?;
         check_text(

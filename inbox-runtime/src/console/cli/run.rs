@@ -382,6 +382,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
     }
 
     async fn erase(&mut self, filter: Filter) -> CommandResult {
+        // Success would suggest that the data is gone, although the id may only be misspelled.
+        if self.admin.find(&filter.clone().limit(1)).await?.is_empty() {
+            return self.find(filter, 1).await;
+        }
         let result = self.perform(Action::Erase(filter)).await;
         if let Err(error) = &result
             && let Some(AdminError::Unfinished { records }) = error.downcast_ref()
