@@ -4,6 +4,7 @@
 -- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
+-- `rerun` names the last rerun that took effect. A rerun is an operator's request to run a processed message again.
 CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     message_id     VARBINARY(255) NOT NULL CHECK (message_id <> ''),
     consumer_name  VARBINARY(255) NOT NULL CHECK (consumer_name <> ''),
@@ -13,13 +14,13 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     payload_hash   VARBINARY(8),
     claim_nonce    BIGINT UNSIGNED,
     response       LONGBLOB,
+    rerun          TEXT,
     PRIMARY KEY (message_id, consumer_name),
     KEY inbox_processed_messages_received_at (consumer_name, received_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
--- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
--- goes into the ids of the messages that the handler publishes.
+-- `rerun`, here and in the messages table, names the rerun that the row belongs to, if any.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.

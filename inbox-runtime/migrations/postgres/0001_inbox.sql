@@ -2,6 +2,7 @@
 -- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
 -- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
+-- `rerun` names the last rerun that took effect. A rerun is an operator's request to run a processed message again.
 -- The columns of fixed size come first, so that rows need no padding.
 -- There are no CHECK constraints, because the server would compile them for every claim.
 CREATE TABLE inbox_processed_messages (
@@ -13,6 +14,7 @@ CREATE TABLE inbox_processed_messages (
     correlation_id text,
     payload_hash   bytea,
     response       bytea,
+    rerun          text,
     PRIMARY KEY (message_id, consumer_name)
 );
 -- The purge's indexes cover every row. Their condition keeps the planner from using them to look up a message, which
@@ -33,12 +35,12 @@ CREATE TABLE inbox_partitioned_claims (
     correlation_id text,
     payload_hash   bytea,
     response       bytea,
+    rerun          text,
     PRIMARY KEY (created_at, message_id, consumer_name)
 ) PARTITION BY RANGE (consumer_name, created_at);
 
 -- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
--- `rerun`, here and in the messages table, names the operator's latest request to run a processed message again. It
--- goes into the ids of the messages that the handler publishes.
+-- `rerun`, here and in the messages table, names the rerun that the row belongs to, if any.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.

@@ -32,6 +32,7 @@ ON DUPLICATE KEY UPDATE
     claim_token = IF(status IN ('done', 'dead', 'stopped'), NULL, claim_token),
     done_at = IF(status IN ('done', 'dead', 'stopped'), NULL, done_at),
     delayed_since = IF(status IN ('done', 'dead', 'stopped'), NULL, delayed_since),
+    rerun = IF(status IN ('done', 'dead', 'stopped'), NULL, rerun),
     lost_leases = IF(status IN ('done', 'dead', 'stopped'), 0, lost_leases),
     status = IF(status IN ('done', 'dead', 'stopped'), 'pending', status);
 
@@ -39,11 +40,12 @@ ON DUPLICATE KEY UPDATE
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
 -- failure. For a copy that was not tried, it is that the entry is not open.
 -- An erased or discarded entry gets its message back, because it is now the only copy.
+-- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant, cause)
+    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant, cause, rerun)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $13 MICROSECOND,
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)),
-    $14, $15)
+    $14, $15, $16)
 ON DUPLICATE KEY UPDATE
     {dead_letters}.payload = IF({dead_letters}.headers IN ('erased', 'discarded'),
         VALUES(payload), {dead_letters}.payload),
@@ -52,6 +54,7 @@ ON DUPLICATE KEY UPDATE
     {dead_letters}.reason = IF({reopens}, VALUES(reason), {dead_letters}.reason),
     {dead_letters}.failure = IF({reopens}, VALUES(failure), {dead_letters}.failure),
     {dead_letters}.cause = IF({reopens}, VALUES(cause), {dead_letters}.cause),
+    {dead_letters}.rerun = IF({reopens} AND VALUES(reason) <> 'collision', VALUES(rerun), {dead_letters}.rerun),
     {dead_letters}.handler = IF({reopens}, VALUES(handler), {dead_letters}.handler),
     {dead_letters}.attempts = IF({reopens}, GREATEST({dead_letters}.attempts, $9), {dead_letters}.attempts),
     {dead_letters}.last_failed_at = IF({reopens}, UTC_TIMESTAMP(6), {dead_letters}.last_failed_at),

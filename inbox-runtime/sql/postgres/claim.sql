@@ -139,6 +139,10 @@ FROM unnest({ids}::text[], {times}::bigint[]) AS message (id, created), LATERAL 
     LIMIT 1
 ) AS claim;
 
+-- name: adopt_claim
+-- Identifies the transaction of a rerun that has locked an existing claim, and restores the pool's lock timeout.
+SELECT pg_current_xact_id(), pg_backend_pid(), set_config('lock_timeout', {lock_timeout}, true);
+
 -- name: response
 -- Saves the response $3, in hex, with a claim.
 PREPARE {name} (text, text, text) AS

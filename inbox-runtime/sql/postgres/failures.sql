@@ -44,6 +44,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     claim_token = NULL,
     done_at = NULL,
     delayed_since = NULL,
+    rerun = NULL,
     lost_leases = 0,
     status = 'pending'
 WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
@@ -52,12 +53,13 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
 -- failure. For a copy that was not tried, it is that the entry is not open.
 -- An erased or discarded entry gets its message back, because it is now the only copy.
+-- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant, cause)
+    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant, cause, rerun)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, to_timestamp($13 / 1e6),
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
         statement_timestamp()),
-    $14, $15)
+    $14, $15, $16)
 ON CONFLICT (entry_key) DO UPDATE SET
     payload = CASE WHEN {dead_letters}.headers IN ('erased', 'discarded')
         THEN excluded.payload ELSE {dead_letters}.payload END,
@@ -66,6 +68,7 @@ ON CONFLICT (entry_key) DO UPDATE SET
     reason = excluded.reason,
     failure = excluded.failure,
     cause = excluded.cause,
+    rerun = CASE WHEN excluded.reason = 'collision' THEN {dead_letters}.rerun ELSE excluded.rerun END,
     handler = excluded.handler,
     attempts = GREATEST({dead_letters}.attempts, $9),
     last_failed_at = statement_timestamp(),

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::MAX_CREATED_AHEAD;
 
 use super::{Admin, AdminError};
-use crate::db::{ClaimKey, InboxDatabase, Partition, Session, period_start};
+use crate::db::{InboxDatabase, Partition, Session, period_start};
 use crate::maintenance::partitions;
 
 const MAX_AHEAD: Duration = Duration::from_hours(366 * 24);
@@ -121,32 +121,6 @@ impl<Db: InboxDatabase> Admin<Db> {
         }
         Ok(alerts)
     }
-}
-
-/// Fails if a replay may have missed one of the claims that it deleted, because their partition is detached. The purge
-/// would move that claim to the unpartitioned table, and the replay would end as a duplicate.
-pub(super) async fn check_attached<Db: InboxDatabase>(
-    admin: &Admin<Db>,
-    session: &mut Session<Db>,
-    keys: &[ClaimKey<'_>],
-) -> Result<(), AdminError> {
-    if keys.iter().all(|key| key.created_at.is_none()) {
-        return Ok(());
-    }
-    for partition in Db::partitions(session.tx(), admin.statements()).await? {
-        let period = Some(partition.start)..Some(partition.end);
-        let is_inside = |key: &ClaimKey<'_>| {
-            key.consumer == partition.consumer && period.contains(&key.created_at)
-        };
-        if !partition.is_attached && keys.iter().any(is_inside) {
-            let subject = format!(
-                "the partition {}, which the purge is dropping,",
-                partition.name
-            );
-            return Err(AdminError::busy(&subject, None));
-        }
-    }
-    Ok(())
 }
 
 async fn start<Db: InboxDatabase>(

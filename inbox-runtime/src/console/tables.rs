@@ -234,9 +234,11 @@ pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
 
 pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -> Table {
     let state = match (entry.is_open(), is_processed) {
+        (true, _) if entry.rerun.is_some() => State("open (a rerun of a processed message)", false),
         (true, _) if entry.replays > 0 => State("open (failed again after a replay)", false),
         (true, _) => State("open", false),
         (false, _) if entry.is_erased => Cell::text("replayed and erased"),
+        (false, _) if entry.rerun.is_some() => Cell::text("replayed as a rerun"),
         (false, Some(true)) => State("replayed and processed", true),
         (false, Some(false)) => Cell::text("replayed (not finished, or its claim has expired)"),
         (false, None) if entry.message_id.is_none() => {

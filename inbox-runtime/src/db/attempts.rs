@@ -36,6 +36,20 @@ pub(crate) async fn record<Db: Dialect>(
     Ok(AttemptCounts::new(row.integer(0)?, row.integer(1)?))
 }
 
+/// Returns a message's counts.
+pub(super) async fn read<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    key: ClaimKey<'_>,
+) -> sqlx::Result<AttemptCounts> {
+    let attempts = &Db::table_names(statements).attempts;
+    let select = format!("SELECT attempts, starts FROM {attempts} WHERE {BY_KEY}");
+    match key.query::<Db>(select).uncached().optional(conn).await? {
+        Some(row) => Ok(AttemptCounts::new(row.integer(0)?, row.integer(1)?)),
+        None => Ok(AttemptCounts::default()),
+    }
+}
+
 /// Returns the time since a message's first failure. Its row must exist.
 pub(crate) async fn failing_for<Db: Dialect>(
     conn: &mut Db::Connection,

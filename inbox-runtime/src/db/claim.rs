@@ -37,6 +37,14 @@ pub(crate) trait Claiming: Sessions {
         claims: &Claims<'_>,
     ) -> impl Future<Output = sqlx::Result<Vec<ClaimOutcome>>> + Send;
 
+    /// Prepares the open transaction for a handler as [`claim`](Self::claim) does when it wins. The transaction has
+    /// locked the claim for a rerun instead.
+    fn adopt_claim(
+        conn: &mut Self::Connection,
+        statements: &Self::Statements,
+        state: &mut Self::State,
+    ) -> impl Future<Output = sqlx::Result<ClaimMark>> + Send;
+
     /// Reads the existing claims under keys that could not be claimed, in order. All keys have the same consumer.
     fn existing(
         conn: &mut Self::Connection,
@@ -72,25 +80,6 @@ pub(crate) trait Claiming: Sessions {
     ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
 }
 
-/// Deletes a claim and returns whether there was one.
-pub(crate) async fn delete<Db: Dialect>(
-    conn: &mut Db::Connection,
-    statements: &Db::Statements,
-    key: ClaimKey<'_>,
-) -> sqlx::Result<bool> {
-    for rows in key.locations::<Db>(Db::table_names(statements)) {
-        let mut delete = key.query::<Db>(format!("DELETE FROM {rows}"));
-        // The text for a partition differs for each message.
-        if Db::HAS_PARTITIONS && key.is_timed() {
-            delete = delete.uncached();
-        }
-        if delete.execute(conn).await? > 0 {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 /// Reads a column of a claim, if the claim exists.
 pub(super) async fn select<Db: Dialect>(
     conn: &mut Db::Connection,
@@ -98,9 +87,9 @@ pub(super) async fn select<Db: Dialect>(
     key: ClaimKey<'_>,
     column: &str,
 ) -> sqlx::Result<Option<Row<Db>>> {
-    for rows in key.locations::<Db>(tables) {
+    for (table, by_key) in key.locations::<Db>(tables) {
         // Not cached, because a plan made for a small table would become slow as it grows.
-        let select = key.query::<Db>(format!("SELECT {column} FROM {rows}"));
+        let select = key.query::<Db>(format!("SELECT {column} FROM {table} WHERE {by_key}"));
         if let Some(row) = select.uncached().optional(conn).await? {
             return Ok(Some(row));
         }
@@ -136,11 +125,18 @@ pub(crate) async fn withdraw<Db: Dialect>(
     statements: &Db::Statements,
     key: ClaimKey<'_>,
 ) -> sqlx::Result<()> {
-    let is_deleted = delete::<Db>(conn, statements, key).await?;
-    is_deleted.then_some(()).ok_or_else(|| {
-        let text = "the claim could not be deleted; check the table for a trigger";
-        sqlx::Error::Protocol(text.to_owned())
-    })
+    for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
+        let mut delete = key.query::<Db>(format!("DELETE FROM {table} WHERE {by_key}"));
+        // The text for a partition differs for each message.
+        if Db::HAS_PARTITIONS && key.is_timed() {
+            delete = delete.uncached();
+        }
+        if delete.execute(conn).await? > 0 {
+            return Ok(());
+        }
+    }
+    let text = "the claim could not be deleted; check the table for a trigger";
+    Err(sqlx::Error::Protocol(text.to_owned()))
 }
 
 /// Reads a won claim from a row that starts with the columns attempts, starts, is dead and is parked.
@@ -189,17 +185,23 @@ impl<'a> ClaimKey<'a> {
         self.is_timed() && self.created_at < watermark
     }
 
-    /// Returns the SQL after FROM for each table that may hold this claim, for use with [`query`](Self::query).
-    fn locations<Db: Dialect>(self, tables: &TableNames) -> impl Iterator<Item = String> + use<Db> {
+    /// Returns each table that may hold this claim, with a condition for use with [`query`](Self::query).
+    pub(super) fn locations<Db: Dialect>(
+        self,
+        tables: &TableNames,
+    ) -> impl Iterator<Item = (&str, String)> + use<'_, Db> {
         let by_key = match &tables.tenant {
-            Some(tenant) => &format!("{BY_KEY} AND tenant = {tenant}($1)"),
-            None => BY_KEY,
+            Some(tenant) => format!("{BY_KEY} AND tenant = {tenant}($1)"),
+            None => BY_KEY.to_owned(),
         };
         let partitioned = self.created_at.filter(|_| Db::HAS_PARTITIONS).map(|time| {
-            let (table, time) = (&tables.partitioned, time_literal::<Db>(time));
-            format!("{table} WHERE {by_key} AND created_at = {time}")
+            let time = time_literal::<Db>(time);
+            (
+                &*tables.partitioned,
+                format!("{by_key} AND created_at = {time}"),
+            )
         });
-        let unpartitioned = format!("{} WHERE {by_key}", tables.processed);
+        let unpartitioned = (&*tables.processed, by_key);
         partitioned.into_iter().chain([unpartitioned])
     }
 
@@ -234,6 +236,8 @@ pub struct Claim<'a> {
     pub(crate) lookup: HistoryLookup,
     /// The ordering key of a stored message.
     pub(crate) ordering_key: Option<&'a str>,
+    /// The name of the rerun that makes this claim, which must be the only one of its transaction.
+    pub(crate) rerun: Option<&'a str>,
 }
 
 /// How much of a message's history its claim reads.
@@ -282,6 +286,7 @@ impl<'a> Claim<'a> {
             payload_hash: PayloadHash::of(&content.original.payload),
             lookup: HistoryLookup::All,
             ordering_key: None,
+            rerun: None,
         }
     }
 
@@ -289,6 +294,12 @@ impl<'a> Claim<'a> {
     #[must_use]
     pub const fn looking_up(mut self, lookup: HistoryLookup) -> Self {
         self.lookup = lookup;
+        self
+    }
+
+    /// Makes this the claim of a rerun, if there is a name. It then wins unless that rerun has taken effect.
+    pub(crate) const fn for_rerun(mut self, name: Option<&'a str>) -> Self {
+        self.rerun = name;
         self
     }
 
@@ -362,7 +373,7 @@ pub enum ExistingClaim {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClaimOutcome {
-    /// The claim was inserted, so this transaction may process the message.
+    /// The claim was inserted, or locked for a rerun, so this transaction may process the message.
     Won {
         /// The message's failures and unfinished starts so far.
         counted: AttemptCounts,

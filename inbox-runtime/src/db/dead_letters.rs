@@ -71,6 +71,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .time(letter.created_at)
             .id(letter.tenant)
             .id(cause::id(letter).as_str())
+            .text(letter.rerun)
             .execute(self.conn)
             .await
             .map_err(Db::name_sequence)?;
@@ -169,8 +170,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
-            document: row.text(19)?,
-            payload: row.bytes(20)?.into(),
+            document: row.text(20)?,
+            payload: row.bytes(21)?.into(),
         }))
     }
 
@@ -287,7 +288,8 @@ fn columns<Db: Dialect>() -> String {
     .map(Db::epoch_microseconds);
     format!(
         "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
-         replayed_by, attempts, replays, length(payload), {}, tenant, CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END, {}",
+         replayed_by, attempts, replays, length(payload), {}, tenant, CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END, {}, \
+         rerun",
         times.join(", "),
         Db::epoch_microseconds("discarded_at")
     )
@@ -314,6 +316,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         failure: row.text(7)?,
         replayed_by: row.optional_text(8)?,
         attempts: row.integer(9)?,
+        rerun: row.optional_text(19)?,
         replays: row.integer(10)?,
         payload_bytes: row.integer(11)?,
         is_erased: row.flag(17)?,

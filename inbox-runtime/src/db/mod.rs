@@ -9,6 +9,7 @@
 //! | `session` | a worker's connection: checkout, beginning, rolling back, release |
 //! | `guard` | any other connection, which is closed if its work is canceled |
 //! | `claim` | inserting and reading claims |
+//! | `rerun` | locking and marking the claim of a processed message that runs again |
 //! | `commit` | fencing and committing a handler's transaction |
 //! | `durability` | making found rows durable, and reading the positions of standbys |
 //! | `standbys` | the standbys that a commit must reach |
@@ -67,6 +68,7 @@ mod position;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod reports;
+mod rerun;
 mod response;
 mod retention;
 mod schema;

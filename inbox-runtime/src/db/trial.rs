@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use inbox_core::{Envelope, Isolation};
 use sqlx::Pool;
 
-use super::claim::{Claim, ClaimKey, ClaimOutcome, Claims, delete};
+use super::claim::{Claim, ClaimKey, ClaimOutcome, Claims, withdraw};
 use super::database::InboxDatabase;
 use super::session::TransactionOptions;
 
@@ -43,8 +43,8 @@ pub(crate) async fn trial_claim<Db: InboxDatabase>(
     let mut state = Db::prepare(conn, statements, pool).await?;
     let mut outcomes = Db::claim(conn, statements, &mut state, &claims).await;
     // The inspection skips the partitioned table, because other inboxes need no privileges on it.
-    if is_timed && outcomes.is_ok() {
-        outcomes = delete::<Db>(conn, statements, key).await.and(outcomes);
+    if is_timed && matches!(outcomes.as_deref(), Ok([ClaimOutcome::Won { .. }])) {
+        outcomes = withdraw::<Db>(conn, statements, key).await.and(outcomes);
     }
     Db::roll_back(conn, statements, &mut state).await?;
     Db::reset(conn, statements, &mut state).await?;

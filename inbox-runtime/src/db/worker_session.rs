@@ -18,9 +18,9 @@ use crate::db::claim::{self, NextClaimed};
 use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::db::driver::check_depth;
 use crate::db::{
-    AttemptCounts, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest,
+    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest,
     ExistingClaim, FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, RoundBegin,
-    Server, StepRows, StoredRows, TransactionOptions, attempts, commit, response,
+    Server, StepRows, StoredRows, TransactionOptions, attempts, commit, rerun, response,
 };
 
 /// A commit that loses its connection after this long was probably stalled, and may still be.
@@ -140,6 +140,8 @@ pub struct Session<Db: InboxDatabase> {
     state: Db::State,
     /// Whether the open transaction has a savepoint for a message.
     has_savepoint: bool,
+    /// Whether the open transaction holds a claim that an earlier one committed.
+    holds_committed_claim: bool,
     is_interrupted: bool,
     /// When a commit began that may still be running on the server.
     commit_began: Option<Instant>,
@@ -157,6 +159,7 @@ impl<Db: InboxDatabase> Session<Db> {
             config,
             state,
             has_savepoint: false,
+            holds_committed_claim: false,
             is_interrupted: false,
             commit_began: None,
         })
@@ -226,7 +229,30 @@ impl<Db: InboxDatabase> Session<Db> {
         self.check_primary()?;
         self.forget_transaction();
         let (conn, statements, state) = self.parts();
-        Db::claim(conn, statements, state, claims).await
+        let outcomes = Db::claim(conn, statements, state, claims).await?;
+        if let [claim] = claims.claims
+            && let Some(name) = claim.rerun
+        {
+            let outcome =
+                Box::pin(rerun::lock::<Db>(conn, statements, state, claim.key, name)).await?;
+            self.holds_committed_claim = outcomes == [ClaimOutcome::Duplicate];
+            return Ok(vec![outcome]);
+        }
+        Ok(outcomes)
+    }
+
+    /// Returns `true` if the claim of a rerun was found rather than inserted.
+    pub(crate) const fn holds_committed_claim(&self) -> bool {
+        self.holds_committed_claim
+    }
+
+    /// Records in a rerun's claim that the rerun has taken effect. Only its handler's transaction may commit that.
+    pub(crate) async fn record_rerun(
+        &mut self,
+        claim: &Claim<'_>,
+        mark: ClaimMark,
+    ) -> sqlx::Result<()> {
+        rerun::record::<Db>(self.tx.conn(), &self.config.statements, claim, mark).await
     }
 
     /// Reads the existing claims under keys that could not be claimed, in order.
@@ -359,6 +385,7 @@ impl<Db: InboxDatabase> Session<Db> {
     fn forget_transaction(&mut self) {
         self.tx.forget_transaction();
         self.has_savepoint = false;
+        self.holds_committed_claim = false;
     }
 }
 
@@ -431,14 +458,12 @@ impl<Db: InboxDatabase> Session<Db> {
         committed
     }
 
-    /// Deletes the claim that the open transaction made. Fails if no row was deleted.
+    /// Deletes the claim that the open transaction inserted, and fails if no row was deleted. A committed claim stays.
     pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        if self.holds_committed_claim {
+            return Ok(());
+        }
         claim::withdraw::<Db>(self.tx.conn(), &self.config.statements, key).await
-    }
-
-    /// Deletes the claim of an earlier transaction and returns whether there was one.
-    pub(crate) async fn delete_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
-        claim::delete::<Db>(self.tx.conn(), &self.config.statements, key).await
     }
 
     /// Counts a failure in the open transaction, and returns the number of attempts used. With `ends_start`, the

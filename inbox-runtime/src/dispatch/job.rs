@@ -81,7 +81,8 @@ impl<Db: InboxDatabase> Job<Db> {
         receipt: Arc<Receipt>,
         subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
     ) -> Self {
-        let runs_alone = receipt.is_redelivered || receipt.peer == Peer::Client;
+        let is_rerun = receipt.row.as_ref().is_some_and(|row| row.rerun.is_some());
+        let runs_alone = is_rerun || receipt.is_redelivered || receipt.peer == Peer::Client;
         let mut history = History::default();
         history.failing_since = receipt
             .waited()
@@ -130,7 +131,7 @@ impl<Db: InboxDatabase> Job<Db> {
                 .receipt
                 .row
                 .as_deref()
-                .map_or("", |row| row.rerun.as_str()),
+                .and_then(|row| row.rerun.as_deref()),
             blocks_ordering_key,
             is_redelivered: self.receipt.is_redelivered,
             earlier_deliveries: self.receipt.earlier_deliveries,

@@ -46,7 +46,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     let history = &mut History::default();
     let message = Message {
         // Like a replay, it must not repeat outgoing ids that the handler may have saved in a unique column.
-        rerun: "dry-run",
+        rerun: Some("dry-run"),
         ..Message::new(content, source, &handler.counters, history)
     };
     let mut group = Group::new(handler, once((message, &id)), false, None);

@@ -113,7 +113,8 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     messages.sort_unstable_by_key(|(key, ..)| key.message_id);
     let claim = |(key, content, row): (ClaimKey<'a>, Content<'a>, Option<&'a LeasedRow>)| {
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id);
-        let mut claim = Claim::new(key, content);
+        let mut claim =
+            Claim::new(key, content).for_rerun(row.and_then(|row| row.rerun.as_deref()));
         claim.ordering_key = row.and_then(|row| Some(row.ordering_key.as_ref()?.as_str()));
         claim.looking_up(match row {
             None if is_first_delivery && !handler.always_reads_history => {
@@ -279,7 +280,8 @@ impl<'a> Member<'a> {
 }
 
 impl<'a, Db: InboxDatabase> Group<'a, Db> {
-    /// Groups one or more messages of one tenant with distinct ids. Requests, probes and redeliveries must be alone.
+    /// Groups one or more messages of one tenant with distinct ids. Requests, probes, reruns and redeliveries must be
+    /// alone.
     ///
     /// Without a `permit`, the claim stage acquires one.
     pub(crate) fn new(

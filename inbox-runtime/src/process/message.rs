@@ -22,8 +22,8 @@ pub(crate) struct Message<'a> {
     pub(crate) counters: &'a Counters,
     /// `None` unless the message was leased from the database.
     pub(crate) row: Option<&'a LeasedRow>,
-    /// Names the operator's request to run this processed message again, or is empty. It goes into outgoing ids.
-    pub(crate) rerun: &'a str,
+    /// Names the operator's request to run this processed message again. It goes into outgoing ids.
+    pub(crate) rerun: Option<&'a str>,
     /// Whether dead-lettering this row blocks the rows behind it.
     pub(crate) blocks_ordering_key: bool,
     /// Whether an earlier attempt may have started, and may have killed its process.
@@ -60,7 +60,7 @@ impl<'a> Message<'a> {
             spec: None,
             counters,
             row: None,
-            rerun: "",
+            rerun: None,
             blocks_ordering_key: false,
             is_redelivered: false,
             earlier_deliveries: 0,
@@ -100,6 +100,11 @@ impl<'a> Message<'a> {
     /// Returns the row of a stored message. Every write about such a message is guarded by its lease.
     pub(super) fn stored_row(&self) -> Option<&LeasedRow> {
         self.row.filter(|row| row.is_stored_mode)
+    }
+
+    /// Returns the leased row if the message is a rerun.
+    pub(super) fn rerun_row(&self) -> Option<&LeasedRow> {
+        self.row.filter(|row| row.rerun.is_some())
     }
 
     /// Returns how long the message waited in the database after its last try.
@@ -245,7 +250,7 @@ pub(crate) struct LeasedRow {
     pub(crate) ordering_key: Option<StoredKey>,
     pub(crate) lost_leases: u32,
     /// See [`Message::rerun`].
-    pub(crate) rerun: String,
+    pub(crate) rerun: Option<String>,
     /// The time since the message was stored on receipt.
     pub(crate) age: Option<Duration>,
     /// The time since the message was last parked, released or replayed.

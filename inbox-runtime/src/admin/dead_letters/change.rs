@@ -5,7 +5,6 @@ use inbox_core::Envelope;
 use super::{DeadLetters, ReplayOutcome};
 use crate::admin::AdminError;
 use crate::admin::handle::CLAIM_TIMEOUT;
-use crate::admin::partitions::check_attached;
 use crate::admin::transaction::commit;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{
@@ -80,23 +79,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Force::No => ClaimKey::of_dead_letter(&entry),
             Force::Yes => ClaimKey::of_forced_replay(&entry),
         };
-        // For these reasons, force only accepts that a claim may have been missed. One that is found still counts.
-        let keeps_claim = force == Force::No
-            || matches!(
-                entry.reason.parse(),
-                Ok(DeadLetterReason::Late | DeadLetterReason::InvalidCreatedAt)
-            );
-        let mut had_claim = false;
         match key {
-            Some(key) if keeps_claim => {
-                if !self.claim(session, id, key).await? {
+            Some(key) => {
+                let rerun = rerun_name(&entry, force);
+                if !self.claim(session, id, key, rerun.as_deref()).await? {
                     return Ok(ReplayOutcome::Duplicate);
                 }
-            }
-            Some(key) => {
-                self.admin.begin(session).await?;
-                had_claim = session.delete_claim(key).await?;
-                check_attached(&self.admin, session, &[key]).await?;
             }
             None => self.admin.begin(session).await?,
         }
@@ -114,22 +102,24 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Force::No => risk_of_repeating(session, &locked).await?,
             Force::Yes => None,
         };
-        if !session
-            .messages()
-            .queue_dead_letter(&locked, key, had_claim)
-            .await?
-        {
+        let rerun = match (key, rerun_name(&locked, force)) {
+            (Some(key), Some(name)) if was_processed(session, &locked, key).await? => {
+                Some((key, name))
+            }
+            _ => None,
+        };
+        if !session.messages().queue_dead_letter(&locked, key).await? {
             return Ok(ReplayOutcome::AlreadyQueued);
         }
         if let Some(explanation) = risk {
             return Err(needs_force(&locked, explanation));
         }
         session.dead_letters().mark_replayed(id, by).await?;
-        match key {
-            Some(key) if keeps_claim => session.withdraw_claim(key).await?,
-            // Another process may have claimed the message since the first delete.
-            Some(key) => drop(session.delete_claim(key).await?),
-            None => {}
+        if let Some((key, name)) = rerun {
+            session.messages().set_rerun(id, key, &name).await?;
+        }
+        if let Some(key) = key {
+            session.withdraw_claim(key).await?;
         }
         commit(session, &subject(id)).await?;
         log(&entry, by, "a dead letter was queued for replay");
@@ -157,7 +147,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let key = ClaimKey::of_dead_letter(&entry).filter(|_| entry.is_open());
         // The claim keeps other processes from parking or dead-lettering a message with this id.
         let is_claimed = match key {
-            Some(key) => self.claim(session, id, key).await?,
+            Some(key) => self.claim(session, id, key, None).await?,
             None => false,
         };
         if !is_claimed {
@@ -218,18 +208,19 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         entry.ok_or(AdminError::DeadLetterNotFound { id })
     }
 
-    /// Begins a transaction by claiming the message. Returns `false`, with no transaction open, if a claim exists.
+    /// Begins a transaction by claiming the message. Returns `false`, with no transaction open, for a duplicate.
     async fn claim(
         &self,
         session: &mut Session<Db>,
         id: i64,
         key: ClaimKey<'_>,
+        rerun: Option<&str>,
     ) -> Result<bool, AdminError> {
         // The claim is never committed, so its content does not matter.
         let empty = Envelope::default();
         let claims = Claims {
             begin: &self.admin.begin,
-            claims: &[Claim::new(key, &empty)],
+            claims: &[Claim::new(key, &empty).for_rerun(rerun)],
             gives_way: false,
         };
         let limit = CLAIM_TIMEOUT + STATEMENT_LIMIT;
@@ -252,12 +243,37 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 }
 
+/// Names the rerun that a replay continues or starts if its message was processed. Returns `None` if such a message
+/// must not run.
+fn rerun_name(entry: &DeadLetterEntry, force: Force) -> Option<String> {
+    let unfinished = match entry.reason.parse() {
+        // For these reasons, force only accepts that a claim may have been missed. One that is found still counts.
+        Ok(DeadLetterReason::Late | DeadLetterReason::InvalidCreatedAt) => return None,
+        // If that was a rerun, it has taken effect.
+        Ok(DeadLetterReason::HandlerCommitted) => None,
+        _ => entry.rerun.clone().filter(|_| entry.is_open()),
+    };
+    let new = (force == Force::Yes).then(|| format!("dead-letter:{}:{}", entry.id, entry.replays));
+    unfinished.or(new)
+}
+
+/// Returns `true` if any record shows that the message was processed. Its claim may have been purged.
+async fn was_processed<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    entry: &DeadLetterEntry,
+    key: ClaimKey<'_>,
+) -> sqlx::Result<bool> {
+    Ok(session.holds_committed_claim()
+        || entry.rerun.is_some()
+        || !entry.is_open()
+        || session.messages().is_done(key).await?)
+}
+
 /// Rejects a normal replay of a dead letter whose message has a claim, and any replay of one without a payload.
 fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> {
     match entry.reason.parse::<DeadLetterReason>() {
         _ if entry.discarded_at.is_some() => Err(AdminError::DeadLetterNotFound { id: entry.id }),
         _ if entry.is_erased => Err(AdminError::Erased { id: entry.id }),
-        // After a forced replay, the claim exists only if that replay was processed.
         Ok(reason) if reason.keeps_claim() && entry.is_open() && force == Force::No => {
             let explanation = if reason == DeadLetterReason::HandlerCommitted {
                 "its handler committed the transaction, so some or all of its writes may already exist"

@@ -210,7 +210,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// Queues a dead letter's message for another run, with its attempt count reset.
     ///
     /// The message waits in the database until a running inbox picks it up. The dead letter is closed, and reopens if
-    /// the message fails permanently again. A message that is already queued or processed is left alone.
+    /// the message fails permanently again. A message that is already queued or processed is left alone, except that
+    /// a [rerun](DeadLetterEntry::rerun) that has not taken effect continues.
     ///
     /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
     /// mode, the message runs before the other waiting messages with the same ordering key.
@@ -237,7 +238,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
-    /// Deletes the message's claim and [replays](Self::replay) it, so the handler runs even if the id was processed.
+    /// [Replays](Self::replay) a dead letter, and runs the handler even if the id was processed.
     ///
     /// **This gives up the exactly-once guarantee for this message**, so check your data first:
     ///
@@ -245,9 +246,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// - If the reason is `collision`, both messages are processed. Later copies of either one are duplicates.
     /// - If an earlier replay or a copy was processed, the message is applied again.
     ///
-    /// In these cases, the messages that the handler publishes get new ids, so the next service processes them too.
+    /// In these cases the replay is a *rerun*. The messages that it publishes get new ids, so the next service processes
+    /// them too. If it fails, the message stays processed, and the dead-letter hook does not run.
     ///
-    /// If the reason is `late` or `invalid_created_at`, no claim is deleted and outgoing ids stay the same. The handler
+    /// If the reason is `late` or `invalid_created_at`, this is no rerun, and outgoing ids stay the same. The handler
     /// runs unless a claim is found, but the claim of an earlier copy may have been purged or be in a partition.
     ///
     /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.

@@ -4,7 +4,6 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Messages, STORED};
-use crate::admin::partitions::check_attached;
 use crate::admin::transaction::commit;
 use crate::admin::validate::{MAX_NAME_BYTES, check_filter, check_name, check_text};
 use crate::admin::{AdminError, Filter, Progress};
@@ -40,11 +39,15 @@ pub struct ReplayReport {
 impl<Db: InboxDatabase> Messages<Db> {
     /// Queues processed stored messages again, so that their handler runs **a second time**.
     ///
-    /// This deletes the messages' claims, and returns when all of them are queued. The filter supports `consumer`,
+    /// Returns when all of them are queued. The filter supports `consumer`,
     /// `tenant`, `message_type`, `message_ids`, `since`, `until` and `as_of`. `progress` is called after each batch.
     ///
     /// Each message is queued only once per replay id, so it is safe to repeat the call. Messages that were processed
     /// after the first call began are not included.
+    ///
+    /// Each of these *reruns* has its own transaction, even with a batch handler. If it fails or is canceled, it becomes
+    /// a dead letter without running the dead-letter hook, and the message stays processed. Replay that dead letter to
+    /// continue the rerun, or discard it so that a later replay includes the message again.
     ///
     /// - **The first run is not undone.** The handler must overwrite or correct its earlier writes. For example, a
     ///   handler that adds to a balance adds the amount again.
@@ -186,12 +189,6 @@ impl<Db: InboxDatabase> Messages<Db> {
         if is_overtaken || record.finished_at.is_some() {
             return Ok(Some(ReplayReport { queued: 0, record }));
         }
-        // Lock in the same order as workers: claims, then the ordering lock, then rows.
-        let keys = Vec::from_iter(batch.iter().map(RowKey::claim_key));
-        for key in &keys {
-            session.delete_claim(*key).await?;
-        }
-        check_attached(&self.admin, session, &keys).await?;
         if !session.messages().requeue_done(batch, request.id).await? {
             return Ok(None);
         }

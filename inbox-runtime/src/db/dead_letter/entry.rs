@@ -41,6 +41,9 @@ pub struct DeadLetterEntry {
     pub failure: String,
     /// The number of failed attempts.
     pub attempts: u32,
+    /// The name of the rerun, if an operator asked to run the message again after it was processed. Replaying an open
+    /// dead letter continues that rerun.
+    pub rerun: Option<String>,
     /// The message's creation time, if its handler has `created_at` and the time is valid.
     pub created_at: Option<SystemTime>,
     /// When the message first failed, by the database's clock.

@@ -44,6 +44,8 @@ pub struct DeadLetter<'a> {
     pub text: &'a FailureText,
     /// The number of failed attempts.
     pub attempts: u32,
+    /// The name of the rerun that failed, if the message was already processed.
+    pub rerun: Option<&'a str>,
 }
 
 impl<'a> DeadLetter<'a> {
@@ -67,6 +69,7 @@ impl<'a> DeadLetter<'a> {
             reason,
             text,
             attempts: 0,
+            rerun: None,
         }
     }
 

@@ -65,6 +65,19 @@ impl Claiming for MySql {
         Ok(results)
     }
 
+    async fn adopt_claim(
+        conn: &mut MySqlConnection,
+        _statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<ClaimMark> {
+        run::<Self>(conn, set_lock_wait(&state.settings.lock_wait)).await?;
+        let Xid(nonce) = state.transaction.ok_or_else(garbled)?;
+        Ok(ClaimMark {
+            nonce,
+            transaction: 0,
+        })
+    }
+
     async fn existing(
         conn: &mut MySqlConnection,
         statements: &Statements,

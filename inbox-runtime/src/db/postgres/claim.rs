@@ -44,6 +44,25 @@ impl Claiming for Postgres {
         sent.read(state, results)
     }
 
+    async fn adopt_claim(
+        conn: &mut PgConnection,
+        statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<ClaimMark> {
+        // The claim has already identified the transaction if it inserted a row or is distributed.
+        if state.transaction == 0 {
+            let mut pipeline = Pipeline::new(statements, state);
+            let adopt = pipeline.push(statements.sql.adopt_claim.text());
+            let results = pipeline.run(conn).await?;
+            let row = results.rows_of(adopt).first().ok_or_else(garbled)?;
+            state.note_claimed(transaction_of(row)?, row.integer(1)?);
+        }
+        Ok(ClaimMark {
+            transaction: state.transaction,
+            ..ClaimMark::random()
+        })
+    }
+
     async fn existing(
         conn: &mut PgConnection,
         statements: &Statements,

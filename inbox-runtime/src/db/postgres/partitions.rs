@@ -454,7 +454,7 @@ async fn index(conn: &mut PgConnection, names: &TableNames, partition: &str) -> 
 /// The partition is detached, so every transaction that used it has ended. Each condition on the messages matches one
 /// of their partial indexes, and LIMIT keeps the planner from reading the whole partition.
 fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> String {
-    const COLUMNS: &str = "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, response";
+    const COLUMNS: &str = "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, response, rerun";
     let TableNames {
         processed,
         dead_letters,

@@ -64,6 +64,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
             ("payload_hash", Bytes(8), Always),
             ("claim_nonce", Integer(8), Always),
             ("response", PAYLOAD, Sometimes),
+            ("rerun", NOTE, Sometimes),
         ],
         keys: &[IDENTITY],
         expires_by: Some("received_at"),

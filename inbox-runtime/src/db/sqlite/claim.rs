@@ -11,7 +11,7 @@ use crate::db::claim::{
     Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, read_history,
     watermark,
 };
-use crate::db::driver::{Query, Row};
+use crate::db::driver::{Query, Row, one_row};
 use crate::db::session::Sessions as _;
 use crate::db::sql::Template;
 
@@ -55,6 +55,19 @@ impl Claiming for Sqlite {
         let watermark = watermark::<Self>(conn, statements, claims.timed()).await?;
         claims.apply_watermark(watermark, &mut results);
         Ok(results)
+    }
+
+    async fn adopt_claim(
+        conn: &mut SqliteConnection,
+        _statements: &Statements,
+        state: &mut State,
+    ) -> sqlx::Result<ClaimMark> {
+        let row = one_row::<Self>(conn, "PRAGMA schema_version").await?;
+        let version = row.optional_integer(0)?;
+        if std::mem::replace(&mut state.schema_version, version) != version {
+            conn.clear_cached_statements().await?;
+        }
+        Ok(ClaimMark::random())
     }
 
     async fn existing(

@@ -34,15 +34,18 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         let (table, id, consumer) = (self.table, message.entry.id, &message.entry.consumer);
         self.write_letter(message, reason, why).await?;
         self.lock_order(consumer).await?;
-        // Since it was read, the row may have ended and been reused for another message with the same id.
+        // Since it was read, the row may have ended and been reused for a rerun, or for another message with its id.
         let select = Query::<Db>::new(format!(
-            "SELECT ordering_key FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 {}",
+            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 {}",
             Db::FOR_UPDATE
         ));
         let select = select.integer(id).bytes(&message.envelope.payload);
         let Some(row) = select.uncached().optional(self.conn).await? else {
             return Ok(false);
         };
+        if row.optional_text(1)? != message.rerun {
+            return Ok(false);
+        }
         let (key, now) = (row.optional_text(0)?, Db::CURRENT_TIME);
         if consumer.is_empty() {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
@@ -91,6 +94,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             letter.tenant = entry.tenant.as_deref();
             letter.created_at = message.created_at;
             letter.attempts = entry.attempts;
+            letter.rerun = message.rerun.as_deref();
         }
         self.letters().store(&letter, ExistingEntry::Reopen).await
     }

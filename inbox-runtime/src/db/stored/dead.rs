@@ -101,15 +101,11 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     /// Copies a dead letter's message into this table, due now. Returns `false` if it already has an unfinished row.
-    ///
-    /// If the message was processed before, it becomes a new rerun. `had_claim` says that the caller deleted its claim.
     pub(crate) async fn queue_dead_letter(
         &mut self,
         entry: &DeadLetterEntry,
         key: Option<ClaimKey<'_>>,
-        had_claim: bool,
     ) -> sqlx::Result<bool> {
-        let mut was_processed = had_claim || !entry.is_open();
         // Without a claim key, the message is routed and identified again.
         let made_up = unrouted_id::of_replay(entry.id, entry.consumer.as_deref());
         let key = key.unwrap_or(ClaimKey::new("", &made_up));
@@ -117,7 +113,6 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         let dequeued = match self.lock_row(key).await? {
             None => None,
             Some(row) if matches!(&*row.status, "done" | "dead" | "stopped") => {
-                was_processed |= row.status == "done";
                 row.ordering_key.map(|key| (row.id, key))
             }
             Some(_) => return Ok(false),
@@ -142,7 +137,6 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .text(owners.as_deref())
             .time(key.created_at);
         let is_queued = park.execute(self.conn).await.map_err(Db::name_sequence)? > 0;
-        self.set_rerun(entry, key, was_processed).await?;
         if let Some((id, ordering_key)) = dequeued {
             self.update("status = 'waiting'", &format!("id = {id}"))
                 .await?;
@@ -174,46 +168,21 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         Ok(true)
     }
 
-    /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key.
+    /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key. The row of a rerun
+    /// becomes done again instead.
     pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         if let Some(row) = self.lock_row(key).await?
             && matches!(&*row.status, "dead" | "stopped")
             && self.open_letter(key).await?.is_none()
         {
-            let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
-            delete.integer(row.id).execute(self.conn).await?;
+            if !self.restore_done(row.id, key).await? {
+                let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
+                delete.integer(row.id).execute(self.conn).await?;
+            }
             self.reorder(key.consumer, row.ordering_key.as_deref().as_slice())
                 .await?;
         }
         Ok(())
-    }
-
-    /// Starts a new rerun of a queued dead letter, or continues the one that failed, if any.
-    ///
-    /// The dead letter keeps a copy of the name, because the row of an inline message is deleted when it fails.
-    async fn set_rerun(
-        &mut self,
-        entry: &DeadLetterEntry,
-        key: ClaimKey<'_>,
-        is_new: bool,
-    ) -> sqlx::Result<()> {
-        let (letters, id) = (&Db::table_names(self.statements).dead_letters, entry.id);
-        let rerun = if is_new {
-            let name = format!("'dead-letter:{id}:{}'", entry.replays);
-            let update = format!("UPDATE {letters} SET rerun = {name} WHERE id = {id}");
-            Query::<Db>::new(update)
-                .uncached()
-                .execute(self.conn)
-                .await?;
-            name
-        } else {
-            format!(
-                "COALESCE(rerun, (SELECT letter.rerun FROM {letters} AS letter WHERE letter.id = {id}))"
-            )
-        };
-        let update = format!("UPDATE {} SET rerun = {rerun} WHERE {BY_KEY}", self.table);
-        let update = key.query::<Db>(update).uncached();
-        update.execute(self.conn).await.map(drop)
     }
 
     async fn lock_row(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Locked>> {

@@ -105,8 +105,8 @@ pub(crate) struct LeasedMessage {
     pub(crate) age: Option<Duration>,
     /// The number of earlier leases that expired. An attempt may have started under each.
     pub(crate) lost_leases: u32,
-    /// Names the operator's request to run this processed message again, or is empty.
-    pub(crate) rerun: String,
+    /// Names the operator's request to run this processed message again.
+    pub(crate) rerun: Option<String>,
     /// The time since it was parked, released or replayed, if it ever was.
     pub(crate) waited: Option<Duration>,
     /// Its position among the due rows, or an earlier position if the statement does not return the due time.
@@ -140,7 +140,7 @@ impl LeasedMessage {
             payload,
             age: row.optional_integer(6)?.map(time),
             lost_leases: row.integer(7)?,
-            rerun: row.text(10)?,
+            rerun: row.optional_text(10)?,
             created_at: row.optional_integer(11)?.map(moment),
             waited: row.optional_integer(8)?.map(time),
             position: Position::new(row.integer(9)?, row.integer(0)?),

@@ -17,6 +17,7 @@ mod park;
 mod poll;
 pub(super) mod receipt;
 mod replay;
+mod rerun;
 mod rows;
 mod scan;
 mod stalled;

@@ -5,7 +5,6 @@ use std::time::SystemTime;
 use inbox_core::InvalidDocument;
 
 use super::rows::StoredRows;
-use crate::db::claim::ClaimKey;
 use crate::db::content::Received;
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row};
@@ -99,30 +98,15 @@ pub(crate) struct RowKey {
     pub(crate) consumer: String,
     pub(crate) message_id: String,
     pub(super) ordering_key: Option<String>,
-    created_at: Option<SystemTime>,
 }
 
 impl RowKey {
-    pub(crate) fn claim_key(&self) -> ClaimKey<'_> {
-        ClaimKey {
-            consumer: &self.consumer,
-            message_id: &self.message_id,
-            created_at: self.created_at,
-        }
-    }
-
-    /// Returns the columns that [`read`](Self::read) expects.
-    fn columns<Db: Dialect>() -> String {
-        format!("{KEY}, {}", Db::epoch_microseconds("created_at"))
-    }
-
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             id: row.integer(0)?,
             consumer: row.text(1)?,
             message_id: row.text(2)?,
             ordering_key: row.optional_text(3)?,
-            created_at: row.optional_integer(4)?.map(moment),
         })
     }
 }
@@ -203,7 +187,6 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         limit: usize,
     ) -> sqlx::Result<Vec<RowKey>> {
         let (mut after, through) = (scan.after, scan.through);
-        let columns = RowKey::columns::<Db>();
         let in_order = format!("ORDER BY id LIMIT {limit}");
         loop {
             let first = self
@@ -220,7 +203,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 ..*scan
             };
             let rows = window
-                .query::<Db>(&columns, self.table, &in_order)
+                .query::<Db>(KEY, self.table, &in_order)
                 .all(self.conn)
                 .await?;
             if !rows.is_empty() {
@@ -236,15 +219,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         keys: &[RowKey],
     ) -> sqlx::Result<Vec<(RowKey, StoredContent)>> {
         let select = Query::<Db>::new(format!(
-            "SELECT {}, source, headers, payload FROM {} WHERE {} ORDER BY id",
-            RowKey::columns::<Db>(),
+            "SELECT {KEY}, source, headers, payload FROM {} WHERE {} ORDER BY id",
             self.table,
             has_id(keys.iter().map(|key| key.id))
         ));
         let mut contents = Vec::new();
         for row in select.uncached().all(self.conn).await? {
-            let source = row.text(5)?;
-            let received = Received::from_document(&row.text(6)?, row.bytes(7)?);
+            let source = row.text(4)?;
+            let received = Received::from_document(&row.text(5)?, row.bytes(6)?);
             contents.push((RowKey::read(&row)?, StoredContent { source, received }));
         }
         Ok(contents)

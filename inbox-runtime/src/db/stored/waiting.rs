@@ -117,6 +117,7 @@ pub struct StoredMessage {
     pub(super) needs_transform: bool,
     pub(super) owners: Option<String>,
     pub(super) created_at: Option<SystemTime>,
+    pub(super) rerun: Option<String>,
 }
 
 /// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.
@@ -182,7 +183,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Returns the message in a row, if it is waiting.
     pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
         let created_at = Db::epoch_microseconds("created_at");
-        let columns = format!(", headers, payload, source, message_type, owners, {created_at}");
+        let columns =
+            format!(", headers, payload, source, message_type, owners, {created_at}, rerun");
         let select = format!(
             "{} WHERE id = {id} AND {IS_WAITING}",
             self.select_entries(&columns)
@@ -205,6 +207,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             needs_transform: received.needs_transform,
             owners: row.optional_text(12)?,
             created_at: row.optional_integer(13)?.map(moment),
+            rerun: row.optional_text(14)?,
         }))
     }
 

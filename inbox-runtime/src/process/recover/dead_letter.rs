@@ -326,6 +326,7 @@ fn letter_of<'a>(
     letter.id = id;
     letter.tenant = id.and_then(|id| split_stored_id(id).1);
     letter.created_at = message.created_at;
+    letter.rerun = message.rerun;
     letter
 }
 
@@ -409,7 +410,7 @@ async fn drop_if_discarded<Db: InboxDatabase>(
     letter: &DeadLetter<'_>,
 ) -> Result<bool, Retry> {
     // An operator must learn about the failure of a rerun, and about work that may be incomplete.
-    if !message.rerun.is_empty() || letter.reason == DeadLetterReason::HandlerCommitted {
+    if message.rerun.is_some() || letter.reason == DeadLetterReason::HandlerCommitted {
         return Ok(false);
     }
     let retries_vary = cx.varying_sources.contains(message.source);
@@ -430,7 +431,7 @@ async fn drop_if_discarded<Db: InboxDatabase>(
     Ok(is_discarded)
 }
 
-/// Writes a dead letter. The row of a stored message ends in the same transaction.
+/// Writes a dead letter. The row of a stored message or a rerun ends in the same transaction.
 async fn write<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
@@ -441,6 +442,10 @@ async fn write<Db: InboxDatabase>(
     if let Some(row) = message.stored_row() {
         let ending = ending(message, letter.reason);
         guarded(session.messages().end(&[row.lease], ending)).await?;
+    } else if let Some(row) = message.rerun_row() {
+        // No dead letter blocks a rerun, so it would run again if the process died before the ack.
+        guarded(session.messages().hold(row.lease)).await?;
+        statement(STORING, session.messages().remove(&[row.lease])).await?;
     }
     let writing = session.store_dead_letter(letter, existing);
     storing(cx, message, STORING, writing).await

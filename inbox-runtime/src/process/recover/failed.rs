@@ -39,8 +39,8 @@ pub(super) async fn failed<Db: InboxDatabase>(
     match in_doubt::resolve(conn, group, session).await? {
         FoundClaim::Ours => Ok(in_doubt::report_committed(conn, group, &failure.text).await),
         _ if !group.is_single() => Err(split(group, failure)),
-        // A copy was processed meanwhile, so the next claim finds a duplicate.
-        FoundClaim::Foreign => Err(Retry::ALONE),
+        // A copy was processed meanwhile, so the next claim finds a duplicate. A rerun sees the earlier run's claim.
+        FoundClaim::Foreign if group.members[0].message.rerun.is_none() => Err(Retry::ALONE),
         _ => {
             let (handler, member) = group.first();
             apply_policy(conn, handler, member, failure).await

@@ -40,10 +40,12 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
         member: &Member<'_>,
         reason: DeadLetterReason,
     ) -> Self {
-        let applies = matches!(
-            reason,
-            DeadLetterReason::Rejected | DeadLetterReason::AttemptsExhausted
-        );
+        // The message of a rerun was processed, so there is no failure to compensate.
+        let applies = member.message.rerun.is_none()
+            && matches!(
+                reason,
+                DeadLetterReason::Rejected | DeadLetterReason::AttemptsExhausted
+            );
         let mut hook = Self {
             handler,
             function: handler.hooks.dead_letter.as_deref().filter(|_| applies),
@@ -180,10 +182,9 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
         let handler = self.handler;
         let messages = [member.incoming(cx, handler)];
         // The handler may still succeed in a replay, and its messages must not look like duplicates of the hook's.
-        let rerun = format!("hook:{}", member.message.rerun);
         let cause = member.cause(
             cx,
-            &rerun,
+            "hook:",
             &cx.traces.current(&messages[0].envelope().headers),
         );
         session.set_causes(&handler.consumer, false, [cause].into_iter());

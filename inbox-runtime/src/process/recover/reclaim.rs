@@ -1,6 +1,7 @@
 //! Parking or dead-lettering a message happens in a transaction that wins its claim and deletes it before COMMIT.
 //!
-//! This ensures that the message is not also processed, even if other processes are handling copies of it.
+//! This ensures that the message is not also processed, even if other processes are handling copies of it. A rerun
+//! only locks the committed claim, and leaves it unchanged.
 
 use std::sync::Arc;
 
@@ -44,7 +45,7 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
 ) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
     let claims = Claims {
         begin,
-        claims: &[Claim::new(key, message.content)],
+        claims: &[Claim::new(key, message.content).for_rerun(message.rerun)],
         gives_way: false,
     };
     let (mut session, mut results) = conn.begin(&claims).await?;

@@ -8,7 +8,7 @@ use inbox_core::Isolation;
 
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
-use crate::db::{AttemptCounts, InboxDatabase, Session};
+use crate::db::{AttemptCounts, Claim, InboxDatabase, Session};
 use crate::observe::FailPoint;
 use crate::process::connection::Connection;
 use crate::process::failure::{Abort, Blocked};
@@ -61,6 +61,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     }
     compare_duplicates(conn.cx, group, &mut session).await?;
     hold_leases(group, &mut session).await?;
+    record_rerun(group, &mut session).await?;
     Ok(session)
 }
 
@@ -83,6 +84,7 @@ pub(in crate::process) async fn claim_after_steps<Db: InboxDatabase>(
         return Err(Abort::Blocked(blocked, Box::new(session)));
     }
     hold_leases(group, &mut session).await?;
+    record_rerun(group, &mut session).await?;
     Ok(session)
 }
 
@@ -119,6 +121,25 @@ async fn hold_leases<Db: InboxDatabase>(
         Box::pin(guarded(session.messages().hold(lease))).await?;
     }
     Ok(())
+}
+
+/// Writes a rerun's name to its claim. The claim remembers only the last rerun, so the lease must keep an earlier or a
+/// canceled one from committing.
+async fn record_rerun<Db: InboxDatabase>(
+    group: &Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Retry> {
+    let (member, message) = (&group.members[0], &group.members[0].message);
+    let (Some(row), Some(won)) = (message.rerun_row(), member.won()) else {
+        return Ok(());
+    };
+    Box::pin(guarded(session.messages().hold(row.lease))).await?;
+    let claim = Claim::new(member.key(group.handler), message.content).for_rerun(message.rerun);
+    Box::pin(statement(
+        "recording the rerun",
+        session.record_rerun(&claim, won.mark),
+    ))
+    .await
 }
 
 /// Waits while another message runs exclusively. Nothing starts after the shutdown, or for a revoked delivery.

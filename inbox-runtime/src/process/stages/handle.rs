@@ -50,12 +50,16 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     };
     match handled {
         Ok(()) if !group.has_no_claim() => return Ok(session),
-        // Without middleware, the transaction holds nothing but the claim, and can write the dead letter.
+        // Without middleware, the transaction holds nothing but the claim, and can write the dead letter. A rerun
+        // must first undo its change to the claim.
         Err(Unhandled::Failed(Failure {
             kind: FailureKind::Undecodable,
             text,
             ..
-        })) if group.is_single() && group.handler.hooks.middleware.is_empty() => {
+        })) if group.is_single()
+            && group.handler.hooks.middleware.is_empty()
+            && group.members[0].message.rerun.is_none() =>
+        {
             return Err(Abort::Blocked(
                 Blocked::Undecodable(text),
                 Box::new(session),
@@ -193,7 +197,7 @@ fn set_causes<'m, 'a: 'm, Db: InboxDatabase>(
         } else {
             cx.traces.current(&envelope.headers)
         };
-        member.cause(cx, member.message.rerun, &trace)
+        member.cause(cx, member.message.rerun.unwrap_or_default(), &trace)
     });
     session.set_causes(&handler.consumer, is_batch, causes);
 }

@@ -484,14 +484,9 @@ on_each_database! {
             assert_eq!(sandbox.claims(message).await, 1);
 
             assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
-            assert_eq!(sandbox.claims(message).await, 0, "the claim would make it a duplicate");
+            assert_eq!(sandbox.claims(message).await, 1, "only the purge deletes a claim");
             assert!(!dead_letters.get(id).await.unwrap().entry.is_open());
             assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
-
-            // The replay makes a new claim, which is trusted.
-            Db::run(&sandbox.pool, "DELETE FROM inbox_messages").await;
-            process(&sandbox, message).await;
             assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
         }
         // A rejected replay does not withdraw the claim.

@@ -257,7 +257,7 @@ on_each_database! {
             () = interrupt.notified() => {}
             ended = messages.replay(&all, REQUEST, |_| interrupt.notify_one()) => panic!("{ended:?}"),
         }
-        assert_eq!(sandbox.claims_total().await, 700);
+        assert_eq!(ids_where(&sandbox, "rerun IS NOT NULL").await.len(), 500);
         // Simulates workers with a slow clock that finish the queued messages. They also finish 700, which was pending.
         set(&sandbox, "%", &format!("status = 'done', next_attempt_at = {}", Db::in_seconds(-DAY))).await;
         set(&sandbox, "700", &format!("next_attempt_at = {}", Db::in_seconds(1))).await;
@@ -268,7 +268,7 @@ on_each_database! {
         assert_eq!((rest.queued, rest.record.messages), (699, 1199));
         let expected: Vec<_> = (500..1200).filter(|n| *n != 700).map(|n| n.to_string()).collect();
         assert_eq!(ids_where(&sandbox, "status = 'pending' AND done_at IS NULL").await, expected);
-        assert_eq!((sandbox.claims_total().await, sandbox.claims("700").await), (1, 1));
+        assert_eq!(sandbox.claims_total().await, 1200);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -281,7 +281,7 @@ on_each_database! {
         Db::until_one_waits(&sandbox.pool).await;
         purge.commit().await.unwrap();
         assert_eq!(replay.await.unwrap().unwrap().queued, 1);
-        assert_eq!((sandbox.claims("purged").await, sandbox.claims("kept").await), (1, 0));
+        assert_eq!((sandbox.claims("purged").await, sandbox.claims("kept").await), (1, 1));
     }
 
     #[tokio::test]

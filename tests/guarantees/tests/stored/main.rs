@@ -28,6 +28,8 @@ mod owners;
 mod reaper;
 mod receipt;
 #[cfg(feature = "servers")]
+mod reruns;
+#[cfg(feature = "servers")]
 mod setup;
 #[cfg(feature = "servers")]
 mod waking;

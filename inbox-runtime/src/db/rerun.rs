@@ -1,0 +1,69 @@
+//! The claim of a rerun, which is an operator's request to run a processed message again.
+//!
+//! A rerun never deletes the message's claim. It locks the claim, and writes its own name to it in the handler's
+//! transaction. The name then decides "duplicate" for that rerun, as the claim itself does for a delivery.
+
+use super::attempts;
+use super::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming};
+use super::dialect::time_literal;
+use super::retention::Purging;
+
+/// Locks a claim that the open transaction has inserted or found, and decides whether the rerun `name` may run.
+///
+/// Dead letters and the watermark do not matter, because the operator has asked for this run. The lease of its row
+/// proves that the request still stands.
+pub(super) async fn lock<Db: Claiming>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    state: &mut Db::State,
+    key: ClaimKey<'_>,
+    name: &str,
+) -> sqlx::Result<ClaimOutcome> {
+    for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
+        let select = format!(
+            "SELECT rerun FROM {table} WHERE {by_key} {}",
+            Db::FOR_UPDATE
+        );
+        match key.query::<Db>(select).uncached().optional(conn).await? {
+            None => {}
+            Some(row) if row.text(0)? == name => break,
+            Some(_) => {
+                return Ok(ClaimOutcome::Won {
+                    mark: Db::adopt_claim(conn, statements, state).await?,
+                    counted: attempts::read::<Db>(conn, statements, key).await?,
+                    kept: None,
+                    is_below_watermark: false,
+                });
+            }
+        }
+    }
+    // If the purge has just deleted the claim, confirming the duplicate fails, and the next pass inserts one.
+    Ok(ClaimOutcome::Duplicate)
+}
+
+/// Writes the rerun's name, its payload hash and the transaction's nonce to a [locked](lock) claim.
+///
+/// The claim's retention starts again, so that a purge that is waiting for the lock does not delete the name.
+pub(super) async fn record<Db: Purging>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    claim: &Claim<'_>,
+    mark: ClaimMark,
+) -> sqlx::Result<()> {
+    let key = claim.key;
+    let received_at = time_literal::<Db>(key.created_at.max(Some(Db::now(conn).await?)));
+    for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
+        let update = key.query::<Db>(format!(
+            "UPDATE {table} SET rerun = $3, payload_hash = $4, claim_nonce = $5, \
+             received_at = {received_at} WHERE {by_key}"
+        ));
+        let update = update
+            .text(claim.rerun)
+            .bytes(claim.payload_hash.as_bytes())
+            .integer(mark.nonce);
+        if update.uncached().execute(conn).await? > 0 {
+            return Ok(());
+        }
+    }
+    Err(sqlx::Error::RowNotFound)
+}
