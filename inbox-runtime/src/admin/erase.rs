@@ -1,6 +1,6 @@
 //! Erases the payloads of a message or a tenant.
 
-use super::validate::{check_filter, check_selects_messages};
+use super::validate::{check_filter, check_names_consumers, check_selects_messages};
 use super::{Admin, AdminError, Filter};
 use crate::db::{Erasable, InboxDatabase, Search};
 
@@ -17,7 +17,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as `erase`, including [`AdminError::Unfinished`].
+    /// Returns the same errors as `erase`, except for [`AdminError::NoConsumer`].
     pub async fn count_erasable(&self, filter: &Filter) -> Result<u64, AdminError> {
         let filter = &self.resolve_ids(filter).await?;
         self.check_erasable(filter).await?;
@@ -37,6 +37,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// cannot be replayed. See [Finding and erasing messages](crate::guide::finding) for the data that remains.
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Ids without a tenant select the messages of every tenant.
+    /// It also needs [`all_consumers`](Filter::all_consumers), because no consumer may keep a copy of erased data.
     ///
     /// # Errors
     ///
@@ -44,19 +45,20 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// open dead letter. If a message arrives or is replayed during the call, the call may stop partway with that error
     /// or [`AdminError::Busy`]. It is safe to repeat.
     ///
-    /// Also returns an error if the filter has neither condition or an unsupported one, or if a statement fails.
+    /// Also returns an error if the filter is incomplete or has an unsupported condition, or if a statement fails.
     ///
     /// # Examples
     ///
     /// ```
     /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// let rows = admin.erase(&Filter::new().tenant("acme"), "ada").await?;
+    /// let rows = admin.erase(&Filter::new().all_consumers().tenant("acme"), "ada").await?;
     /// # Ok(()) }
     /// ```
     pub async fn erase(&self, filter: &Filter, by: &str) -> Result<u64, AdminError> {
         let filter = &self.resolve_ids(filter).await?;
         self.check_erasable(filter).await?;
+        check_names_consumers(filter)?;
         let work = async {
             let mut erased = 0;
             for table in Erasable::all::<Db>() {

@@ -44,6 +44,13 @@ pub enum AdminError {
     /// The filter has neither message ids nor a tenant.
     #[error("the filter would select every message; pass a message id or a tenant")]
     EmptyFilter,
+    /// The filter of a bulk action has neither a [`consumer`](super::Filter::consumer) nor
+    /// [`all_consumers`](super::Filter::all_consumers).
+    #[error(
+        "this would affect every consumer, including those of other services; confirm that with `all_consumers` or, \
+         unless you are erasing, select one with `consumer` (`--all-consumers` and `--consumer` in the CLI)"
+    )]
+    NoConsumer,
     /// A message id in the filter exists in several [scopes](crate::SourceConfig::id_scope).
     #[error("the id {id:?} matches several messages; pass one of {matches:?}")]
     AmbiguousId {

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{Admin, AdminError, Progress};
+use super::validate::{check_filter, check_names_consumers};
+use super::{Admin, AdminError, Filter, Progress};
 use crate::connection::{ConnectionGuard, limited};
 use crate::db::{ConsumerRows, Expiry, InboxDatabase, StatisticsRows};
 use crate::maintenance::partitions;
@@ -18,9 +19,9 @@ const MAX_COUNT: u64 = 1_000_000;
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// let expired = admin.count_expired().await?;
+/// let expired = admin.count_expired(&Filter::new()).await?;
 /// println!("a purge would delete at least {} rows", expired.rows);
 /// # Ok(()) }
 /// ```
@@ -34,14 +35,14 @@ pub struct Expired {
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Counts the rows that a [`purge`](Self::purge) would examine.
+    /// Counts the rows that a [`purge`](Self::purge) would examine. The filter supports `consumer`.
     ///
     /// # Errors
     ///
     /// Returns [`AdminError::NoRetention`] if no inbox has recorded its retention, or an error if a query fails.
-    pub async fn count_expired(&self) -> Result<Expired, AdminError> {
+    pub async fn count_expired(&self, filter: &Filter) -> Result<Expired, AdminError> {
         let mut expired = Expired::default();
-        for (expiry, cutoff) in self.cutoffs().await? {
+        for (expiry, cutoff) in self.cutoffs(filter).await? {
             let counting = self.read(|conn, statements| {
                 Box::pin(async move {
                     StatisticsRows::<Db>::new(conn, *statements)
@@ -55,7 +56,9 @@ impl<Db: InboxDatabase> Admin<Db> {
         }
         let now = SystemTime::now();
         for partition in self.partitions().await? {
-            if partition.expires_at.is_some_and(|time| time <= now) {
+            if filter.includes_consumer(&partition.consumer)
+                && partition.expires_at.is_some_and(|time| time <= now)
+            {
                 expired.rows += partition.rows;
             }
         }
@@ -67,10 +70,14 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Each consumer's rows expire after its own recorded retention, and rows of a consumer without one are kept. So
     /// are rows that an open dead letter or a waiting message needs. `progress` is called between batches.
     ///
+    /// The filter supports `consumer`. Sent outbox messages belong to none, so only `all_consumers` purges them.
+    ///
     /// Expired [partitions](Self::partitions) are dropped, which only the owner of the tables may do. The number of
     /// their rows is an estimate.
     ///
     /// # Errors
+    ///
+    /// Returns [`AdminError::NoConsumer`] unless the filter has `consumer` or `all_consumers`.
     ///
     /// Returns [`AdminError::NoRetention`] if no inbox has recorded its retention, or an error if a statement fails.
     ///
@@ -81,21 +88,26 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// let deleted = admin.purge("ada", |progress| println!("{progress}")).await?;
+    /// let deleted = admin.purge(&Filter::new().consumer("billing"), "ada", |progress| println!("{progress}")).await?;
     /// println!("deleted {deleted} rows");
     /// # Ok(()) }
     /// ```
     pub async fn purge(
         &self,
+        filter: &Filter,
         by: &str,
         mut progress: impl FnMut(Progress) + Send,
     ) -> Result<u64, AdminError> {
+        check_names_consumers(filter)?;
         let work = async {
-            let (policy, total, mut removed) =
-                (PurgePolicy::default(), self.count_expired().await?.rows, 0);
-            let cutoffs = self.cutoffs().await?;
+            let (policy, total, mut removed) = (
+                PurgePolicy::default(),
+                self.count_expired(filter).await?.rows,
+                0,
+            );
+            let cutoffs = self.cutoffs(filter).await?;
             for (expiry, cutoff) in &cutoffs {
                 let mut sweep = Sweep::new(expiry.clone(), policy);
                 loop {
@@ -125,17 +137,22 @@ impl<Db: InboxDatabase> Admin<Db> {
             }
             Ok(removed)
         };
-        let action = "purge expired rows".to_owned();
+        let action = format!("purge expired rows ({filter})");
         self.audited(by, action, work, |count| format!("{count} deleted"))
             .await
     }
 
     /// Returns each recorded retention with its cutoff, using the earlier of the database and local clocks.
-    async fn cutoffs(&self) -> Result<Vec<(Expiry, SystemTime)>, AdminError> {
+    async fn cutoffs(&self, filter: &Filter) -> Result<Vec<(Expiry, SystemTime)>, AdminError> {
+        check_filter(filter, "purging", &[&["consumer"]])?;
+        if let Some(name) = &filter.consumer {
+            self.check_consumer(name).await?;
+        }
         let reading = self.read(|conn, statements| {
             Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).expiries().await })
         });
-        let expiries = reading.await?;
+        let mut expiries = reading.await?;
+        expiries.retain(|expiry| filter.includes_consumer(&expiry.owner));
         if expiries.is_empty() {
             return Err(AdminError::NoRetention);
         }

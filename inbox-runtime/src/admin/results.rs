@@ -48,7 +48,7 @@ impl<T> Page<T> {
 /// # use inbox_runtime::admin::{Filter, Progress};
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let show = |progress: Progress| println!("{} of {}", progress.done, progress.total);
-/// admin.dead_letters().replay_all(&Filter::new(), "ada", show).await?;
+/// admin.dead_letters().replay_all(&Filter::new().consumer("billing"), "ada", show).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl fmt::Display for Progress {
 /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
 /// # use inbox_runtime::admin::Filter;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// let report = admin.dead_letters().replay_all(&Filter::new(), "ada", |_| {}).await?;
+/// let report = admin.dead_letters().replay_all(&Filter::new().consumer("billing"), "ada", |_| {}).await?;
 /// for (id, error) in report.errors {
 ///     println!("dead letter {id} was not replayed: {error}");
 /// }

@@ -20,6 +20,14 @@ pub(super) fn check_filter(
     }
 }
 
+/// Rejects a filter that would make a bulk action affect every consumer by omission.
+pub(super) fn check_names_consumers(filter: &Filter) -> Result<(), AdminError> {
+    filter
+        .names_consumers()
+        .then_some(())
+        .ok_or(AdminError::NoConsumer)
+}
+
 /// Rejects a filter that would select every message.
 pub(super) fn check_selects_messages(filter: &Filter) -> Result<(), AdminError> {
     let mut conditions = filter.conditions();

@@ -68,7 +68,7 @@ pub(super) enum Action {
     CreatePartitions(Duration),
     AcceptLostPartitions(String, Option<SystemTime>),
     Erase(Filter),
-    Purge,
+    Purge(Filter),
 }
 
 /// A description of a bulk or irreversible action, for the confirmation prompt.
@@ -107,6 +107,19 @@ impl Action {
 
     /// Returns the confirmation prompt, or `None` if the action does not need one.
     pub(super) async fn confirmation<Db: InboxDatabase>(
+        &self,
+        admin: &Admin<Db>,
+    ) -> Result<Option<Confirmation>, AdminError> {
+        let Some(mut confirmation) = self.describe(admin).await? else {
+            return Ok(None);
+        };
+        if let Some(consumers) = self.affected_consumers(admin).await? {
+            confirmation.text += &format!(", affecting {consumers}");
+        }
+        Ok(Some(confirmation))
+    }
+
+    async fn describe<Db: InboxDatabase>(
         &self,
         admin: &Admin<Db>,
     ) -> Result<Option<Confirmation>, AdminError> {
@@ -218,7 +231,7 @@ impl Action {
                     counted("row")
                 )
             }
-            Self::Purge => return purge_confirmation(admin).await.map(Some),
+            Self::Purge(filter) => return purge_confirmation(admin, filter).await.map(Some),
         };
         Ok(Some(Confirmation { text, count }))
     }
@@ -365,7 +378,7 @@ impl Action {
                 total(admin.create_partitions(*ahead, by).await?, "created")
             }
             Self::Erase(filter) => total(admin.erase(filter, by).await?, "erased"),
-            Self::Purge => total(admin.purge(by, progress).await?, "deleted"),
+            Self::Purge(filter) => total(admin.purge(filter, by, progress).await?, "deleted"),
         })
     }
 }
@@ -388,10 +401,12 @@ async fn pause_effect<Db: InboxDatabase>(
 
 async fn purge_confirmation<Db: InboxDatabase>(
     admin: &Admin<Db>,
+    filter: &Filter,
 ) -> Result<Confirmation, AdminError> {
-    let (expired, now) = (admin.count_expired().await?, admin.now().await?);
+    let (expired, now) = (admin.count_expired(filter).await?, admin.now().await?);
     let (rows, more) = (expired.rows, or_more(expired.is_capped));
-    let partitions = admin.partitions().await?;
+    let mut partitions = admin.partitions().await?;
+    partitions.retain(|one| filter.includes_consumer(&one.consumer));
     let expiries = partitions.iter().filter_map(|one| one.expires_at);
     let drops = expiries.filter(|time| *time <= now).count() as u64;
     let mut text = format!("purge {rows}{more} expired row{}", plural(rows));

@@ -7,6 +7,7 @@ pub mod cli;
 mod dashboard;
 mod format;
 mod found;
+mod scope;
 mod table;
 mod tables;
 

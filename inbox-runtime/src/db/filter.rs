@@ -28,7 +28,8 @@ pub(super) const MAX_ID_RANGES: usize = 500;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
     pub(super) id: Option<i64>,
-    pub(super) consumer: Option<String>,
+    pub(crate) consumer: Option<String>,
+    pub(super) all_consumers: bool,
     pub(super) tenant: Option<String>,
     pub(super) source: Option<String>,
     pub(super) reason: Option<DeadLetterReason>,
@@ -102,6 +103,23 @@ impl Filter {
     #[must_use]
     pub fn consumer(mut self, name: impl Into<String>) -> Self {
         self.consumer = Some(as_stored(name));
+        self
+    }
+
+    /// Lets a bulk action affect every consumer, including those of other services that share the tables.
+    ///
+    /// Replaying, retrying, discarding, erasing and purging need either this or [`consumer`](Self::consumer). It is not
+    /// a condition, so every method accepts it, and a `consumer` still applies.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().all_consumers().tenant("acme");
+    /// ```
+    #[must_use]
+    pub const fn all_consumers(mut self) -> Self {
+        self.all_consumers = true;
         self
     }
 
@@ -332,6 +350,15 @@ impl Filter {
         }
     }
 
+    /// Returns `true` if the filter says whose entries it selects. A row id implies the row's consumer.
+    pub(crate) const fn names_consumers(&self) -> bool {
+        self.all_consumers || self.consumer.is_some() || self.id.is_some()
+    }
+
+    pub(crate) fn includes_consumer(&self, name: &str) -> bool {
+        self.consumer.as_ref().is_none_or(|only| only == name)
+    }
+
     pub(crate) fn page_size(&self) -> u32 {
         self.limit.unwrap_or(50).clamp(1, 1000)
     }
@@ -385,6 +412,7 @@ impl Filter {
         let Self {
             id,
             consumer,
+            all_consumers: _,
             tenant,
             source,
             reason,

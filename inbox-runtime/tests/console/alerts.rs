@@ -88,7 +88,7 @@ on_each_database! {
         // A replayed message starts over.
         let (url, id) = (&url_of(&scene.sandbox), scene.id("inbox_messages WHERE message_id = 'slow-2'").await);
         inbox(url, &format!("waiting dead-letter {id} --yes"), 0).await;
-        inbox(url, "dead-letters replay --all --message-id slow-2 --yes", 0).await;
+        inbox(url, "dead-letters replay --all --all-consumers --message-id slow-2 --yes", 0).await;
         scene.until(1, "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'").await;
         scene.running.stop().await;
     }

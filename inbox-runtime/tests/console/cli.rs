@@ -95,15 +95,15 @@ on_each_database! {
         inbox(url, &format!("dead-letters discard {hostile} --yes"), 0).await;
         assert_eq!(asked(url, "dead-letters replay --all --consumer billing --yes", 0).await["changed"], 1);
         assert_eq!(asked(url, "waiting retry --all --consumer invoices --yes", 0).await["changed"], 0);
-        assert_eq!(asked(url, "waiting retry --all --yes", 0).await["changed"], 1);
+        assert_eq!(asked(url, "waiting retry --all --all-consumers --yes", 0).await["changed"], 1);
         for (act, id) in [("resume", "bad-2"), ("skip", "bad-3")] {
             let head = scene.id(&format!("inbox_messages WHERE message_id = '{id}'")).await;
             inbox(url, &format!("blocked {act} {head} --yes"), 0).await;
         }
-        assert_eq!(asked(url, "dead-letters discard --all --yes", 0).await["changed"], 1);
+        assert_eq!(asked(url, "dead-letters discard --all --all-consumers --yes", 0).await["changed"], 1);
         assert!(inbox(url, "find bad-3", 0).await.contains("discarded"));
         inbox(url, &format!("dead-letters discard {hostile} --forget --yes"), 0).await;
-        assert_eq!(asked(url, "dead-letters discard --all --yes --forget --discarded", 0).await["changed"], 1);
+        assert_eq!(asked(url, "dead-letters discard --all --all-consumers --yes --forget --discarded", 0).await["changed"], 1);
         inbox(url, "outbox retry --all --yes", 0).await;
         scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
         scene.until(7, "ledger").await;
@@ -114,8 +114,14 @@ on_each_database! {
 
         scene.until(3, "inbox_messages WHERE status = 'done'").await;
         assert_eq!(asked(url, "stored list --limit 1 --message-id ok-2", 0).await["stored"][0]["consumer"], "invoices");
+        let unscoped = "stored replay --since 2020-01-01T00:00Z --replay-id t-6 --reason vat";
+        assert!(inbox(url, &format!("{unscoped} --yes"), 2).await.contains("--all-consumers"));
+        for (flag, named) in [("--consumer invoices", "consumer `invoices`"), ("--all-consumers", "`billing`, `invoices`")] {
+            let question = inbox(url, &format!("{unscoped} {flag}"), 1).await;
+            assert!(question.contains(named), "{question}");
+        }
         for changed in [1, 0] {
-            let replay = "stored replay --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --reason vat --yes";
+            let replay = "stored replay --consumer invoices --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --reason vat --yes";
             assert_eq!(asked(url, replay, 0).await["changed"], changed);
         }
         scene.until(2, "ledger WHERE msg_id = 'ok-2'").await;
@@ -172,19 +178,19 @@ on_each_database! {
         assert_eq!((number("purge_lag") / 86_400.0).round(), 5.0);
         assert!(number("size") > 0.0 && (number("steady_state") / number("size") - 0.75).abs() < 0.01, "{claims}");
 
-        assert!(inbox(url, "purge", 1).await.contains("purge 1 expired row"));
-        assert_eq!(asked(url, "purge --yes", 0).await["changed"], 1);
+        assert!(inbox(url, "purge --all-consumers", 1).await.contains("purge 1 expired row"));
+        assert_eq!(asked(url, "purge --all-consumers --yes", 0).await["changed"], 1);
         assert_eq!(scene.sandbox.claims("loud-1").await, 1);
         assert_eq!(asked(url, "consumers reset-durability billing --yes", 0).await["changed"], 1);
         assert_eq!(asked(url, "consumers reset-retention billing --yes", 0).await["changed"], 1);
         Db::run(pool, "DELETE FROM inbox_consumers").await;
-        assert!(inbox(url, "purge --yes", 2).await.contains("no inbox has recorded its retention"));
+        assert!(inbox(url, "purge --all-consumers --yes", 2).await.contains("no inbox has recorded its retention"));
 
         let [charge, _] = Db::handlers();
         let keeper = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
         let keeper = keeper.state(scene.world).retention(Retention::forever()).report_interval(Duration::from_millis(200));
         let running = Running::start(keeper.build().await.unwrap());
-        assert_eq!(asked(url, "purge --yes", 0).await["changed"], 0);
+        assert_eq!(asked(url, "purge --all-consumers --yes", 0).await["changed"], 0);
         // Messages that the previous inbox handled do not count.
         let unused = json!([{ "consumer": "billing", "source": "orders", "type": "*" }]);
         eventually("its report", || async { asked(url, "status", 1).await["unused_subscriptions"] == unused }).await;
@@ -285,7 +291,7 @@ async fn the_dashboard_is_read_only_and_local_only() {
     let (client, token) = (inbox_guarantees::http::Client::default(), "7".repeat(32));
     assert!(client.get(url).await.text().contains("read only"));
     let cookie = format!("inbox_token={token}");
-    let form = format!("token={token}&action=retry-now&sure=yes");
+    let form = format!("token={token}&action=retry-now&sure=all-consumers");
     assert_eq!(
         client.post(url, &[("cookie", &cookie)], form).await.status,
         403

@@ -96,7 +96,7 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
             .next()
             .unwrap(),
     );
-    let form = |token: &str| format!("token={token}&action=discard-all&sure=yes");
+    let form = |token: &str| format!("token={token}&action=discard-all&sure=all-consumers");
     let token = cookie.1.strip_prefix("inbox_token=").unwrap();
     for (headers, token) in [
         (&[][..], token),
@@ -124,6 +124,8 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
             .text()
             .contains("Are you sure?")
     );
+    let unscoped = format!("token={token}&action=discard-all&sure=yes");
+    assert_eq!(client.post(&url, &[cookie], unscoped).await.status, 400);
     scene.until(4, "inbox_dead_letters").await;
     let done = client.post(&url, &[cookie], form(token)).await;
     assert_eq!(done.status, 303);

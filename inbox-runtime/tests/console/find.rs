@@ -111,10 +111,10 @@ on_each_database! {
 
         assert_eq!(found(url, "1").await, ["scoped/processed", "scoped/stored"]);
         assert_eq!(found(url, "2").await.len(), 4);
-        assert!(inbox(url, "erase 2 --yes", 2).await.contains("shop/2"));
-        assert!(inbox(url, "erase 4 --yes", 1).await.contains("Not found"));
+        assert!(inbox(url, "erase --all-consumers 2 --yes", 2).await.contains("shop/2"));
+        assert!(inbox(url, "erase --all-consumers 4 --yes", 1).await.contains("Not found"));
         for id in ["1", "3"] {
-            inbox(url, &format!("erase {id} --yes"), 0).await;
+            inbox(url, &format!("erase --all-consumers {id} --yes"), 0).await;
         }
         running.stop().await;
         let erased = "SELECT count(*) FROM inbox_messages WHERE length(payload) = 0";
@@ -159,23 +159,23 @@ on_each_database! {
 
         assert_eq!(found(url, "loud-1").await.len(), 8);
         assert_eq!(asked(url, "find loud", 1).await["retention"][0]["claims_kept_for"], 15.0 * 86_400.0);
-        assert_eq!(summary(&asked(url, "erase --tenant acme --yes", 1).await["unfinished"]), [
+        assert_eq!(summary(&asked(url, "erase --all-consumers --tenant acme --yes", 1).await["unfinished"]), [
             "acme/cards/dead-lettered/rejected",
             "acme/cards/dead-lettered/rejected",
             "acme/published, unsent/receipts",
         ]);
-        assert!(matches!(admin.erase(&Filter::new(), "ada").await, Err(AdminError::EmptyFilter)));
+        assert!(matches!(admin.erase(&Filter::new().all_consumers(), "ada").await, Err(AdminError::EmptyFilter)));
 
         scene.world.fix();
         for command in ["dead-letters replay --message-id bad-1", "dead-letters discard --forget", "outbox retry"] {
-            inbox(url, &format!("{command} --all --yes"), 0).await;
+            inbox(url, &format!("{command} --all --all-consumers --yes"), 0).await;
         }
         scene.until(3, "inbox_messages WHERE status = 'done'").await;
         scene.until(2, "inbox_outbox WHERE status = 'sent'").await;
         let failed = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
                       VALUES ('lost\x1Facme\x1F', 'cards', 1, 'acme-secret')";
         Db::run(pool, failed).await;
-        assert_eq!(asked(url, "erase loud-1 --tenant acme --yes", 0).await["changed"], 3);
+        assert_eq!(asked(url, "erase --all-consumers loud-1 --tenant acme --yes", 0).await["changed"], 3);
         assert_eq!(found(url, "loud-1 --tenant acme").await, [
             "acme/cards/processed",
             "acme/cards/step completed/charge/erased",
@@ -183,13 +183,13 @@ on_each_database! {
             "acme/published/receipts/erased",
         ]);
         assert_eq!(leaks(&scene, "acme").await.len(), 5);
-        inbox(url, "erase --tenant acme --yes", 0).await;
+        inbox(url, "erase --all-consumers --tenant acme --yes", 0).await;
         assert_eq!(leaks(&scene, "acme").await, [""; 0]);
         assert_eq!(leaks(&scene, "zeta").await, ["messages", "outbox", "steps"]);
 
         let replay = admin.dead_letters().force_replay(scene.id("inbox_dead_letters").await, "ada").await;
         assert!(matches!(replay, Err(AdminError::Erased { .. })), "{replay:?}");
-        assert_eq!(asked(url, "stored replay --tenant acme --replay-id 1 --reason vat --yes", 0).await["changed"], 0);
+        assert_eq!(asked(url, "stored replay --all-consumers --tenant acme --replay-id 1 --reason vat --yes", 0).await["changed"], 0);
         assert_eq!(request().await, 410);
         // After its claim has expired, only the erased row identifies a copy.
         Db::run(pool, "DELETE FROM inbox_processed_messages WHERE message_id LIKE 'loud%'").await;
@@ -202,13 +202,13 @@ on_each_database! {
         scene.until(4, "ledger").await;
         assert_eq!(calls.load(SeqCst), 4);
 
-        assert!(inbox(url, "erase loud-1", 1).await.contains("in any tenant"));
+        assert!(inbox(url, "erase --all-consumers loud-1", 1).await.contains("in any tenant"));
         scene.broker.publish("cards", order("stray"));
         all_acked(&scene.broker).await;
         assert_eq!(found(url, "stray").await, ["cards/dead-lettered/invalid_tenant"]);
-        assert_eq!(asked(url, "erase stray --yes", 1).await["unfinished"][0]["message_id"], "stray");
+        assert_eq!(asked(url, "erase --all-consumers stray --yes", 1).await["unfinished"][0]["message_id"], "stray");
         // A replay must not run it under the placeholder for its tenant.
-        inbox(url, "dead-letters replay --all --message-id stray --yes", 0).await;
+        inbox(url, "dead-letters replay --all --all-consumers --message-id stray --yes", 0).await;
         scene.until(2, "inbox_dead_letters WHERE reason = 'invalid_tenant'").await;
         scene.running.stop().await;
     }
@@ -223,7 +223,7 @@ on_each_database! {
             let update = format!("UPDATE inbox_dead_letters SET replayed_at = {time} WHERE message_id = '{id}'");
             Db::run(pool, &update).await;
         }
-        inbox(url, "purge --yes", 0).await;
+        inbox(url, "purge --all-consumers --yes", 0).await;
         scene.until(1, "inbox_dead_letters WHERE length(payload) = 0").await;
         let id = scene.id("inbox_dead_letters WHERE length(payload) = 0").await;
         scene.broker.publish("orders", order("bad-1"));
@@ -236,7 +236,7 @@ on_each_database! {
         // Without a consumer, the replay waits under another id.
         Db::run(pool, "UPDATE inbox_dead_letters SET consumer_name = NULL").await;
         inbox(url, &format!("dead-letters replay {id} --force --yes"), 0).await;
-        assert_eq!(asked(url, "erase bad-1 --yes", 1).await["unfinished"][0]["state"], "waiting");
+        assert_eq!(asked(url, "erase --all-consumers bad-1 --yes", 1).await["unfinished"][0]["state"], "waiting");
     }
 }
 
@@ -261,7 +261,8 @@ async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
         Postgres::until_one_waits(pool).await;
         tx.commit().await.unwrap();
     };
-    let [first, second] = ["ok-8", "ok-9"].map(|id| Filter::new().message_ids([id]));
+    let [first, second] =
+        ["ok-8", "ok-9"].map(|id| Filter::new().all_consumers().message_ids([id]));
 
     let replay =
         winner("UPDATE inbox_messages SET status = 'pending' WHERE message_id = 'ok-8'").await;
@@ -314,7 +315,7 @@ async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
         "UPDATE inbox_partitioned_claims SET response = 'secret'",
     )
     .await;
-    let output = inbox(&sandbox.url, "erase ok-1 --yes", 0).await;
+    let output = inbox(&sandbox.url, "erase --all-consumers ok-1 --yes", 0).await;
     assert!(!output.contains("tenant"), "{output}");
     assert_eq!(
         found(&sandbox.url, "ok-1").await,
@@ -326,7 +327,7 @@ async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
                 SELECT now() - n % 2 * interval '24 hours', n, 'billing' FROM generate_series(1, 2000) AS n; \
                 ANALYZE inbox_partitioned_claims";
     Postgres::run(&sandbox.pool, fill).await;
-    inbox(&sandbox.url, "purge --yes", 0).await;
+    inbox(&sandbox.url, "purge --all-consumers --yes", 0).await;
     let indexed = "SELECT count(*) FROM pg_indexes WHERE indexname ~ '^inbox_billing_.*_id$'";
     assert_eq!(Postgres::number(&sandbox.pool, indexed).await, 1);
 }

@@ -83,8 +83,12 @@ async fn a_purge_drops_partitions_and_older_messages_need_a_forced_replay() {
         "UPDATE inbox_consumers SET processed_retention_secs = 3600",
     )
     .await;
-    assert!(inbox(url, "purge", 1).await.contains("expired partitions"));
-    inbox(url, "purge --yes", 0).await;
+    assert!(
+        inbox(url, "purge --all-consumers", 1)
+            .await
+            .contains("expired partitions")
+    );
+    inbox(url, "purge --all-consumers --yes", 0).await;
     assert!(inbox(url, "size", 0).await.contains("Next drop: due in "));
     assert!(asked(url, "consumers list", 0).await["consumers"][0]["watermark"].is_string());
 

@@ -124,15 +124,15 @@ on_each_database! {
         }
 
         scene.world.fix();
-        assert_eq!(changed(url, "dead-letters replay --all --tenant acme --reason rejected").await, 2);
-        assert_eq!(changed(url, "waiting retry --all --tenant acme").await, 1);
+        assert_eq!(changed(url, "dead-letters replay --all --all-consumers --tenant acme --reason rejected").await, 2);
+        assert_eq!(changed(url, "waiting retry --all --all-consumers --tenant acme").await, 1);
         booked(&scene, "acme", &["bad-1", "bad-2", "ok-2", "slow-1"]).await;
         let head = listed(url, "blocked list", &["head"]).await.join(" ");
         changed(url, &format!("blocked skip {head}")).await;
-        assert_eq!(changed(url, "dead-letters discard --all --tenant é_acme").await, 3);
+        assert_eq!(changed(url, "dead-letters discard --all --all-consumers --tenant é_acme").await, 3);
         scene.until(3, "inbox_messages WHERE status = 'done'").await;
         assert_eq!(listed(url, "stored list --tenant é_acme", &columns).await, ["é_acme ok-2 null"]);
-        assert_eq!(changed(url, "stored replay --tenant é_acme --message-id ok-2 --replay-id 7 --reason vat").await, 1);
+        assert_eq!(changed(url, "stored replay --all-consumers --tenant é_acme --message-id ok-2 --replay-id 7 --reason vat").await, 1);
         booked(&scene, "é_acme", &["ok-2", "ok-2"]).await;
         scene.running.stop().await;
     }
@@ -150,7 +150,7 @@ on_each_database! {
         ]);
         scene.world.fix();
         let largest = listed(url, "dead-letters causes --consumer billing --limit 1", &["cause"]).await.join(" ");
-        assert_eq!(changed(url, &format!("dead-letters replay --all --cause {largest}")).await, 2);
+        assert_eq!(changed(url, &format!("dead-letters replay --all --all-consumers --cause {largest}")).await, 2);
         booked(&scene, "acme", &["bad-1"]).await;
 
         let set = format!("first_failed_at = {0}, last_failed_at = {0}", Db::in_seconds(-3600));
@@ -210,9 +210,9 @@ on_each_database! {
         assert_eq!(scene.id("inbox_dead_letters WHERE tenant IS NULL AND replayed_at IS NULL").await, letter);
         Db::run(pool, &set_owners("',billing@orders,'")).await;
 
-        assert_eq!(changed(url, "dead-letters replay --all --reason canceled --type OrderPlaced").await, 4);
+        assert_eq!(changed(url, "dead-letters replay --all --all-consumers --reason canceled --type OrderPlaced").await, 4);
         booked(&scene, "acme", &["far", "ok-3", "sealed", "slow-1"]).await;
-        changed(url, "dead-letters discard --all --tenant acme").await;
+        changed(url, "dead-letters discard --all --all-consumers --tenant acme").await;
         booked(&scene, "acme", &["far", "ok-2", "ok-3", "sealed", "slow-1"]).await;
         scene.running.stop().await;
     }

@@ -72,7 +72,10 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
     /// Purges until dropped. A purge takes a transaction for each consumer and table, which may outlast a short run.
     async fn keep_purging(&self) {
         loop {
-            let result = self.admin.purge(BY, drop).await;
+            let result = self
+                .admin
+                .purge(&Filter::new().all_consumers(), BY, drop)
+                .await;
             self.counts.now().purges += usize::from(result.is_ok());
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -129,7 +132,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let Some(cause) = rng.choice(causes) else {
             return Ok(0);
         };
-        let group = Filter::new().cause(cause.id);
+        let group = Filter::new().all_consumers().cause(cause.id);
         Ok(letters.replay_all(&group, BY, drop).await?.changed)
     }
 
@@ -197,7 +200,9 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let Some(entry) = rng.choice(self.admin.messages().processed(&newest).await?) else {
             return Ok(0);
         };
-        let message = Filter::new().message_ids([&entry.message_id]);
+        let message = Filter::new()
+            .all_consumers()
+            .message_ids([&entry.message_id]);
         let rows = self.admin.erase(&message, BY).await?;
         let mut found = self.admin.find(&message).await?;
         found.retain(|it| it.consumer.as_ref() == Some(&entry.consumer));

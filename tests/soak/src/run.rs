@@ -76,12 +76,15 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
     let mut messages = run.under_fire(options, &chain).await;
     messages.extend(run.in_the_world(options).await);
     std::fs::remove_file(outage_file).expect("failed to end the outage");
-    run.admin.purge(BY, drop).await.expect("the purge failed");
+    run.admin
+        .purge(&Filter::new().all_consumers(), BY, drop)
+        .await
+        .expect("the purge failed");
     // After a long outage, the next attempt may be minutes away.
     let retried = run
         .admin
         .messages()
-        .retry_now(&Filter::new(), BY, drop)
+        .retry_now(&Filter::new().all_consumers(), BY, drop)
         .await;
     retried.expect("the delays can be ended");
     let (mut verdict, ()) = tokio::join!(run.drain(&messages), chain.drain());

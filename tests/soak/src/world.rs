@@ -78,7 +78,10 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
             return;
         }
         let admin = Admin::open(self.sandbox.pool.clone(), &Tables::default()).await;
-        let (admin, all) = (admin.expect("the tables exist"), Filter::new());
+        let (admin, all) = (
+            admin.expect("the tables exist"),
+            Filter::new().all_consumers(),
+        );
         let retried = admin.messages().retry_now(&all, BY, drop).await;
         retried.expect("the delays can be ended");
         let outbox = admin.outbox();

@@ -4,7 +4,7 @@ mod change;
 
 use std::fmt;
 
-use super::validate::check_filter;
+use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
 use crate::db::{
     ClaimKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, DeadLetterRows, InboxDatabase,
@@ -321,6 +321,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// # Errors
     ///
+    /// Returns [`AdminError::NoConsumer`] unless the filter has `consumer` or `all_consumers`.
+    ///
     /// Returns an error if the filter is unsupported or the database fails. An error that concerns only one dead
     /// letter, such as [`AdminError::NeedsForce`], is added to [`BulkReport::errors`], and the remaining ones are still
     /// replayed.
@@ -383,6 +385,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         force: Force,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
+        check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let replay = |entry: DeadLetterEntry| async move {
             let may_force = entry.is_open() && ClaimKey::of_forced_replay(&entry).is_none();
@@ -456,6 +459,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         record: Record,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
+        check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let discard = |entry: DeadLetterEntry| async move {
             match self

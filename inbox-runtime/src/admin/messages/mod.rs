@@ -4,7 +4,7 @@ mod replay;
 
 use super::dead_letters::Force;
 use super::transaction::commit;
-use super::validate::{MAX_NAME_BYTES, check_filter, check_text};
+use super::validate::{MAX_NAME_BYTES, check_filter, check_names_consumers, check_text};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
 use crate::db::{BlockedKey, Ended, InboxDatabase, Scan, StoredEntry, StoredMessage, WaitingEntry};
 pub use replay::ReplayReport;
@@ -165,6 +165,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// # Errors
     ///
+    /// Returns [`AdminError::NoConsumer`] unless the filter has `id`, `consumer` or `all_consumers`.
+    ///
     /// Returns an error if the filter is unsupported or a statement fails.
     ///
     /// # Cancel safety
@@ -177,6 +179,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         mut progress: impl FnMut(Progress) + Send,
     ) -> Result<u64, AdminError> {
         check_filter(filter, "retrying waiting messages", &[WAITING])?;
+        check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let work = async {
             let (total, mut next, mut done) = (self.count_delayed(filter).await?, Some(0), 0);

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::{Messages, STORED};
 use crate::admin::transaction::commit;
-use crate::admin::validate::{MAX_NAME_BYTES, check_filter, check_name, check_text};
+use crate::admin::validate::{
+    MAX_NAME_BYTES, check_filter, check_name, check_names_consumers, check_text,
+};
 use crate::admin::{AdminError, Filter, Progress};
 use crate::db::{
     Ended, FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Session,
@@ -60,6 +62,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// # Errors
     ///
+    /// Returns [`AdminError::NoConsumer`] unless the filter has `consumer` or `all_consumers`.
+    ///
     /// Returns [`AdminError::ReplayIdUsed`] if the replay id was used with a different filter, or an error if an
     /// argument is invalid or a statement fails.
     ///
@@ -90,6 +94,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         progress: impl FnMut(Progress) + Send,
     ) -> Result<ReplayReport, AdminError> {
         check_filter(filter, "replaying processed messages", &[STORED])?;
+        check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         check_text("replay id", request.id, MAX_NAME_BYTES)?;
         check_name(request.by)?;

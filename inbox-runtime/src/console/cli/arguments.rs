@@ -43,6 +43,9 @@ pub(super) struct Options {
     /// Skip the confirmation prompt
     #[arg(long, short, global = true)]
     pub(super) yes: bool,
+    /// Let a bulk action without --consumer affect every consumer, including those of other services
+    #[arg(long, global = true)]
+    pub(super) all_consumers: bool,
     /// The operator name for the audit log [default: your login]
     #[arg(long, global = true, env = "INBOX_OPERATOR", value_name = "NAME")]
     pub(super) by: Option<String>,
@@ -123,7 +126,11 @@ pub(super) enum CliCommand {
     /// Show the size, daily growth and expected final size of each table, and list the partitions
     Size,
     /// Delete rows and drop partitions that are older than their retention
-    Purge,
+    Purge {
+        /// Purge only the rows of this consumer, and no sent outbox messages
+        #[arg(long)]
+        consumer: Option<String>,
+    },
     /// Run the startup checks on this database
     Check,
     /// Create or upgrade the tables

@@ -179,7 +179,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.list("causes", &tables::causes(&causes));
                 if !causes.is_empty() {
                     output.print(
-                        "Pass `--cause CAUSE` to `list`, `replay --all` or `discard --all`.",
+                        "Pass `--consumer NAME --cause CAUSE` to `list`, `replay --all` or `discard --all`.",
                     );
                 }
                 return Ok(true);
@@ -322,7 +322,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 consumer,
                 created_before,
             }) => Action::AcceptLostPartitions(consumer, created_before),
-            CliCommand::Purge => Action::Purge,
+            CliCommand::Purge { consumer } => {
+                Action::Purge(consumer.into_iter().fold(Filter::new(), Filter::consumer))
+            }
             // These need no tables, and were handled earlier.
             CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {
                 return Ok(true);
@@ -459,7 +461,13 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         Ok(true)
     }
 
-    async fn perform(&mut self, action: Action) -> CommandResult {
+    async fn perform(&mut self, mut action: Action) -> CommandResult {
+        if self.options.all_consumers {
+            action.allow_all_consumers();
+        } else if action.lacks_consumer() {
+            // Do not ask for the confirmation of an action that cannot run.
+            return Err(AdminError::NoConsumer.into());
+        }
         let (admin, output) = (&self.admin, &mut *self.output);
         let (by, action) = (
             operator_name(self.options)?,

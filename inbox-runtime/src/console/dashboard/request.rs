@@ -105,7 +105,9 @@ impl From<AdminError> for PageError {
             AdminError::DeadLetterNotFound { .. } | AdminError::NotWaiting { .. } => {
                 StatusCode::NOT_FOUND
             }
-            AdminError::UnsupportedFilter { .. } => StatusCode::BAD_REQUEST,
+            AdminError::UnsupportedFilter { .. } | AdminError::NoConsumer => {
+                StatusCode::BAD_REQUEST
+            }
             AdminError::Database(_) | AdminError::CommitInDoubt { .. } => {
                 StatusCode::SERVICE_UNAVAILABLE
             }

@@ -26,10 +26,13 @@ pub(super) async fn change<Db: InboxDatabase>(
 ) -> Result<Response, PageError> {
     let now = admin.now().await?;
     let as_of = form.time("as_of")?.unwrap_or(now);
-    let (action, mut back) = (
+    let (mut action, mut back) = (
         action(form)?.limit_to(as_of),
         request.params.without("done"),
     );
+    if form.get("sure") == Some("all-consumers") {
+        action.allow_all_consumers();
+    }
     let confirmation = match form.get("sure") {
         Some(_) => Ok(None),
         None => action.confirmation(admin).await,
@@ -53,7 +56,11 @@ pub(super) async fn change<Db: InboxDatabase>(
             form.heading method="post" {
                 @for name in ["token", "action", "target"] { input type="hidden" name=(name) value=[form.get(name)]; }
                 input type="hidden" name="as_of" value=(microseconds(as_of));
-                button name="sure" value="yes" { "Confirm" }
+                @if action.lacks_consumer() {
+                    button name="sure" value="all-consumers" { "Confirm for all consumers" }
+                } @else {
+                    button name="sure" value="yes" { "Confirm" }
+                }
                 a href=(back.link()) { "Cancel" }
             }
         };

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::try_join_all;
+use inbox_runtime::admin::Filter;
 use inbox_runtime::{Admin, HandlerError, State, Tables, Tx, inbox_handler};
 use sqlx::{Executor as _, Postgres};
 use tokio::sync::{oneshot, watch};
@@ -146,7 +147,9 @@ async fn window(
     let purging = async {
         sleep(Duration::from_millis(200)).await;
         let started = Instant::now();
-        admin.purge("benchmark", |_| {}).await?;
+        admin
+            .purge(&Filter::new().all_consumers(), "benchmark", |_| {})
+            .await?;
         let purge = started.elapsed();
         server.checkpoint().await?;
         sleep(Duration::from_secs(3)).await;

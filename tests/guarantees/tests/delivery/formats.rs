@@ -190,7 +190,7 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
     );
 
     vault.fix();
-    let all = Filter::new();
+    let all = Filter::new().all_consumers();
     admin
         .messages()
         .retry_now(&all, "ada", |_| {})
@@ -323,7 +323,7 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
     inbox
         .admin()
         .messages()
-        .retry_now(&Filter::new(), "ada", |_| {})
+        .retry_now(&Filter::new().all_consumers(), "ada", |_| {})
         .await
         .unwrap();
     let running = Running::start(inbox);

@@ -261,7 +261,10 @@ async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
     );
 
     let fixed = builder(&sandbox).register(sqlite::charge::handler());
-    let (fixed, of_b) = (fixed.build().await.unwrap(), Filter::new().tenant("b"));
+    let (fixed, of_b) = (
+        fixed.build().await.unwrap(),
+        Filter::new().all_consumers().tenant("b"),
+    );
     let letters = fixed.admin().dead_letters();
     letters.replay_all(&of_b, "ada", drop).await.unwrap();
     let _running = Running::start(fixed);

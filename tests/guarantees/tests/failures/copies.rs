@@ -191,11 +191,11 @@ on_each_database! {
                 scene.deliver([order(id)]).await;
                 scene.discard().await;
             }
-            scene.admin.erase(&Filter::new().message_ids(["erased"]), "ada").await.unwrap();
+            scene.admin.erase(&Filter::new().all_consumers().message_ids(["erased"]), "ada").await.unwrap();
             scene.deliver(["m-1", "erased"].map(corrected)).await;
             assert_eq!(scene.ledger().await, [""; 0]);
 
-            scene.admin.dead_letters().replay_all(&Filter::new(), "ada", drop).await.unwrap();
+            scene.admin.dead_letters().replay_all(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
             // The discarded payload must not overtake the replay.
             scene.deliver([order("m-1")]).await;
             running.stop().await;
@@ -238,15 +238,15 @@ on_each_database! {
         }
         scene.age("inbox_processed_messages", "received_at", 16).await;
         scene.age("inbox_dead_letters", "first_failed_at", 3).await;
-        scene.admin.purge("ada", drop).await.unwrap();
+        scene.admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
 
         let (running, letters) = (deploy(false).await, scene.admin.dead_letters());
-        let report = letters.replay_all(&Filter::new(), "ada", drop).await.unwrap();
+        let report = letters.replay_all(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
         scene.until_idle().await;
         assert_eq!(scene.ledger().await, ["inner"]);
         assert!(matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]), "{report:?}");
 
-        letters.force_replay_all(&Filter::new(), "ada", drop).await.unwrap();
+        letters.force_replay_all(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
         scene.until_idle().await;
         running.stop().await;
         assert_eq!(scene.ledger().await, ["inner"; 2]);
@@ -263,7 +263,7 @@ on_each_database! {
         }
         for (days, expected) in [(14, (0, 0)), (16, (1, 1))] {
             scene.age("inbox_dead_letters", "discarded_at", days).await;
-            scene.admin.purge("ada", drop).await.unwrap();
+            scene.admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
             scene.deliver(messages.clone()).await;
             assert_eq!((scene.ledger().await.len(), scene.sandbox.dead_letters().await.len()), expected);
         }

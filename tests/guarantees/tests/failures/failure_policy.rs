@@ -619,7 +619,7 @@ on_each_database! {
                 tokio::spawn(async move {
                     let letters = Admin::open(pool, &Tables::default()).await.unwrap().dead_letters();
                     while !calm.load(Ordering::SeqCst) {
-                        let _ = letters.replay_all(&Filter::new(), &format!("ada-{number}"), |_| {}).await;
+                        let _ = letters.replay_all(&Filter::new().all_consumers(), &format!("ada-{number}"), |_| {}).await;
                         tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
                     }
                 })
@@ -660,7 +660,7 @@ on_each_database! {
             all_acked(&broker).await;
             let letters = letters(&sandbox).await;
             eventually("nothing waits or is dead", || async {
-                let _ = letters.replay_all(&Filter::new(), "ada", |_| {}).await;
+                let _ = letters.replay_all(&Filter::new().all_consumers(), "ada", |_| {}).await;
                 parked(&sandbox).await == 0 && letters.count(&Filter::new()).await.unwrap() == 0
             }).await;
             for running in inboxes { running.stop().await; }

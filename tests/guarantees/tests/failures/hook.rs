@@ -66,7 +66,7 @@ on_each_database! {
             assert_eq!((sandbox.ledger_total().await, sandbox.claims_total().await), (2, 0));
 
             let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
-            admin.dead_letters().replay_all(&Filter::new(), "ada", |_| {}).await.unwrap();
+            admin.dead_letters().replay_all(&Filter::new().all_consumers(), "ada", |_| {}).await.unwrap();
             eventually("both have run again", || async { open().await == 1 && sandbox.claims_total().await == 1 }).await;
             running.stop().await;
             let rows = Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;

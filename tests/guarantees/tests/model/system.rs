@@ -278,7 +278,7 @@ impl<Db: TestDatabase> System<Db> {
             Discard => letters.forget(id_in("dead_letters").await, "ada").await?,
             Cancel => messages.dead_letter(id_in("messages").await, "ada").await?,
             Skip => messages.skip(id_in("messages").await, "ada").await?,
-            Erase => _ = admin.erase(&filter, "ada").await?,
+            Erase => _ = admin.erase(&filter.clone().all_consumers(), "ada").await?,
             Pause => _ = admin.pause(consumer, "ada").await?,
             Resume => _ = admin.resume(consumer, "ada").await?,
             Fix | SwitchMode => {}
@@ -298,7 +298,9 @@ impl<Db: TestDatabase> System<Db> {
             }
             Purge => {
                 self.backdate(service.today).await;
-                admin.purge("ada", drop).await?;
+                admin
+                    .purge(&Filter::new().all_consumers(), "ada", drop)
+                    .await?;
             }
         }
         Ok(true)

@@ -65,7 +65,7 @@ on_each_database! {
         let running = Running::start(Db::inbox(sandbox.pool.clone(), &broker).await);
         eventually("the lease expires", || async { sandbox.ledger_rows("late-leased").await == 1 }).await;
         let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
-        admin.messages().retry_now(&Filter::new(), "ada", drop).await.unwrap();
+        admin.messages().retry_now(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
         eventually("both are processed", || async { sandbox.ledger_total().await >= 2 }).await;
         running.stop().await;
         sandbox.assert_stored_exactly(["late-parked", "late-leased"].map(String::from)).await;

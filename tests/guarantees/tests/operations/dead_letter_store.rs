@@ -146,7 +146,10 @@ async fn purge_after_the_retention<Db: TestDatabase>(sandbox: &Sandbox<Db>, admi
         )
         .await;
     }
-    admin.purge("ada", |_| {}).await.unwrap();
+    admin
+        .purge(&Filter::new().all_consumers(), "ada", |_| {})
+        .await
+        .unwrap();
 }
 
 fn ids(page: &Page<DeadLetterEntry>) -> Vec<i64> {
@@ -563,7 +566,7 @@ on_each_database! {
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(reopening));
             }
         };
-        let replayed = Filter::new().state(DeadLetterState::Replayed);
+        let replayed = Filter::new().all_consumers().state(DeadLetterState::Replayed);
         let report = dead_letters.discard_all(&replayed, "ada", fail_again).await.unwrap();
         assert!(report.changed == 1 && matches!(report.errors[..], [(_, AdminError::Changed { .. })]), "{report:?}");
         assert_eq!(Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters WHERE discarded_at IS NULL").await, ["m-2"]);
@@ -633,7 +636,7 @@ on_each_database! {
         letter.id = Some("m-x");
         keeper.keep_as(&letter, ExistingEntry::Reopen).await;
 
-        let (query, mut seen) = (Filter::new().source("orders"), Vec::new());
+        let (query, mut seen) = (Filter::new().all_consumers().source("orders"), Vec::new());
         let report = dead_letters.replay_all(&query, "ada", |progress| seen.push(progress.to_string())).await.unwrap();
         assert_eq!((report.changed, report.skipped), (50, 1));
         assert_eq!((seen.len(), &*seen[51]), (52, "52 of 52"));
@@ -647,7 +650,7 @@ on_each_database! {
         // Nothing is done twice.
         let again = dead_letters.replay_all(&query.state(DeadLetterState::All), "grace", |_| {}).await.unwrap();
         assert_eq!((again.changed, again.skipped, again.errors.len()), (0, 52, 1));
-        let none = Filter::new().source("nowhere");
+        let none = Filter::new().all_consumers().source("nowhere");
         assert_eq!(dead_letters.replay_all(&none, "ada", |_| unreachable!()).await.unwrap().changed, 0);
         Db::assert_clean(&sandbox.pool).await;
     }
@@ -677,7 +680,7 @@ on_each_database! {
                 dead_letters.replay(id, by).await.map(drop).unwrap_err(),
                 dead_letters.force_replay(id, by).await.map(drop).unwrap_err(),
                 dead_letters.discard(id, by).await.map(drop).unwrap_err(),
-                dead_letters.replay_all(&Filter::new(), by, |_| {}).await.map(drop).unwrap_err(),
+                dead_letters.replay_all(&Filter::new().all_consumers(), by, |_| {}).await.map(drop).unwrap_err(),
             ] {
                 assert!(matches!(error, AdminError::InvalidText { .. }), "{error:?}");
             }
@@ -795,7 +798,7 @@ on_each_database! {
         assert_eq!(sandbox.claims("m-1").await, 0);
 
         assert_needs_force(dead_letters.replay(id, "ada").await, "already replayed");
-        let report = dead_letters.replay_all(&Filter::new().state(DeadLetterState::All), "ada", |_| {}).await.unwrap();
+        let report = dead_letters.replay_all(&Filter::new().all_consumers().state(DeadLetterState::All), "ada", |_| {}).await.unwrap();
         assert!(matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]), "{report:?}");
         nothing_waits(&sandbox).await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);

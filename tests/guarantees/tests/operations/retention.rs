@@ -9,6 +9,7 @@ use inbox_guarantees::{
     on_each_database, order, unique,
 };
 use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
     BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Retention, SourceConfig, Tx,
@@ -409,7 +410,7 @@ on_each_database! {
         history(pool, "unrecorded", 400).await;
 
         add_expired().await;
-        assert_eq!(billing.admin().purge("ada", drop).await.unwrap(), 8);
+        assert_eq!(billing.admin().purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 8);
         assert_kept().await;
 
         add_expired().await;
@@ -438,14 +439,14 @@ on_each_database! {
         deploy(31).await;
         let admin = deploy(15).await;
         assert!(log.text().contains("inbox consumers reset-retention billing"), "{}", log.text());
-        assert_eq!(admin.purge("ada", drop).await.unwrap(), 0);
+        assert_eq!(admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 0);
 
         admin.reset_retention("billing", "ada").await.unwrap();
         deploy(15).await;
-        assert_eq!(admin.purge("ada", drop).await.unwrap(), 0, "a running process may still record a longer one");
+        assert_eq!(admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 0, "a running process may still record a longer one");
         let later = format!("UPDATE inbox_consumers SET retention_reset_at = {}", Db::ago("600"));
         Db::run(pool, &later).await;
-        assert_eq!(admin.purge("ada", drop).await.unwrap(), 1);
+        assert_eq!(admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -509,7 +510,7 @@ on_each_database! {
         dead_letter(pool, "", "old-1").await;
         Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at").await;
         stored(pool, "", "dead-letter:1", "pending").await;
-        admin.purge("ada", drop).await.unwrap();
+        admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
         assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1"]);
     }
 
@@ -521,7 +522,7 @@ on_each_database! {
         // One more than a batch.
         claims(pool, "old", 5001, "5000000 - n").await;
         let raise = || Db::run(pool, "UPDATE inbox_consumers SET processed_retention_secs = 6000000");
-        admin.purge("ada", |_| block_in_place(|| Handle::current().block_on(raise()))).await.unwrap();
+        admin.purge(&Filter::new().all_consumers(), "ada", |_| block_in_place(|| Handle::current().block_on(raise()))).await.unwrap();
         assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-5001"]);
     }
 

@@ -167,9 +167,9 @@ on_each_database! {
         stage.broker.publish("orders", Envelope::new(r#"["acc-1", 100]"#).id("e").message_type("Terse"));
         all_acked(&stage.broker).await;
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        admin.dead_letters().replay_all(&Filter::new(), "ada", |_| {}).await.unwrap();
+        admin.dead_letters().replay_all(&Filter::new().all_consumers(), "ada", |_| {}).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e");
-        admin.messages().replay(&Filter::new().message_type("Terse").since(SystemTime::UNIX_EPOCH), REQUEST, |_| {}).await.unwrap();
+        admin.messages().replay(&Filter::new().all_consumers().message_type("Terse").since(SystemTime::UNIX_EPOCH), REQUEST, |_| {}).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e e");
         stage.stop().await;
     }
@@ -222,7 +222,7 @@ on_each_database! {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().first("a", [vec![], FAIL.into(), vec![]])).await;
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        let filter = Filter::new().message_type("OrderPlaced").message_ids(["d", "a", "c"]);
+        let filter = Filter::new().all_consumers().message_type("OrderPlaced").message_ids(["d", "a", "c"]);
         assert_eq!(admin.messages().count_processed(&filter).await.unwrap(), 3);
 
         let messages = admin.messages();
@@ -239,7 +239,7 @@ on_each_database! {
         let first = log.iter().find(|entry| entry.action.contains(REQUEST.reason)).unwrap();
         assert_eq!((&*first.by, first.result.as_deref()), ("ada", Some("3 queued")));
         assert!(log.iter().any(|entry| entry.by == "bob"), "{log:?}");
-        let other = admin.messages().replay(&Filter::new(), REQUEST, |_| {}).await;
+        let other = admin.messages().replay(&Filter::new().all_consumers(), REQUEST, |_| {}).await;
         assert!(matches!(other, Err(AdminError::ReplayIdUsed { .. })), "{other:?}");
         stage.deliver("c").await;
         assert_eq!(ledger(&sandbox).await, "a b c d a c d");
@@ -251,7 +251,7 @@ on_each_database! {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, (0..1200).map(|n| n.to_string())).await;
         set(&sandbox, "700", "status = 'pending', done_at = NULL").await;
-        let (messages, all, interrupt) = (admin.messages(), Filter::new(), Notify::new());
+        let (messages, all, interrupt) = (admin.messages(), Filter::new().all_consumers(), Notify::new());
         tokio::select! {
             biased;
             () = interrupt.notified() => {}
@@ -277,7 +277,7 @@ on_each_database! {
         done(&sandbox, ["purged", "kept"]).await;
         let mut purge = sandbox.pool.begin().await.unwrap();
         sqlx::query("DELETE FROM inbox_messages WHERE message_id = 'purged'").execute(&mut *purge).await.unwrap();
-        let replay = tokio::spawn(async move { admin.messages().replay(&Filter::new(), REQUEST, |_| {}).await });
+        let replay = tokio::spawn(async move { admin.messages().replay(&Filter::new().all_consumers(), REQUEST, |_| {}).await });
         Db::until_one_waits(&sandbox.pool).await;
         purge.commit().await.unwrap();
         assert_eq!(replay.await.unwrap().unwrap().queued, 1);
@@ -327,7 +327,7 @@ on_each_database! {
     async fn audit_entries_expire_but_a_replay_id_stays_used() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["a"]).await;
-        admin.messages().replay(&Filter::new(), REQUEST, |_| {}).await.unwrap();
+        admin.messages().replay(&Filter::new().all_consumers(), REQUEST, |_| {}).await.unwrap();
         admin.outbox().retry_all("bob").await.unwrap();
         Db::run(&sandbox.pool, &format!("UPDATE inbox_audit SET started_at = {}", Db::in_seconds(-91 * DAY))).await;
         let error = admin.dead_letters().discard(7, "grace").await.unwrap_err();
@@ -431,7 +431,7 @@ async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
         .behind_transaction_pooler()
         .register(postgres::charge::handler())
         .state(Script::default().once("commits", [run("COMMIT")]));
-    let (inbox, all) = (inbox.build().await.unwrap(), Filter::new());
+    let (inbox, all) = (inbox.build().await.unwrap(), Filter::new().all_consumers());
     let report = inbox.dry_run(&all, |_| {}).await.unwrap();
     assert_eq!(
         (report.succeeded, sandbox.ledger_total().await),

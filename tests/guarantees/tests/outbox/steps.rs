@@ -243,10 +243,10 @@ on_each_database! {
                  VALUES ('{id}', 'billing', 'charge', '1', '', {long_ago}, {long_ago})"
             )).await;
         }
-        admin.purge("ada", |_| {}).await.unwrap();
+        admin.purge(&Filter::new().all_consumers(), "ada", |_| {}).await.unwrap();
 
         let request = ReplayRequest { id: "ticket-7", by: "ada", reason: "the VAT was wrong" };
-        admin.messages().replay(&Filter::new(), request, |_| {}).await.unwrap();
+        admin.messages().replay(&Filter::new().all_consumers(), request, |_| {}).await.unwrap();
         eventually("it has run again", || async { scene.sandbox.ledger_total().await == 2 }).await;
         running.stop().await;
         assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 2));

@@ -36,7 +36,7 @@ on_each_database! {
         let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
         let dead = admin.outbox().list(OutboxState::Dead, &Filter::new()).await.unwrap().entries.remove(0);
         assert_eq!((dead.tenant.as_deref(), dead.held_key.as_deref()), (Some("acme"), Some("1001")));
-        let erase = async |tenant| admin.erase(&Filter::new().tenant(tenant), "ada").await;
+        let erase = async |tenant| admin.erase(&Filter::new().all_consumers().tenant(tenant), "ada").await;
         assert_eq!(erase("globex").await.unwrap(), 2);
         assert!(matches!(erase("acme").await, Err(AdminError::Unfinished { records }) if records.len() == 2));
 

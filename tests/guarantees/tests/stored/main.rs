@@ -7,6 +7,8 @@ mod clerk;
 mod scene;
 
 #[cfg(feature = "servers")]
+mod commands;
+#[cfg(feature = "servers")]
 mod consumers;
 #[cfg(feature = "servers")]
 mod failing;

@@ -26,7 +26,7 @@ on_each_database! {
 
         let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
         let request = ReplayRequest { id: "fix", by: "ada", reason: "a bug" };
-        admin.messages().replay(&Filter::new(), request, |_| {}).await.unwrap();
+        admin.messages().replay(&Filter::new().all_consumers(), request, |_| {}).await.unwrap();
         let head = admin.messages().blocked(&Filter::new()).await.unwrap().entries[0].head;
         admin.messages().resume(head, "ada").await.unwrap();
         let running = start(scene.worker(ORDERED)).await;

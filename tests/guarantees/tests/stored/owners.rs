@@ -16,7 +16,7 @@ async fn dead_letter<Db: TestDatabase>(scene: &Scene<Db>, inbox: InboxBuilder<Db
 /// Replays every dead letter, and makes its row overdue.
 async fn replay<Db: TestDatabase>(scene: &Scene<Db>) -> Admin<Db> {
     let admin = scene.worker(STORED).build().await.unwrap().admin();
-    let (letters, all) = (admin.dead_letters(), Filter::new());
+    let (letters, all) = (admin.dead_letters(), Filter::new().all_consumers());
     letters.replay_all(&all, "ada", drop).await.unwrap();
     let due = Db::in_seconds(-3600);
     let overdue = format!("UPDATE inbox_messages SET next_attempt_at = {due}");

@@ -272,7 +272,7 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
     assert_eq!(sandbox.dead_letters().await, ["rejected"; LETTERS]);
 
     let running = start(true).await;
-    let query = Filter::new();
+    let query = Filter::new().all_consumers();
     assert_eq!(letters.count(&query).await.unwrap(), LETTERS as u64);
     let page = letters.list(&query.clone().limit(5)).await.unwrap();
     assert_eq!(page.entries.len(), 5);

@@ -237,7 +237,7 @@ async fn drain(
         // Delays that began while the clock was ahead would last for weeks. The next round repeats whatever fails.
         let _ = admin
             .messages()
-            .retry_now(&Filter::new(), "soak", drop)
+            .retry_now(&Filter::new().all_consumers(), "soak", drop)
             .await;
         let missed: Vec<i64> = sqlx::query_scalar(MISSED).fetch_all(pool).await.unwrap();
         for id in missed {

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::child::die;
+use inbox_runtime::admin::Filter;
 use inbox_runtime::{
     Admin, AdminError, Batch, HandlerError, Headers, InboxBuilder, PurgePolicy, Retention, Tables,
     Tx, inbox_handler,
@@ -140,8 +141,9 @@ pub(crate) async fn maintain(pool: PgPool, dies: bool) -> Result<(), AdminError>
         admin
             .create_partitions(Duration::from_secs(2), "soak")
             .await?;
+        let all = Filter::new().all_consumers();
         tokio::select! {
-            purged = admin.purge("soak", drop) => { purged?; }
+            purged = admin.purge(&all, "soak", drop) => { purged?; }
             () = until_one_is_detached(&pool), if dies && fastrand::bool() => {
                 tracing::warn!("{KILLED_IN_A_DROP}");
                 die();

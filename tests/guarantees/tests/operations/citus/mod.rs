@@ -11,6 +11,7 @@ use inbox_guarantees::{
     DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, environment,
     eventually, from_orders, order,
 };
+use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
     Admin, Envelope, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder, MessageId,
@@ -382,10 +383,23 @@ async fn claims_survive_their_distribution_until_they_expire() {
     let admin = Admin::open(scene.pool.clone(), &Tables::default())
         .await
         .unwrap();
-    admin.purge("ada", drop).await.unwrap();
+    admin
+        .purge(&Filter::new().all_consumers(), "ada", drop)
+        .await
+        .unwrap();
     assert_eq!(scene.texts(places).await, ["b"]);
     scene.deliver(&[("b", "m-1")]).await;
     assert_eq!(scene.count("bookings").await, 4);
+
+    let request = ReplayRequest {
+        id: "fix-1",
+        by: "ada",
+        reason: "the VAT was wrong",
+    };
+    let (messages, archive) = (admin.messages(), Filter::new().consumer("archive"));
+    messages.replay(&archive, request, drop).await.unwrap();
+    scene.deliver(&[("b", "m-1")]).await;
+    assert_eq!(scene.count("bookings").await, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]

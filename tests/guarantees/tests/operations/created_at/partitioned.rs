@@ -192,7 +192,7 @@ async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
     scene
         .admin
         .messages()
-        .replay(&Filter::new(), request, drop)
+        .replay(&Filter::new().all_consumers(), request, drop)
         .await
         .unwrap();
     scene.until_idle().await;
@@ -284,7 +284,11 @@ async fn a_drop_waits_for_a_backup_and_is_finished_after_an_interruption() {
         .await
         .unwrap();
     // A backup can read for hours, so the purge does not even begin.
-    scene.admin.purge("ada", drop).await.unwrap();
+    scene
+        .admin
+        .purge(&Filter::new().all_consumers(), "ada", drop)
+        .await
+        .unwrap();
     scene.deliver([scene.old("m-1")]).await;
     assert!(scene.old_partition().await.is_some());
 
@@ -292,7 +296,8 @@ async fn a_drop_waits_for_a_backup_and_is_finished_after_an_interruption() {
     reader.execute(like_a_handler).await.unwrap();
     let kill = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
                 WHERE datname = current_database() AND wait_event_type = 'Lock'";
-    let (interrupted, ()) = tokio::join!(scene.admin.purge("ada", drop), async {
+    let all = Filter::new().all_consumers();
+    let (interrupted, ()) = tokio::join!(scene.admin.purge(&all, "ada", drop), async {
         Postgres::until_one_waits(&scene.sandbox.pool).await;
         scene.run(kill).await;
     });

@@ -157,7 +157,10 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 
     pub(super) async fn purge(&self) {
-        self.admin.purge("ada", drop).await.unwrap();
+        self.admin
+            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .await
+            .unwrap();
     }
 
     /// Purges the claims of old messages. It adds one, because the watermark rises only if a claim is deleted.
@@ -169,7 +172,7 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Replays the dead letters in bulk, and ends all delays.
     pub(super) async fn retry_all(&self) {
-        let all = Filter::new();
+        let all = Filter::new().all_consumers();
         let report = self
             .admin
             .dead_letters()

@@ -1,0 +1,72 @@
+//! The consumers that an action affects. Several services can share the tables, so operators must see and choose them.
+
+use super::action::Action;
+use crate::admin::{Admin, AdminError, Filter};
+use crate::db::InboxDatabase;
+use crate::wording::list;
+
+impl Action {
+    /// Returns `true` if `Admin` would reject the action with [`AdminError::NoConsumer`].
+    pub(super) fn lacks_consumer(&self) -> bool {
+        self.filter()
+            .is_some_and(|filter| !filter.names_consumers())
+    }
+
+    /// Lets a bulk action without a consumer affect all of them.
+    pub(super) fn allow_all_consumers(&mut self) {
+        if let Self::ReplayAll(filter)
+        | Self::ForceReplayAll(filter)
+        | Self::DiscardAll(filter)
+        | Self::ForgetAll(filter)
+        | Self::RetryNow { filter, .. }
+        | Self::ReplayProcessed { filter, .. }
+        | Self::Erase(filter)
+        | Self::Purge(filter) = self
+        {
+            *filter = filter.clone().all_consumers();
+        }
+    }
+
+    /// Names the consumers of the messages that the action selects, for its confirmation prompt.
+    pub(super) async fn affected_consumers<Db: InboxDatabase>(
+        &self,
+        admin: &Admin<Db>,
+    ) -> Result<Option<String>, AdminError> {
+        let name = match self {
+            Self::ForceReplay { id, .. } | Self::Discard(id) | Self::Forget(id) => {
+                admin.dead_letters().get(*id).await?.entry.consumer
+            }
+            Self::DeadLetter(id) | Self::RetryNow { id: Some(id), .. } => {
+                Some(admin.messages().get(*id).await?.entry.consumer)
+            }
+            Self::Skip(head) => {
+                let from_head = Filter::new().after(head.saturating_sub(1)).limit(1);
+                let key = admin.messages().blocked(&from_head).await?.entries.pop();
+                key.filter(|key| key.head == *head).map(|key| key.consumer)
+            }
+            _ => match self.filter() {
+                Some(filter) if filter.consumer.is_none() => {
+                    let all = admin.consumers().await?;
+                    let names = list(all.iter().map(|consumer| consumer.name.as_str()));
+                    return Ok(Some(format!("all consumers ({names})")));
+                }
+                filter => filter.and_then(|filter| filter.consumer.clone()),
+            },
+        };
+        Ok(name.map(|name| format!("consumer `{name}`")))
+    }
+
+    const fn filter(&self) -> Option<&Filter> {
+        match self {
+            Self::ReplayAll(filter)
+            | Self::ForceReplayAll(filter)
+            | Self::DiscardAll(filter)
+            | Self::ForgetAll(filter)
+            | Self::RetryNow { filter, .. }
+            | Self::ReplayProcessed { filter, .. }
+            | Self::Erase(filter)
+            | Self::Purge(filter) => Some(filter),
+            _ => None,
+        }
+    }
+}
