@@ -16,15 +16,12 @@ use super::tables::TableNames;
 
 impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// Replaces the message of a locked entry with its hash.
-    ///
-    /// The record of a rerun blocks nothing, because the message is processed and an operator may rerun it again.
     pub(crate) async fn discard(self, id: i64) -> sqlx::Result<()> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!("SELECT payload FROM {table} WHERE id = $1"));
         let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.bytes(0)?);
         let update = Query::<Db>::new(format!(
             "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, \
-             replayed_at = COALESCE(replayed_at, CASE WHEN rerun IS NOT NULL THEN {now} END), \
              headers = CASE WHEN {HAS_PAYLOAD} THEN 'discarded' ELSE headers END WHERE id = $1"
         ));
         let update = update.integer(id).bytes(hash.as_bytes()).bytes(b"");
