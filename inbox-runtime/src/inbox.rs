@@ -17,7 +17,7 @@ use crate::dispatch::{
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
-use crate::process::Context;
+use crate::process::{Context, Registered};
 use crate::stored::{Leaser, Poller, listen, run_store};
 
 /// A service's message processor, which receives messages from sources and runs their handlers.
@@ -46,8 +46,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) dispatcher: Arc<Dispatcher<Db>>,
     pub(crate) processor: Processor<Db>,
     pub(crate) receivers: Vec<BrokerReceiver<Db>>,
-    /// Has every handler, for messages in the database whose source is no longer configured.
-    pub(crate) any_source: Route<Db>,
+    pub(crate) handlers: Vec<Arc<Registered<Db>>>,
     pub(crate) arrivals: UnboundedReceiver<Job<Db>>,
     pub(crate) poller: Option<Poller<Db>>,
     pub(crate) relay: Option<Relay>,
@@ -222,15 +221,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         filter: &Filter,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<DryRunReport, AdminError> {
-        dry_run(
-            &self.cx,
-            &self.routes(),
-            &self.any_source,
-            filter,
-            Ended::Done,
-            progress,
-        )
-        .await
+        dry_run(&self.cx, &self.routes(), filter, Ended::Done, progress).await
     }
 
     /// Does a [`dry_run`](Self::dry_run) on dead-lettered stored messages, to show what replaying them would do.
@@ -247,15 +238,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         filter: &Filter,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<DryRunReport, AdminError> {
-        dry_run(
-            &self.cx,
-            &self.routes(),
-            &self.any_source,
-            filter,
-            Ended::Dead,
-            progress,
-        )
-        .await
+        dry_run(&self.cx, &self.routes(), filter, Ended::Dead, progress).await
     }
 
     /// Receives and processes messages until `shutdown` completes, then shuts down gracefully.
@@ -329,11 +312,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let (cx, dispatcher) = (&self.cx, &self.dispatcher);
         let _when_it_panics = cx.stop.clone().drop_guard();
         let (mut tasks, mut workers) = (Vec::new(), Vec::new());
-        // A relay-only inbox must not lease messages that belong to the handlers of other processes.
-        if !self.any_source.subscribers.is_empty() {
+        // A relay-only inbox has nothing to lease.
+        if !self.handlers.is_empty() {
             let routes = self.routes().into_iter();
             tasks.extend([
-                tokio::spawn(Leaser::new(Arc::clone(dispatcher), routes, &self.any_source).run()),
+                tokio::spawn(Leaser::new(Arc::clone(dispatcher), routes).run()),
                 tokio::spawn(run_store(Arc::clone(dispatcher), self.arrivals)),
             ]);
             tasks.extend(self.poller.map(|poller| tokio::spawn(poller.run())));
@@ -342,7 +325,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         }
         if self.receivers.is_empty() && !workers.is_empty() {
             tracing::info!(
-                "the inbox has no source, so it receives messages only from `process` and the database"
+                "the inbox has no broker, so it receives messages only from `process` and the database"
             );
         }
         if cx.settings.listen_notify {
@@ -418,11 +401,7 @@ impl<Db: InboxDatabase> fmt::Debug for Inbox<Db> {
             .iter()
             .map(|receiver| &receiver.route.source)
             .collect();
-        let handlers: Vec<_> = self
-            .any_source
-            .handlers()
-            .map(|handler| handler.spec)
-            .collect();
+        let handlers: Vec<_> = self.handlers.iter().map(|handler| handler.spec).collect();
         f.debug_struct("Inbox")
             .field("concurrency", &self.cx.concurrency)
             .field("prefetch", &self.dispatcher.prefetch)

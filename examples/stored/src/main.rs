@@ -23,7 +23,7 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::books::{Books, CUSTOMERS};
-use crate::service::{RENDERING, Rates, release};
+use crate::service::{RENDERING, Rates, release, worker};
 
 const FIRST: Rates = &[("DE", 16)];
 const WITH_AUSTRIA: Rates = &[("DE", 16), ("AT", 20)];
@@ -106,7 +106,7 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
     println!(
         "\nTuesday: a new process takes over. The interrupted order is retried when its lease expires."
     );
-    let inbox = release(&books.pool, FIRST).build().await?;
+    let inbox = worker(&books.pool, FIRST).build().await?;
     let blocked = run_during(inbox, async {
         books.watch(5).await?;
         loop {
@@ -134,7 +134,7 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
     println!(
         "\nWednesday: a new release adds Austria's tax rate, and the operator unblocks that customer."
     );
-    let inbox = release(&books.pool, WITH_AUSTRIA).build().await?;
+    let inbox = worker(&books.pool, WITH_AUSTRIA).build().await?;
     admin.messages().resume(blocked.head, "grace").await?;
     run_during(inbox, books.watch(2)).await
 }
@@ -144,9 +144,9 @@ async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError
         "\nThursday: Germany's rate is 19%, not 16%. A dry run tests each fix and rolls it back."
     );
     let orders = Filter::new().consumer("invoices");
-    let inbox = release(&books.pool, HASTY_FIX).build().await?;
+    let inbox = worker(&books.pool, HASTY_FIX).build().await?;
     println!("The first fix: {}", inbox.dry_run(&orders, |_| {}).await?);
-    let inbox = release(&books.pool, RIGHT).build().await?;
+    let inbox = worker(&books.pool, RIGHT).build().await?;
     println!("The second fix: {}.", inbox.dry_run(&orders, |_| {}).await?);
 
     let request = ReplayRequest {

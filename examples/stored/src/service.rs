@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_runtime::{HandlerError, Inbox, InboxBuilder, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, InboxBuilder, SourceConfig, State, Tx, inbox_handler};
 use sqlx::{Sqlite, SqlitePool};
 
 /// The time to render an invoice. The message is already acked, so with a longer `timeout` this could be minutes.
@@ -58,4 +58,9 @@ pub(crate) fn release(pool: &SqlitePool, rates: Rates) -> InboxBuilder<Sqlite> {
         .state(rates)
         // The time after which another process takes over a crashed process's message. Defaults to 30 seconds.
         .lease(Duration::from_secs(1))
+}
+
+/// Returns a release that only processes the orders that are already stored.
+pub(crate) fn worker(pool: &SqlitePool, rates: Rates) -> InboxBuilder<Sqlite> {
+    release(pool, rates).source("orders", SourceConfig::without_broker())
 }

@@ -46,12 +46,12 @@ CREATE TABLE inbox_partitioned_claims (
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
--- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
+-- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
 CREATE TABLE inbox_dead_letters (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     entry_key       bytea NOT NULL UNIQUE,
     source          text NOT NULL,
-    owners          text,
+    recipients      text,
     consumer_name   text COLLATE "C",
     message_id      text COLLATE "C",
     tenant          text COLLATE "C",
@@ -92,8 +92,9 @@ CREATE TABLE inbox_attempts (
 CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, last_failed_at)
     WHERE last_failed_at IS NOT NULL;
 
--- Stored, parked and replayed messages, one row per (consumer, message). An empty consumer name means that the
--- message is routed by its type, in a process that has one of its `owners`. `status` is one of:
+-- Stored, parked and replayed messages, one row per (consumer, message). `recipients` is NULL once the message is
+-- identified. Until then, `message_id` is a placeholder, and `recipients` lists the consumers that may take the message,
+-- or is empty if it was already routed. `status` is one of:
 --
 --   waiting     behind an earlier message with the same consumer and ordering key
 --   pending     can be leased from next_attempt_at on
@@ -104,13 +105,13 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --
 -- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
 -- Autovacuum runs early, because polls scan the dead index entries that leases leave.
--- `delayed_since` is when the row was first released with a delay. Only alerts read it.
+-- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
 CREATE TABLE inbox_messages (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     consumer_name   text COLLATE "C" NOT NULL,
     message_id      text COLLATE "C" NOT NULL,
     source          text NOT NULL,
-    owners          text,
+    recipients      text,
     status          text COLLATE "C" NOT NULL DEFAULT 'pending',
     headers         text NOT NULL,
     payload         bytea NOT NULL,

@@ -24,12 +24,12 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
--- Without a consumer, `owners` lists the consumers that listened to the source, as in `,audit@orders,billing@orders,`.
+-- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
 CREATE TABLE inbox_dead_letters (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
     entry_key       BLOB NOT NULL UNIQUE,
     source          TEXT NOT NULL,
-    owners          TEXT,
+    recipients      TEXT,
     consumer_name   TEXT,
     message_id      TEXT,
     tenant          TEXT,
@@ -69,8 +69,9 @@ CREATE TABLE inbox_attempts (
 ) WITHOUT ROWID;
 CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, last_failed_at);
 
--- Stored, parked and replayed messages, one row per (consumer, message). An empty consumer name means that the
--- message is routed by its type, in a process that has one of its `owners`. `status` is one of:
+-- Stored, parked and replayed messages, one row per (consumer, message). `recipients` is NULL once the message is
+-- identified. Until then, `message_id` is a placeholder, and `recipients` lists the consumers that may take the message,
+-- or is empty if it was already routed. `status` is one of:
 --
 --   waiting     behind an earlier message with the same consumer and ordering key
 --   pending     can be leased from next_attempt_at on
@@ -78,13 +79,13 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   done        processed, and kept for replays
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
--- `delayed_since` is when the row was first released with a delay. Only alerts read it.
+-- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
 CREATE TABLE inbox_messages (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
     consumer_name   TEXT NOT NULL,
     message_id      TEXT NOT NULL,
     source          TEXT NOT NULL,
-    owners          TEXT,
+    recipients      TEXT,
     status          TEXT NOT NULL DEFAULT 'pending'
                     CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
     headers         TEXT NOT NULL,

@@ -37,9 +37,10 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     TIMESTAMPDIFF(MICROSECOND, NULLIF(stored_at, received_at), UTC_TIMESTAMP(6)),
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', next_attempt_at),
     rerun,
-    TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at)
+    TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at),
+    message_type, recipients
 FROM {messages}
-WHERE status = 'pending' AND consumer_name = $1 AND {is_owned}
+WHERE status = 'pending' AND consumer_name = $1 AND {is_subscribed}
     AND next_attempt_at <= UTC_TIMESTAMP(6)
     AND ($3 = 0 OR next_attempt_at > TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND
         OR (next_attempt_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND AND id >= $4))

@@ -27,10 +27,9 @@ RETURNING attempts, starts;
 
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, owners,
-    created_at)
-VALUES ($1, $2, $3, $4, $5, statement_timestamp() + $6 * interval '1 microsecond', $7, $8,
-    to_timestamp($9 / 1e6))
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at)
+VALUES ($1, $2, $3, $4, $5, statement_timestamp() + $6 * interval '1 microsecond', $7,
+    to_timestamp($8 / 1e6))
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
@@ -55,7 +54,7 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, owners, created_at, first_failed_at, tenant, cause, rerun)
+    handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, to_timestamp($13 / 1e6),
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
         statement_timestamp()),

@@ -43,13 +43,16 @@ SELECT concat(
 -- Leases up to $2 due messages of the consumer $1 to the worker $3 for $5 microseconds. $4 is the random part of the
 -- tokens. Texts are returned as bytes, which is how they are read on every database.
 -- The scan starts at the due time $6, in microseconds since 1970, and the id $7. If it reaches the limit, its last row
--- returns its due time. A row that has owners must have one of those in $8.
-PREPARE {name} (text, bigint, text, text, bigint, bigint, bigint, text[]) AS
+-- returns its due time.
+-- The process takes every type from the sources $8, and the types $10 from the sources $9. It can identify the messages
+-- of the sources $11.
+PREPARE {name} (text, bigint, text, text, bigint, bigint, bigint, text[], text[], text[], text[]) AS
 WITH due AS MATERIALIZED (
     SELECT id, next_attempt_at AS at
     FROM {messages}
     WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= statement_timestamp()
-        AND (owners IS NULL OR string_to_array(owners, ',') && $8)
+        AND (source = ANY ($8) OR (source, message_type) IN (SELECT * FROM unnest($9, $10)) OR recipients <> '')
+        AND (recipients IS NULL OR source = ANY ($11))
         AND (next_attempt_at, id) >=
             (CASE WHEN $6 = 0 THEN '-infinity' ELSE timestamptz 'epoch' + $6 * interval '1 microsecond' END, $7)
     ORDER BY next_attempt_at, id LIMIT $2
@@ -67,7 +70,8 @@ RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), conver
     CASE WHEN id = (SELECT id FROM due OFFSET $2 - 1)
         THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END,
     convert_to(rerun, 'UTF8'),
-    (extract(epoch FROM created_at) * 1000000)::bigint;
+    (extract(epoch FROM created_at) * 1000000)::bigint,
+    convert_to(message_type, 'UTF8'), convert_to(recipients, 'UTF8');
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it

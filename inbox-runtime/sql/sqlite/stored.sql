@@ -38,9 +38,10 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     CAST((unixepoch('subsec') - unixepoch(NULLIF(stored_at, received_at), 'auto', 'subsec')) * 1e6 AS INTEGER),
     0,
     rerun,
-    CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000
+    CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000,
+    message_type, recipients
 FROM {messages}
-WHERE status = 'pending' AND consumer_name = $1 AND {is_owned}
+WHERE status = 'pending' AND consumer_name = $1 AND {is_subscribed}
     AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE
 ORDER BY next_attempt_at, id LIMIT $2;

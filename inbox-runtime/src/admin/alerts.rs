@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Admin, AdminError};
-use crate::db::InboxDatabase;
+use crate::db::{InboxDatabase, StoredMessage};
 use crate::maintenance::reports::ProcessReport;
 use crate::wording::{in_words, list};
 
@@ -31,21 +31,23 @@ impl<Db: InboxDatabase> Admin<Db> {
         Ok(alerts.collect())
     }
 
-    pub(super) async fn waiting_alerts(&self) -> Result<Vec<String>, AdminError> {
-        let absent = self.read_messages(|rows, _| Box::pin(rows.absent_owner(MAX_LAG)));
-        let mut alerts = Vec::from_iter(absent.await?.map(|owner| {
-            format!(
-                "messages are waiting for a process with the consumer and source `{owner}`; if one of them was \
-                 renamed, run `inbox waiting reassign {owner} --consumer NAME --source NAME`"
-            )
-        }));
+    pub(super) async fn waiting_alerts(
+        &self,
+        running: &[&ProcessReport],
+    ) -> Result<Vec<String>, AdminError> {
+        let mut alerts = Vec::new();
         let (lag, delay) = (in_words(MAX_LAG), in_words(MAX_DELAY));
         let stalled = self.read_messages(|rows, _| Box::pin(rows.stalled(MAX_LAG, MAX_DELAY)));
         for found in stalled.await? {
-            let message = match &*found.consumer {
-                "" => "a message that has yet to be transformed or routed".to_owned(),
-                name => format!("a message of `{name}`"),
-            };
+            let message = format!("a message of `{}`", found.consumer);
+            if let Some(id) = found.overdue {
+                let overdue = self.read_messages(move |rows, _| Box::pin(rows.read_waiting(id)));
+                alerts.extend(
+                    overdue
+                        .await?
+                        .and_then(|overdue| unmatched(&overdue, running)),
+                );
+            }
             for (id, state, time) in [
                 (found.overdue, "has been due for", &lag),
                 (found.delayed, "has been failing or postponed for", &delay),
@@ -57,6 +59,45 @@ impl<Db: InboxDatabase> Admin<Db> {
             }
         }
         Ok(alerts)
+    }
+}
+
+/// Describes an overdue message if no running process can lease it.
+fn unmatched(message: &StoredMessage, running: &[&ProcessReport]) -> Option<String> {
+    let (consumer, source) = (&message.entry.consumer, &message.source);
+    let all = running.iter().flat_map(|report| &report.leases);
+    let own = Vec::from_iter(all.filter(|it| it.consumer == *consumer));
+    if running.is_empty() || own.iter().any(|it| it.matches(message)) {
+        return None;
+    }
+    let type_name = message.message_type.as_deref().unwrap_or_default();
+    let mut types = own.iter().flat_map(|it| &it.types);
+    let change = if own.is_empty() {
+        "--to-consumer NAME".to_owned()
+    } else if types.any(|(of, _)| of == source) {
+        // The messages of the source's other types must stay where they are.
+        format!(
+            "--type {} --to-source NAME --to-type NAME",
+            shell_word(type_name)
+        )
+    } else {
+        "--to-source NAME".to_owned()
+    };
+    Some(format!(
+        "no running handler of `{consumer}` takes its waiting messages from the source `{source}` with the type \
+         {type_name:?}; start a version that does, or if that handler has moved, run `inbox waiting reassign \
+         --consumer {consumer} --source {} {change}`",
+        shell_word(source)
+    ))
+}
+
+/// Quotes text for a command that an operator will paste. A type comes from the producer, and can contain anything.
+fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.:/".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 

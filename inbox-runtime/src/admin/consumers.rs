@@ -71,12 +71,16 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// Returns an error if the query fails.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRecord>, AdminError> {
-        let reading = self.read(|conn, statements| {
-            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-        });
-        let rows = reading.await?.into_iter();
+        let rows = self.consumer_rows().await?.into_iter();
         let named = rows.filter(|row| !row.name.is_empty());
         Ok(named.map(ConsumerRecord::new).collect())
+    }
+
+    pub(super) async fn consumer_rows(&self) -> Result<Vec<ConsumerRow>, AdminError> {
+        self.read(|conn, statements| {
+            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
+        })
+        .await
     }
 
     /// Pauses a consumer in all processes until you [`resume`](Self::resume) it.

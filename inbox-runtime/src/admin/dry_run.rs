@@ -76,7 +76,6 @@ pub struct DryRunFailure {
 pub(crate) async fn dry_run<Db: InboxDatabase>(
     cx: &Context<Db>,
     routes: &[&Route<Db>],
-    any_source: &Route<Db>,
     filter: &Filter,
     ended: Ended,
     mut progress: impl FnMut(Progress) + Send,
@@ -88,7 +87,6 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     let total = admin
         .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
         .await?;
-    let handlers = Vec::from_iter(any_source.handlers().cloned());
     let mut report = DryRunReport::default();
     loop {
         let batch = admin
@@ -102,10 +100,14 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
         let mut conn = Connection::new(cx);
         for (row, content) in reading.await? {
             let source = &content.source;
-            let route = routes.iter().rfind(|route| route.source == *source);
-            let format = &route.unwrap_or(&any_source).format;
+            let Some(route) = routes.iter().rfind(|route| route.source == *source) else {
+                let text = format!("this inbox has no source `{source}`");
+                report.add(row, Err(FailureText::new(text)));
+                continue;
+            };
+            let handlers = Vec::from_iter(route.handlers().cloned());
             let result = match content.received {
-                Ok(mut received) => match format.apply(cx, &mut received).await {
+                Ok(mut received) => match route.format.apply(cx, &mut received).await {
                     Ok(()) => {
                         process::dry_run(&mut conn, &handlers, &row, source, received.content())
                             .await?

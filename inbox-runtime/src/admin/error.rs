@@ -124,6 +124,16 @@ pub enum AdminError {
         /// The id of the dead letter.
         id: i64,
     },
+    /// The consumer has never run with the source that messages were to be reassigned to.
+    #[error(
+        "the consumer `{consumer}` has never listened to a source `{name}`; check the name, or deploy that version first"
+    )]
+    SourceNotFound {
+        /// The consumer's name.
+        consumer: String,
+        /// The requested source.
+        name: String,
+    },
     /// No waiting message has this row id.
     #[error("message {id} is not waiting; it may be running, processed or dead-lettered")]
     NotWaiting {

@@ -37,9 +37,9 @@ pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status};
 #[doc(inline)]
 pub use crate::db::{
     AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, DeadLetterState,
-    Filter, MessageRecord, OutboxEntry, OutboxSize, OutboxState, Partition, RecordKind,
-    ReplayRecord, ReplayRequest, StoredDeadLetter, StoredEntry, StoredMessage, Unfinished,
-    UnknownReason, WaitingEntry, WaitingState,
+    Filter, MessageRecord, OutboxEntry, OutboxSize, OutboxState, Partition, Reassignment,
+    RecordKind, ReplayRecord, ReplayRequest, StoredDeadLetter, StoredEntry, StoredMessage,
+    Unfinished, UnknownReason, WaitingEntry, WaitingState,
 };
 pub use crate::maintenance::reports::MessageCounts;
 pub use crate::settings::Subscription;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Admin, AdminError, Filter};
-use crate::db::{ConsumerRows, InboxDatabase, existing_ids};
+use crate::db::{InboxDatabase, existing_ids};
 
 impl<Db: InboxDatabase> Admin<Db> {
     /// Returns a filter that also selects each of its ids in every scope.
@@ -48,9 +48,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         if filter.unresolved_ids().next().is_none() {
             return Ok(BTreeSet::new());
         }
-        let reading = self.read(|conn, statements| {
-            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-        });
+        let reading = self.consumer_rows();
         let rows = reading.await?;
         let entries = rows
             .iter()

@@ -179,13 +179,14 @@ impl<Db: InboxDatabase> Admin<Db> {
             missing_consumers(&running),
             self.pause_alerts(&running).await?,
         );
+        let waiting = self.waiting_alerts(&running).await?;
         status.add_reports(reports, now);
         status.alerts = [
             status.find_alerts(),
             missing,
             paused,
             self.partition_alerts().await?,
-            self.waiting_alerts().await?,
+            waiting,
         ]
         .concat();
         Ok(status)

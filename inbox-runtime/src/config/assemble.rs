@@ -1,6 +1,5 @@
 //! Assembles an inbox from a validated configuration.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -9,12 +8,12 @@ use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::values::{Candidate, Config};
+use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
-use crate::db::{IDLE_MARGIN, InboxDatabase, Owners, SessionConfig, TransactionOptions};
+use crate::db::{IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions, TransactionOptions};
 use crate::dispatch::{
     Backlog, Breaker, BrokerReceiver, Cursor, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
-    Route, SourceChecks, Subscriber, UNROUTED_LANE,
+    Route, SourceChecks, Subscriber,
 };
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
@@ -25,7 +24,7 @@ use crate::outbox::Relay;
 use crate::process::{
     Attempts, Context, Exclusive, Registered, Sharing, SharingLimits, listens_to,
 };
-use crate::settings::{Format, SourceConfig, SubscriptionCounter};
+use crate::settings::{SourceConfig, SubscriptionCounter};
 use crate::stored::Poller;
 
 /// The claim timeout when a client or all other workers are waiting.
@@ -47,9 +46,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         &config.durability.required(),
         !config.publishers.is_empty(),
     );
-    let owners = owners(&config);
-    let owners_of = |source: &str| owners.get(source).cloned().unwrap_or_default();
-    let backlog = backlog(&config, Owners::union(owners.values()));
+    let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
     let hooked = config
@@ -58,47 +55,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .filter(|it| it.hooks.dead_letter.is_some());
     let hooked = Vec::from_iter(hooked.map(|it| it.spec.consumer));
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let handlers = candidates
+    let subscribers = candidates
         .map(|candidate| register(&config, &session_config, &consumers, &hooked, candidate));
-    let unrouted = Arc::new(Counters::new(""));
-    let any_source = Route {
-        source: String::new(),
-        system: "inbox",
-        capabilities: Capabilities::new(),
-        format: Format::new(),
-        id_places: Vec::new(),
-        id_scope: None,
-        tenant: config.tenant.clone(),
-        subscribers: handlers.collect::<Option<_>>()?,
-        owners: Owners::default(),
-        ignored: Arc::new(config.ignored.clone()),
-        breaker: Arc::new(Breaker::new(None, &unrouted)),
-        released_at: watch::Sender::default(),
-        is_closed: false.into(),
-        unrouted,
-    };
-    let route_of = |(name, source): (&str, &SourceConfig)| {
-        let unrouted = Arc::new(Counters::new(""));
-        let mut route = Route {
-            source: name.to_owned(),
-            id_places: source.id_places(),
-            format: source.format.clone(),
-            id_scope: source.scope(name).map(str::to_owned),
-            tenant: config.tenant_of(source).cloned(),
-            owners: owners_of(name),
-            released_at: watch::Sender::default(),
-            ..any_source.clone()
-        };
-        if let Some(source) = &source.broker {
-            route.system = source.system();
-            route.breaker = Arc::new(Breaker::new(config.settings.breaker, &unrouted));
-            route.unrouted = unrouted;
-        }
-        route
-            .subscribers
-            .retain(|it| listens_to(&it.handler.spec, name));
-        route
-    };
+    let subscribers: Vec<_> = subscribers.collect::<Option<_>>()?;
+    let handlers = Vec::from_iter(subscribers.iter().map(|it| Arc::clone(&it.handler)));
+    let route_of = |(name, source)| route(&config, name, source, &subscribers);
     let mut routes = Vec::from_iter(config.all_sources().map(route_of));
     let mut receivers = Vec::new();
     let sources = std::mem::take(&mut config.sources).into_iter();
@@ -124,7 +85,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .map(|publisher| Relay::new(publisher, &config.tables, config.traces.clone()));
     let relay_tracker = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
     let (session_config, abort) = (Arc::new(session_config), CancellationToken::new());
-    let monitor = monitor(&any_source, &receivers, relay_tracker, stop.clone());
+    let monitor = monitor(&handlers, &routes, &receivers, relay_tracker, stop.clone());
     let cx = Arc::new(Context {
         barrier: Barrier::new(
             config.durability.required(),
@@ -165,7 +126,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         Reporter::new(
             Arc::clone(&cx),
             interval,
-            any_source.handlers().cloned().collect(),
+            handlers.clone(),
+            backlog.subscriptions(),
             receivers
                 .iter()
                 .filter_map(|it| Some((it.route.source.clone(), it.source.queue_name()?)))
@@ -183,14 +145,13 @@ pub(super) fn assemble<Db: InboxDatabase>(
         to_store,
         backlog,
     ));
-    let all_routes = routes.iter().chain([&any_source]).cloned().collect();
     Some(Inbox {
-        poller: Some(Poller::new(Arc::clone(&dispatcher), all_routes)),
+        poller: Some(Poller::new(Arc::clone(&dispatcher), routes.clone())),
         processor: Processor::new(Arc::clone(&dispatcher), &routes),
         dispatcher,
         cx,
         receivers,
-        any_source,
+        handlers,
         arrivals,
         relay,
         purge,
@@ -199,29 +160,72 @@ pub(super) fn assemble<Db: InboxDatabase>(
     })
 }
 
-/// Returns the owners of each source's messages.
-fn owners<Db: InboxDatabase>(config: &Config<Db>) -> BTreeMap<String, Owners> {
-    let table = config.routing_table();
-    // Without an id rule, this process cannot identify a message for the consumer.
-    let identified = table.iter().filter(|entry| entry.id_rule.is_some());
-    let mut all = BTreeMap::new();
-    for name in config.source_names() {
-        let listeners = identified
-            .clone()
-            .map(|entry| &entry.subscription)
-            .filter(|it| it.source.as_deref() == Some(name));
-        let owners = Owners::of(listeners.map(|it| it.consumer.as_str()), name);
-        all.insert(name.to_owned(), owners);
+fn route<Db: InboxDatabase>(
+    config: &Config<Db>,
+    name: &str,
+    source: &SourceConfig,
+    all: &[Arc<Subscriber<Db>>],
+) -> Route<Db> {
+    let listening = all.iter().filter(|it| listens_to(&it.handler.spec, name));
+    let subscribers = Vec::from_iter(listening.cloned());
+    // `process` can name a source that no handler listens to. Its dead letters must still be replayable.
+    let recipients = if subscribers.is_empty() {
+        all
+    } else {
+        &subscribers
+    };
+    let (broker, unrouted) = (source.broker.as_ref(), Arc::new(Counters::new("")));
+    Route {
+        source: name.to_owned(),
+        system: broker.map_or("inbox", |broker| broker.system()),
+        capabilities: Capabilities::new(),
+        format: source.format.clone(),
+        id_places: source.id_places(),
+        id_scope: source.scope(name).map(str::to_owned),
+        tenant: config.tenant_of(source).cloned(),
+        recipients: recipients
+            .iter()
+            .map(|it| it.handler.spec.consumer)
+            .collect(),
+        subscribers,
+        ignored: Arc::new(config.ignored.clone()),
+        breaker: Arc::new(Breaker::new(broker.and(config.settings.breaker), &unrouted)),
+        unrouted,
+        released_at: watch::Sender::default(),
+        is_closed: false.into(),
+    }
+}
+
+fn subscriptions<Db: InboxDatabase>(config: &Config<Db>, consumer: &str) -> Subscriptions {
+    let mut all = Subscriptions {
+        consumer: consumer.to_owned(),
+        ..Subscriptions::default()
+    };
+    for spec in config.specs().filter(|spec| spec.consumer == consumer) {
+        for (name, source) in config
+            .all_sources()
+            .filter(|(name, _)| listens_to(&spec, name))
+        {
+            if spec.on.is_empty() {
+                all.sources.insert(name.to_owned());
+            }
+            for &type_name in spec.on {
+                all.types.insert((name.to_owned(), type_name.to_owned()));
+            }
+            if identifies_for(&spec, name, source) {
+                all.identifies.insert(name.to_owned());
+            }
+        }
     }
     all
 }
 
-fn backlog<Db: InboxDatabase>(config: &Config<Db>, owners: Owners) -> Backlog {
+fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
     let lane = |consumer: &str| {
         let specs = || config.specs().filter(|spec| spec.consumer == consumer);
         let batch = specs().filter_map(|spec| Some(spec.batch?.max)).max();
         LaneBacklog {
-            consumer: ConsumerName::new(consumer).ok(),
+            subscriptions: subscriptions(config, consumer),
             is_stored: specs().any(|spec| spec.is_stored()),
             capacity: config
                 .workers_of(consumer)
@@ -230,13 +234,7 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>, owners: Owners) -> Backlog {
             cursor: Cursor::default(),
         }
     };
-    Backlog::new(
-        [""].into_iter()
-            .chain(config.consumers())
-            .map(lane)
-            .collect(),
-        owners,
-    )
+    Backlog::new(config.consumers().into_iter().map(lane).collect())
 }
 
 fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue<Job<Db>>> {
@@ -245,13 +243,9 @@ fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue
         .consumers()
         .into_iter()
         .map(|consumer| config.workers_of(consumer));
-    let queue = Queue::new(workers, [workers].into_iter().chain(limits));
+    let queue = Queue::new(workers, limits);
     // Slow stored consumers must leave a worker for the inline ones, whose messages are still unacknowledged.
-    if workers > 1
-        && lanes
-            .iter()
-            .any(|lane| lane.consumer.is_some() && !lane.is_stored)
-    {
+    if workers > 1 && lanes.iter().any(|lane| !lane.is_stored) {
         let stored = (0..lanes.len()).filter(|lane| lanes[*lane].is_stored);
         queue.limit_together(stored.collect(), workers - 1);
     }
@@ -308,7 +302,7 @@ fn register<Db: InboxDatabase>(
         counters: Arc::new(Counters::new(spec.consumer)),
     });
     Some(Arc::new(Subscriber {
-        lane: UNROUTED_LANE + 1 + consumers.iter().position(|name| *name == spec.consumer)?,
+        lane: consumers.iter().position(|name| *name == spec.consumer)?,
         breaker: Breaker::new(settings.breaker, &handler.counters),
         store_breaker: Breaker::new(settings.breaker, &handler.counters),
         missing_key_warning: Once::new(),
@@ -317,17 +311,17 @@ fn register<Db: InboxDatabase>(
 }
 
 fn monitor<Db: InboxDatabase>(
-    any_source: &Route<Db>,
+    handlers: &[Arc<Registered<Db>>],
+    routes: &[Route<Db>],
     receivers: &[BrokerReceiver<Db>],
     relay: Option<Arc<RelayTracker>>,
     stop: CancellationToken,
 ) -> Monitor {
-    let handlers = any_source.handlers();
-    let consumers =
-        handlers.map(|handler| (handler.consumer.to_string(), Arc::clone(&handler.counters)));
-    let routes = receivers.iter().map(|receiver| &receiver.route);
+    let consumers = handlers
+        .iter()
+        .map(|handler| (handler.consumer.to_string(), Arc::clone(&handler.counters)));
     let unrouted = routes
-        .chain([any_source])
+        .iter()
         .map(|route| (route.source.clone(), Arc::clone(&route.unrouted)));
     let sources = receivers
         .iter()

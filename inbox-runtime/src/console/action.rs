@@ -6,7 +6,7 @@ use super::format;
 use super::tables::why_waiting;
 use crate::admin::{
     Admin, AdminError, BulkReport, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
-    ReplayOutcome, ReplayRequest, WaitingState,
+    Reassignment, ReplayOutcome, ReplayRequest, WaitingState,
 };
 use crate::db::InboxDatabase;
 use crate::wording::list;
@@ -33,11 +33,7 @@ pub(super) enum Action {
         id: Option<i64>,
     },
     DeadLetter(i64),
-    Reassign {
-        owner: String,
-        consumer: String,
-        source: String,
-    },
+    Reassign(Reassignment),
     Resume(i64),
     Skip(i64),
     ReplayProcessed {
@@ -169,14 +165,10 @@ impl Action {
             Self::RetryNow { filter, .. } => {
                 format!("retry {} now ({filter})", counted("waiting message"))
             }
-            Self::Reassign {
-                owner,
-                consumer,
-                source,
-            } => format!(
-                "identify the waiting messages of `{owner}` like deliveries from `{source}`, in the inbox of \
-                 `{consumer}`"
+            Self::Reassign(change) if change.to_consumer.is_some() => format!(
+                "reassign {change}, where they start over without their step results and order"
             ),
+            Self::Reassign(change) => format!("reassign {change}"),
             Self::Skip(head) => {
                 format!("skip message {head} and run the later messages of its ordering key")
             }
@@ -291,14 +283,7 @@ impl Action {
                 }
                 outcome
             }
-            Self::Reassign {
-                owner,
-                consumer,
-                source,
-            } => total(
-                messages.reassign(owner, consumer, source, by).await?,
-                "reassigned",
-            ),
+            Self::Reassign(change) => total(messages.reassign(change, by).await?, "reassigned"),
             Self::DeadLetter(id) => messages
                 .dead_letter(*id, by)
                 .await

@@ -373,10 +373,8 @@ fn waiting_state(entry: &WaitingEntry) -> Cell {
 pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
     match entry.state {
         WaitingState::Due => {
-            "No process has taken this message yet. Check that its consumer is running and not paused."
-        }
-        WaitingState::Delayed if entry.consumer.is_empty() => {
-            "This message could not be transformed or routed yet. The service's log has the error."
+            "No process has taken this message yet. Check that its consumer is running, is not paused, and has a \
+             handler for its source and type."
         }
         WaitingState::Delayed => "This message is waiting for its next attempt.",
         WaitingState::Scheduled => "This message is waiting for its `not_before` time.",

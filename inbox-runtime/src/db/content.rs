@@ -17,6 +17,8 @@ pub(crate) struct Received {
     /// The result of the source's format, if that changes envelopes.
     pub(crate) formatted: Option<Box<Envelope>>,
     pub(crate) needs_transform: bool,
+    /// The type by which the message was routed before it was stored. A later format does not change it.
+    pub(crate) recorded_type: Option<Box<str>>,
 }
 
 impl Received {
@@ -24,6 +26,7 @@ impl Received {
         Self {
             original,
             formatted: None,
+            recorded_type: None,
             needs_transform: false,
         }
     }
@@ -47,6 +50,7 @@ impl Received {
         Content {
             original: &self.original,
             envelope: self.envelope(),
+            recorded_type: self.recorded_type.as_deref(),
             needs_transform: self.needs_transform,
         }
     }
@@ -60,12 +64,14 @@ pub struct Content<'a> {
     /// The message as handlers see it. It may be decrypted, so its payload and headers are never stored.
     pub(crate) envelope: &'a Envelope,
     needs_transform: bool,
+    recorded_type: Option<&'a str>,
 }
 
 impl<'a> Content<'a> {
     /// Returns the value of the `message_type` column.
-    pub(super) fn message_type(self) -> Option<Cow<'a, str>> {
-        self.envelope.type_name().map(storable)
+    pub(crate) fn message_type(self) -> Option<Cow<'a, str>> {
+        let recorded = self.recorded_type.map(Cow::Borrowed);
+        recorded.or_else(|| self.envelope.type_name().map(storable))
     }
 
     /// Returns the value of the `headers` column.
@@ -83,6 +89,7 @@ impl<'a> From<&'a Envelope> for Content<'a> {
     fn from(envelope: &'a Envelope) -> Self {
         Self {
             original: envelope,
+            recorded_type: None,
             envelope,
             needs_transform: false,
         }

@@ -67,7 +67,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .integer(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
             .text(letter.content.document().as_str())
             .bytes(&letter.content.original.payload)
-            .text(letter.owners)
+            .text(letter.recipients)
             .time(letter.created_at)
             .id(letter.tenant)
             .id(cause::id(letter).as_str())
@@ -77,6 +77,23 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .map_err(Db::name_sequence)?;
         if existing == ExistingEntry::Reopen {
             check_written(stored)?;
+        }
+        // A replay needs the message's full age, to tell whether the claim of a copy may have expired.
+        if let Some(waited_in) = letter.waited_in {
+            let messages = &Db::table_names(self.statements).messages;
+            let since = format!(
+                "(SELECT delayed_since FROM {messages} WHERE id = {})",
+                waited_in.row
+            );
+            let update = Query::<Db>::new(format!(
+                "UPDATE {} SET first_failed_at = {since} WHERE entry_key = $1 AND first_failed_at > {since}",
+                self.table
+            ));
+            update
+                .bytes(&letter.entry_key())
+                .uncached()
+                .execute(self.conn)
+                .await?;
         }
         // These reasons can occur without a counted failure. Write the attempts row anyway, so that a copy whose
         // snapshot is too old to see the dead letter gets a serialization conflict.
@@ -173,12 +190,6 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             document: row.text(20)?,
             payload: row.bytes(21)?.into(),
         }))
-    }
-
-    /// Returns the owners of an entry that has no consumer.
-    pub(crate) async fn owners(self, id: i64) -> sqlx::Result<Option<String>> {
-        let select = Query::<Db>::new(format!("SELECT owners FROM {} WHERE id = $1", self.table));
-        select.integer(id).one(self.conn).await?.optional_text(0)
     }
 
     /// Returns an entry without its message.

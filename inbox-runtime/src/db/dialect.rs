@@ -56,6 +56,9 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
         false
     }
 
+    /// Returns a literal to compare with a text column.
+    fn text_literal(text: &str) -> String;
+
     /// Returns an expression for the current time plus `microseconds`.
     fn now_plus(microseconds: &str) -> String;
 

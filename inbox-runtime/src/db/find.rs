@@ -10,11 +10,11 @@ use super::dialect::Dialect;
 use super::driver::{Row, run};
 use super::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants};
 use super::filter::{Filter, MAX_ID_RANGES};
+use super::placeholder::OF_LETTER;
 use super::stored::WaitingState;
 use super::tables::TableNames;
 use super::tenant::without_tenant;
 use super::time::moment;
-use super::unrouted_id::OF_LETTER;
 
 /// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
 ///
@@ -212,12 +212,11 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         };
         self.add(stored).await?;
 
-        // A replayed dead letter without a claim key waits under a generated id.
+        // A replayed dead letter without a claim key waits under a placeholder id.
         let from = &format!(
-            "(SELECT letter.message_id, letter.tenant, letter.consumer_name, letter.message_type, queued.id, \
+            "(SELECT letter.message_id, letter.tenant, queued.consumer_name, letter.message_type, queued.id, \
                  queued.headers, status, claimed_at, next_attempt_at, not_before \
-             FROM {letters} AS letter JOIN {messages} AS queued ON queued.consumer_name = '' \
-             AND queued.message_id = {OF_LETTER}) AS unrouted"
+             FROM {letters} AS letter JOIN {messages} AS queued ON queued.message_id = {OF_LETTER}) AS unidentified"
         );
         self.add(Select {
             from,
@@ -353,7 +352,7 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
         time: moment(row.integer(1)?),
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
         tenant,
-        consumer: row.optional_text(4)?.filter(|name| !name.is_empty()),
+        consumer: row.optional_text(4)?,
         id: row.optional_integer(5)?,
         message_type: row.optional_text(6)?,
         correlation_id: row.optional_text(7)?,

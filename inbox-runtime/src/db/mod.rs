@@ -28,7 +28,7 @@
 //! | `find`, `erase` | finding a message in all tables, and erasing its content |
 //! | `reports`, `statistics` | monitoring reports and table statistics |
 //! | `testing` | the test kit's queries and simulated time |
-//! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time`, `unrouted_id` | building, sending and reading shared SQL |
+//! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time`, `placeholder` | building, sending and reading shared SQL |
 
 // Some types are public only for `testing::storage`.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
@@ -64,6 +64,7 @@ mod namespace;
 mod outbox;
 mod partitions;
 mod periods;
+mod placeholder;
 mod position;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -85,7 +86,6 @@ mod tenant;
 mod testing;
 mod time;
 mod trial;
-mod unrouted_id;
 mod worker_session;
 
 pub use audit::AuditEntry;
@@ -128,10 +128,11 @@ pub(crate) use standbys::{RecordedStandbys, Standbys};
 pub use statistics::Unfinished;
 pub(crate) use statistics::{StatisticsRows, TableSize};
 pub(crate) use steps::{StepLease, StepRows, StepState};
-pub use stored::{BlockedKey, ReplayRecord, ReplayRequest};
+pub use stored::{BlockedKey, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use stored::{
     Ended, FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
-    Owners, RowKey, Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, WaitingMessage,
+    Recipients, RowKey, Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions,
+    Unidentified, WaitingMessage,
 };
 pub use stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
 pub(crate) use tenant::UNKNOWN_TENANT;

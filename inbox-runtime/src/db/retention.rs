@@ -7,9 +7,9 @@ use super::dialect::{Dialect, time_literal};
 use super::discarded;
 use super::driver::{Query, one_row};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
+use super::placeholder::{IS_PLACEHOLDER, OF_LETTER};
 use super::tables::TableNames;
 use super::time::moment;
-use super::unrouted_id::OF_LETTER;
 
 /// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -238,8 +238,16 @@ async fn erase_replayed<Db: Dialect>(
 ///
 /// A purge can run for hours, and must stop when a deploy raises the retention.
 pub(super) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
+    // A message that has yet to be identified may be a copy of any other.
+    let all_identified = match rows {
+        PurgeTarget::Claims => format!(
+            " AND 0 = (SELECT count(*) FROM {} AS queued WHERE {IS_PLACEHOLDER} AND consumer_name = $5)",
+            tables.messages
+        ),
+        _ => String::new(),
+    };
     format!(
-        "{} AND (SELECT {} FROM {} AS recorded WHERE recorded.consumer_name = $5) <= $6",
+        "{} AND (SELECT {} FROM {} AS recorded WHERE recorded.consumer_name = $5) <= $6{all_identified}",
         rows.belongs_to("$5"),
         rows.retention_column(),
         tables.consumers,
@@ -260,12 +268,12 @@ pub(super) fn is_letter_in_scope(rows: PurgeTarget, tables: &TableNames) -> Stri
 /// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
 /// a consumer counts for every consumer, and an unfinished stored message protects its own row.
 pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
-    // A dead letter without a consumer is closed while its replay waits under a made-up id.
+    // A dead letter without a consumer is closed while its replay waits under a placeholder id.
     // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
         "AND (letter.replayed_at IS NULL AND letter.discarded_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
              SELECT count(*) FROM {messages} AS queued \
-             WHERE queued.message_id = {OF_LETTER} AND queued.consumer_name = '')))",
+             WHERE queued.message_id = {OF_LETTER})))",
         messages = tables.messages,
     );
     let (is_open, is_unfinished) = match rows {
@@ -284,7 +292,7 @@ pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
              AND COALESCE(letter.consumer_name, old.consumer_name) = old.consumer_name) \
          OR EXISTS (SELECT 1 FROM {messages} AS waiting \
              WHERE waiting.message_id = old.message_id {is_unfinished} \
-             AND waiting.consumer_name IN (old.consumer_name, '')))",
+             AND waiting.consumer_name = old.consumer_name))",
         dead_letters = tables.dead_letters,
         messages = tables.messages,
     )

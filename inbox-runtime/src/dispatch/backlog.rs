@@ -4,16 +4,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use inbox_core::ConsumerName;
 use tokio::sync::Notify;
 
-use crate::db::{Owners, Position};
+use crate::db::{Position, Subscriptions};
 
 pub(crate) struct Backlog {
     /// One for each lane of the queue.
     pub(crate) lanes: Vec<LaneBacklog>,
-    /// The owners whose messages this process routes by their type.
-    pub(crate) owners: Owners,
     /// Raised when there is work for the reaper.
     pub(crate) has_stale: Flag,
     pub(crate) wake_leaser: Notify,
@@ -24,8 +21,7 @@ pub(crate) struct Backlog {
 }
 
 pub(crate) struct LaneBacklog {
-    /// `None` for messages that are routed by their type.
-    pub(crate) consumer: Option<ConsumerName>,
+    pub(crate) subscriptions: Subscriptions,
     /// Whether the consumer has a stored handler.
     pub(crate) is_stored: bool,
     /// How many messages the lane's workers can handle concurrently.
@@ -35,22 +31,27 @@ pub(crate) struct LaneBacklog {
 }
 
 impl LaneBacklog {
-    /// Returns the consumer name as it is stored in the rows.
     pub(crate) fn name(&self) -> &str {
-        self.consumer.as_ref().map_or("", ConsumerName::as_str)
+        &self.subscriptions.consumer
     }
 }
 
 impl Backlog {
-    pub(crate) fn new(lanes: Vec<LaneBacklog>, owners: Owners) -> Self {
+    pub(crate) fn new(lanes: Vec<LaneBacklog>) -> Self {
         Self {
             lanes,
-            owners,
             has_stale: Flag::default(),
             wake_leaser: Notify::new(),
             scheduled: Notify::new(),
             horizon: Mutex::new(None),
         }
+    }
+
+    pub(crate) fn subscriptions(&self) -> Vec<Subscriptions> {
+        self.lanes
+            .iter()
+            .map(|lane| lane.subscriptions.clone())
+            .collect()
     }
 
     pub(crate) fn has_stored(&self) -> bool {

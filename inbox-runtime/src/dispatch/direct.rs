@@ -282,7 +282,7 @@ impl<Db: InboxDatabase> Shared<Db> {
                 let subscribers = Self::subscribers(route, received.envelope())?;
                 let unrouted = subscribers
                     .is_empty()
-                    .then(|| without_handler(route, received.envelope(), None));
+                    .then(|| without_handler(route, received.envelope()));
                 (subscribers, unrouted)
             }
             Err(error) => match error.postpone(&self.cx, &route.source, None) {
@@ -493,7 +493,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 let from = handler.and_then(|handler| handler.spec.id);
                 let id = route.id_of(content.envelope, from).ok();
                 let tenant = route.tenant_of(content.envelope).ok().flatten();
-                dead_letter_invalid(conn, &message, id, tenant, invalid, &route.owners).await
+                dead_letter_invalid(conn, &message, id, tenant, invalid, &route.recipients).await
             }
         };
         route.message(content, handler, history).report(id, outcome);

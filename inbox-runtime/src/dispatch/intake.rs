@@ -64,11 +64,15 @@ impl<Db: InboxDatabase> Intake<Db> {
     }
 }
 
-/// Returns `true` for a broker's delivery, and for a replayed one that no consumer has had yet.
+/// Returns `true` for a broker's delivery, and for a replayed one that has yet to be identified.
 fn has_order(receipt: &Receipt) -> bool {
-    let row = receipt.row.as_ref();
-    receipt.peer == Peer::Broker
-        && row.is_none_or(|row| row.consumer.is_none() && !row.is_unidentified)
+    match &receipt.row {
+        Some(row) => row
+            .unidentified
+            .as_ref()
+            .is_some_and(|it| it.dead_letter().is_some()),
+        None => receipt.peer == Peer::Broker,
+    }
 }
 
 /// Transforms a request or a due row, which need not wait for a slow transform of another.

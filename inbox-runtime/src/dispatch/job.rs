@@ -17,9 +17,6 @@ use crate::process::{
     Retry, Revocable as _, TransformError,
 };
 
-/// The lane of the jobs that have no handler. The lanes of the consumers follow it.
-pub(crate) const UNROUTED_LANE: usize = 0;
-
 pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) received: Received,
     pub(crate) route: Arc<Route<Db>>,
@@ -44,7 +41,7 @@ pub(crate) struct Job<Db: InboxDatabase> {
 pub(crate) enum Unrouted {
     /// Acknowledge it without writing anything.
     Ignored,
-    /// Dead-letter it with this explanation.
+    /// Dead-letter it with this explanation, unless it is in an unrouted row and another consumer may take it.
     NoHandler(String),
     /// Dead-letter it or make it wait, because its transform failed.
     Untransformed(Box<TransformError>),
@@ -151,7 +148,7 @@ impl<Db: InboxDatabase> Job<Db> {
         };
         let asks_to = |handler: &Arc<Registered<Db>>| {
             let spec = &handler.spec;
-            Some(spec.consumer) == row.consumer.as_deref()
+            spec.consumer == row.consumer
                 && spec.order_by.is_some()
                 && spec.on_dead_letter == OnDeadLetter::Stop
         };
@@ -175,6 +172,10 @@ impl<Db: InboxDatabase> Job<Db> {
         let subscriber = self.subscriber.as_ref();
         let from = subscriber.ok().and_then(|it| it.handler.spec.id);
         let of_row = self.row().and_then(|row| row.id.clone());
+        // The dead letter of a routed row has a consumer, so its replay would claim this id. It must not be a guess.
+        if subscriber.is_err() && self.row().is_some_and(|row| row.recipients().is_none()) {
+            return of_row;
+        }
         of_row.or_else(|| self.route.id_of(self.received.envelope(), from).ok())
     }
 
@@ -186,7 +187,7 @@ impl<Db: InboxDatabase> Job<Db> {
     /// Returns `true` if the job is for a stored handler, and is not in the database yet.
     pub(super) fn is_to_be_stored(&self) -> bool {
         matches!(&self.subscriber, Ok(it) if it.handler.spec.is_stored())
-            && self.row().is_none_or(|row| row.consumer.is_none())
+            && self.row().is_none_or(|row| row.unidentified.is_some())
     }
 
     /// Returns `true` if the job has not been tried before.
@@ -420,7 +421,19 @@ impl<Db: InboxDatabase> Job<Db> {
 
 impl<Db: InboxDatabase> Ordered for Job<Db> {
     fn lane(&self) -> usize {
-        self.subscriber.as_ref().map_or(UNROUTED_LANE, |it| it.lane)
+        let of_row = || {
+            let consumer = &self.row()?.consumer;
+            self.route
+                .subscribers
+                .iter()
+                .find(|it| it.handler.spec.consumer == consumer)
+        };
+        // A delivery without a handler enters the queue only to be settled, which any lane can do.
+        self.subscriber
+            .as_ref()
+            .ok()
+            .or_else(of_row)
+            .map_or(0, |it| it.lane)
     }
 
     fn ordering_key(&self) -> Option<OrderingKey> {

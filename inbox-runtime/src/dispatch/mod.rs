@@ -36,7 +36,7 @@ pub(crate) use breaker::Breaker;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub(crate) use dispatcher::Dispatcher;
 pub(crate) use intake::Intake;
-pub(crate) use job::{Job, Status, UNROUTED_LANE};
+pub(crate) use job::{Job, Status};
 pub(crate) use prefetch::Prefetch;
 pub(crate) use queue::{Queue, Taken};
 pub(crate) use receipt::Receipt;

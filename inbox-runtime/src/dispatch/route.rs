@@ -13,9 +13,9 @@ use inbox_core::{
 use tokio::sync::watch;
 
 use super::breaker::Breaker;
-use crate::db::{Content, InboxDatabase, Owners};
+use crate::db::{Content, InboxDatabase, Recipients};
 use crate::observe::Counters;
-use crate::process::{History, Invalid, Message, Registered, listens_to, takes_type};
+use crate::process::{History, Invalid, Message, Registered, takes_type};
 use crate::settings::Format;
 use crate::wording::place;
 
@@ -41,8 +41,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) id_scope: Option<String>,
     pub(crate) tenant: Option<Place>,
     pub(crate) subscribers: Vec<Arc<Subscriber<Db>>>,
-    /// The owners of the messages that no handler takes.
-    pub(crate) owners: Owners,
+    /// The consumers that get a row for a message that cannot be routed yet.
+    pub(crate) recipients: Recipients,
     /// The types that are acknowledged without a handler.
     pub(crate) ignored: Arc<BTreeSet<String>>,
     /// The counters and the breaker for messages that no handler takes.
@@ -72,7 +72,7 @@ impl<Db: InboxDatabase> Route<Db> {
             id_scope: self.id_scope.clone(),
             tenant: self.tenant.clone(),
             subscribers: self.subscribers.clone(),
-            owners: self.owners.clone(),
+            recipients: self.recipients.clone(),
             ignored: Arc::clone(&self.ignored),
             unrouted: Arc::clone(&self.unrouted),
             breaker: Arc::clone(&self.breaker),
@@ -108,9 +108,9 @@ impl<Db: InboxDatabase> Route<Db> {
         &'r self,
         type_name: Option<&str>,
     ) -> impl Iterator<Item = &'r Arc<Subscriber<Db>>> {
-        self.subscribers.iter().filter(move |it| {
-            listens_to(&it.handler.spec, &self.source) && takes_type(&it.handler.spec, type_name)
-        })
+        self.subscribers
+            .iter()
+            .filter(move |it| takes_type(&it.handler.spec, type_name))
     }
 
     /// Returns the message's ordering key, which is joined with its tenant like an id.

@@ -13,7 +13,7 @@ use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
 use super::settle::ack_ignored;
 use crate::db::{InboxDatabase, Received};
-use crate::process::{LeasedRow, TransformError, handler_of_row};
+use crate::process::{LeasedRow, TransformError};
 use crate::wording::list;
 
 /// The subscriber of each of a delivery's jobs. There is at least one.
@@ -26,11 +26,7 @@ pub(super) fn enqueue<Db: InboxDatabase>(
     mut receipt: Receipt,
     formatted: Result<(), TransformError>,
 ) {
-    let parts = parts(
-        route,
-        formatted.map(|()| received.envelope()),
-        receipt.row.as_deref(),
-    );
+    let parts = parts(route, formatted.map(|()| &received), receipt.row.as_deref());
     receipt.jobs = parts.len();
     // The last job gets the original. Only jobs may hold the receipt, because its last holder settles it.
     let copies = repeat_n((received, Arc::new(receipt)), parts.len());
@@ -63,40 +59,55 @@ pub(super) fn is_in_flight<Db: InboxDatabase>(
 
 fn parts<Db: InboxDatabase>(
     route: &Route<Db>,
-    envelope: Result<&Envelope, TransformError>,
+    received: Result<&Received, TransformError>,
     row: Option<&LeasedRow>,
 ) -> Parts<Db> {
     if let Some(why) = row.and_then(|row| row.unreadable.clone()) {
         return smallvec![Err(Unrouted::NoHandler(why))];
     }
-    let envelope = match envelope {
-        Ok(envelope) => envelope,
+    let received = match received {
+        Ok(received) => received,
         Err(error) => return smallvec![Err(Unrouted::Untransformed(Box::new(error)))],
     };
-    let type_name = envelope.type_name();
-    let type_name = type_name.as_deref();
-    let consumer = row.and_then(LeasedRow::addressee);
-    let parts: Parts<Db> = match consumer {
-        Some(consumer) => SmallVec::from_iter(
-            handler_of_row(
-                &route.subscribers,
-                |it| &it.handler.spec,
-                consumer,
-                &route.source,
-                type_name,
-            )
-            .cloned()
-            .map(Ok),
-        ),
-        None => route.subscribers_of(type_name).cloned().map(Ok).collect(),
+    let parts = match row {
+        Some(row) => parts_of_row(route, received, row),
+        None => parts_of_delivery(route, received.envelope()),
     };
     if parts.is_empty() {
-        return smallvec![Err(without_handler(route, envelope, row))];
+        return smallvec![Err(without_handler(route, received.envelope()))];
     }
-    if row.is_none() {
-        for subscriber in parts.iter().flatten() {
-            subscriber.handler.count_delivery(&route.source, type_name);
-        }
+    parts
+}
+
+fn parts_of_delivery<Db: InboxDatabase>(route: &Route<Db>, envelope: &Envelope) -> Parts<Db> {
+    let type_name = envelope.type_name();
+    let mut parts = Parts::new();
+    for subscriber in route.subscribers_of(type_name.as_deref()) {
+        subscriber
+            .handler
+            .count_delivery(&route.source, type_name.as_deref());
+        parts.push(Ok(Arc::clone(subscriber)));
+    }
+    parts
+}
+
+/// A row runs only for its own consumer. If it was routed, its lease has already matched it with a handler.
+fn parts_of_row<Db: InboxDatabase>(
+    route: &Route<Db>,
+    received: &Received,
+    row: &LeasedRow,
+) -> Parts<Db> {
+    let type_name = received.content().message_type();
+    let takers = || route.subscribers_of(type_name.as_deref());
+    let own = takers().find(|it| it.handler.spec.consumer == row.consumer);
+    let mut parts = Parts::from_iter(own.cloned().map(Ok));
+    // The recipients change if only others take the message, or if a consumer was added since it got its rows.
+    if let Some(recipients) = row.recipients()
+        && takers().any(|it| own.is_none() || !recipients.contains(it.handler.spec.consumer))
+    {
+        parts.push(Err(Unrouted::NoHandler(
+            "other consumers take the message".to_owned(),
+        )));
     }
     parts
 }
@@ -104,41 +115,29 @@ fn parts<Db: InboxDatabase>(
 pub(super) fn without_handler<Db: InboxDatabase>(
     route: &Route<Db>,
     envelope: &Envelope,
-    row: Option<&LeasedRow>,
 ) -> Unrouted {
-    let consumer = row.and_then(LeasedRow::addressee);
     let why = match envelope.type_name().as_deref() {
         None => match envelope.body() {
             Ok(_) => format!(
                 "the message has no type, and the handlers of its source take only {}; set the type in the producer \
                  (see the guide's chapter on producers), locate it with a `SourceConfig`, or remove a handler's `on`",
-                types_taken(route, consumer)
+                types_taken(route)
             ),
             Err(why) => format!("the message has no type that can be read: {why}"),
         },
         Some(name) if !route.ignored.contains(name) => {
             format!(
-                "no handler{} takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
+                "no handler takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
                  builder's `.ignore([..])`",
-                consumer
-                    .map(|name| format!(" of `{name}`"))
-                    .unwrap_or_default(),
-                types_taken(route, consumer)
+                types_taken(route)
             )
-        }
-        // The message was stored or replayed to be processed, so a process that ignores its type must not drop it.
-        Some(_) if row.is_some_and(|row| !row.is_unidentified) => {
-            "messages of its type are ignored".to_owned()
         }
         Some(_) => return Unrouted::Ignored,
     };
     Unrouted::NoHandler(why)
 }
 
-fn types_taken<Db: InboxDatabase>(route: &Route<Db>, consumer: Option<&str>) -> String {
-    let specs = route.handlers().map(|handler| &handler.spec);
-    let types = specs
-        .filter(|spec| consumer.is_none_or(|name| name == spec.consumer))
-        .flat_map(|spec| spec.on);
+fn types_taken<Db: InboxDatabase>(route: &Route<Db>) -> String {
+    let types = route.handlers().flat_map(|handler| handler.spec.on);
     list(BTreeSet::from_iter(types.copied()).into_iter())
 }

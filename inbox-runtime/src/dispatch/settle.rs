@@ -20,10 +20,9 @@ use crate::barrier::Records;
 use crate::db::{InboxDatabase, Server};
 use crate::observe::FailPoint;
 use crate::process::{
-    Connection, Context, FEW_ATTEMPTS, Fault, Invalid, Outcome, Retry, Revocable as _,
-    dead_letter_invalid, park, park_unidentified,
+    Connection, Context, FEW_ATTEMPTS, Fault, Finished, Invalid, Outcome, Retry, Revocable as _,
+    dead_letter_invalid, park, park_unidentified, route_row,
 };
-use crate::settings::RetryPolicy;
 
 /// How long a worker waits for the broker to confirm an ack or a nack.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
@@ -174,11 +173,22 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     /// Dead-letters, rejects or parks a message that cannot be given to a handler, and settles it.
     pub(crate) async fn settle_invalid(&mut self, mut job: Taken<Job<Db>>, invalid: Invalid) {
-        let mut outcome = self.finish_invalid(&mut job, &invalid).await;
+        let mut outcome = match self.leave_to_others(&job, &invalid).await {
+            Ok(true) => {
+                // The message is counted by the rows that it still has.
+                job.inform_breaker(Ok(Finished::Parked));
+                job.status = Status::Finished;
+                self.dispatcher.backlog.scheduled.notify_one();
+                return self.settle([job]).await;
+            }
+            Ok(false) => self.finish_invalid(&mut job, &invalid).await,
+            Err(retry) => Err(retry),
+        };
         job.inform_breaker(outcome);
         if let Some(delay) = self.parking_delay(&job, outcome) {
             let route = Arc::clone(&job.route);
-            outcome = park_unidentified(&mut self.conn, &job.message(), &route.owners, delay).await;
+            outcome =
+                park_unidentified(&mut self.conn, &job.message(), &route.recipients, delay).await;
             self.dispatcher.backlog.scheduled.notify_one();
         }
         job.record(None, outcome);
@@ -204,7 +214,6 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             Invalid::NoHandler(text) if peer == Peer::Client => {
                 return Err(job.message().refuse(Reply::Invalid(text.clone())));
             }
-            Invalid::NoHandler(text) => self.leave_for_another_version(job, text)?,
             Invalid::Untransformed(error) => {
                 let delay =
                     error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
@@ -229,28 +238,26 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             id,
             tenant,
             invalid,
-            &route.owners,
+            &route.recipients,
         )
         .await
     }
 
-    /// Leaves a stored message in the database for a day if this process has no handler for it.
-    ///
-    /// The process that stored it had one, so a rolling update or a rollback may be under way.
-    fn leave_for_another_version(&self, job: &Job<Db>, problem: &str) -> Result<(), Retry> {
-        let row = job
+    /// Leaves the message in an unrouted row to the consumers that take it. Returns `false` if there are none.
+    async fn leave_to_others(&mut self, job: &Job<Db>, invalid: &Invalid) -> Result<bool, Retry> {
+        let unrouted = job
             .row()
-            .filter(|row| row.is_stored_mode && row.unreadable.is_none());
-        let Some(age) = row
-            .and_then(|row| row.age)
-            .filter(|age| *age < RetryPolicy::DAY)
-        else {
-            return Ok(());
+            .filter(|row| row.recipients().is_some() && row.unreadable.is_none());
+        let (Some(row), Invalid::NoHandler(_)) = (unrouted, invalid) else {
+            return Ok(false);
         };
-        let what = "a stored message is left for the version that stored it";
-        self.dispatcher.cx.monitor.report_fault(what, problem);
-        let delay = (age / 4).clamp(Duration::from_secs(1), Duration::from_secs(50));
-        Err(Retry::Infrastructure(Some(delay)))
+        let type_name = job.received.envelope().type_name();
+        let takers = job
+            .route
+            .subscribers_of(type_name.as_deref())
+            .map(|it| it.handler.spec.consumer)
+            .collect();
+        route_row(&mut self.conn, row, &takers).await
     }
 }
 
@@ -259,9 +266,11 @@ fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
         Status::Finished => return Next::Ack,
         Status::Ready => return Next::Requeue,
         Status::Held(_) if job.must_be_acked() => return Next::Requeue,
+        // An invalid row must not use up the leases of its consumer's other messages.
+        Status::Held(delay) if job.row().is_some() && job.id().is_err() => {
+            return Next::Nack(Some(delay.max(RECHECK_INTERVAL)));
+        }
         Status::Held(delay) => delay.min(RECHECK_INTERVAL),
-        // A row that belongs to no consumer would be leased again immediately.
-        Status::Paused if job.row().is_some_and(|row| row.consumer.is_none()) => RECHECK_INTERVAL,
         Status::Paused => return Next::Nack(None),
         Status::Waiting {
             why: Retry::Aborted | Retry::Refused,

@@ -13,7 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::reports::{MessageCounts, ProcessReport, TablesReport};
 use crate::connection::{Checkout, limited};
-use crate::db::{ConsumerRows, InboxDatabase, Report as _, ReportRows, StatisticsRows};
+use crate::db::{
+    ConsumerRows, InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions,
+};
 use crate::observe::{Condition, Counts, record_table_stats};
 use crate::process::{Context, Registered};
 
@@ -46,6 +48,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         cx: Arc<Context<Db>>,
         interval: Duration,
         handlers: Vec<Arc<Registered<Db>>>,
+        leases: Vec<Subscriptions>,
         queues: BTreeMap<String, String>,
     ) -> Self {
         let inline = handlers
@@ -61,6 +64,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             report: ProcessReport {
                 process: process_name(),
                 inline,
+                leases,
                 queues,
                 ..ProcessReport::default()
             },

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::db::{Report, TableSize, Unfinished};
+use crate::db::{Report, Subscriptions, TableSize, Unfinished};
 use crate::observe::Counts;
 use crate::settings::Subscription;
 
@@ -30,6 +30,8 @@ pub(crate) struct ProcessReport {
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
     /// The subscriptions of inline handlers.
     pub(crate) inline: BTreeSet<Subscription>,
+    /// The waiting messages that the process takes.
+    pub(crate) leases: Vec<Subscriptions>,
     /// The [queue name](inbox_core::Source::queue_name) of each source that has one.
     pub(crate) queues: BTreeMap<String, String>,
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use inbox_core::__private::stored_id;
-use inbox_core::{Envelope, Incoming, MessageId};
+use inbox_core::{Incoming, MessageId};
 
 use super::connection::Connection;
 use super::context::Context;
 use super::failure::{Abort, Blocked, Failure};
 use super::group::Group;
-use super::handler::{Registered, handler_of_row};
+use super::handler::{Registered, takes_type};
 use super::message::{History, Message};
 use super::stages::{Fence, handle};
 use super::suspended::{Request, Suspended};
@@ -26,7 +26,7 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
     source: &str,
     content: Content<'_>,
 ) -> sqlx::Result<Result<(), FailureText>> {
-    let (handler, id) = match identify(handlers, row, source, content.envelope) {
+    let (handler, id) = match identify(handlers, row, content) {
         Ok(identified) => identified,
         Err(text) => return Ok(Err(text)),
     };
@@ -70,19 +70,14 @@ pub(crate) async fn dry_run<Db: InboxDatabase>(
 fn identify<'a, Db: InboxDatabase>(
     handlers: &'a [Arc<Registered<Db>>],
     row: &RowKey,
-    source: &str,
-    envelope: &Envelope,
+    content: Content<'_>,
 ) -> Result<(&'a Registered<Db>, MessageId), FailureText> {
     let id = MessageId::from_stored(&row.message_id).map_err(FailureText::new)?;
-    let type_name = envelope.type_name();
-    let handler = handler_of_row(
-        handlers,
-        |handler| &handler.spec,
-        &row.consumer,
-        source,
-        type_name.as_deref(),
-    )
-    .ok_or_else(|| FailureText::new("this inbox has no handler for its consumer and type"))?;
+    let type_name = content.message_type();
+    let handler = handlers
+        .iter()
+        .find(|it| it.spec.consumer == row.consumer && takes_type(&it.spec, type_name.as_deref()))
+        .ok_or_else(|| FailureText::new("this inbox has no handler for its consumer and type"))?;
     Ok((handler, id))
 }
 

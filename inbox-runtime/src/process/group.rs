@@ -120,7 +120,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
             None if is_first_delivery && !handler.always_reads_history => {
                 HistoryLookup::AnyDeadLetter
             }
-            Some(row) if row.consumer.is_some() => HistoryLookup::Failures,
+            Some(row) if row.unidentified.is_none() => HistoryLookup::Failures,
             _ => HistoryLookup::All,
         })
     };
@@ -258,7 +258,7 @@ impl<'a> Member<'a> {
         match self.won()?.kept? {
             StoredAs::Dead => Some(Blocked::DeadLetter),
             // The parked row is this very delivery.
-            _ if self.message.stored_for().is_some() => None,
+            _ if self.message.own_row().is_some() => None,
             _ => Some(Blocked::Parked),
         }
     }

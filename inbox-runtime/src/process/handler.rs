@@ -54,23 +54,6 @@ impl<Db: InboxDatabase> Registered<Db> {
     }
 }
 
-/// Finds the handler of a row that belongs to `consumer`.
-///
-/// The source only decides among several handlers, because it may have been renamed or removed since the row was
-/// written.
-pub(crate) fn handler_of_row<'h, H>(
-    handlers: &'h [H],
-    spec_of: fn(&H) -> &HandlerSpec,
-    consumer: &str,
-    source: &str,
-    type_name: Option<&str>,
-) -> Option<&'h H> {
-    handlers
-        .iter()
-        .filter(|it| spec_of(it).consumer == consumer && takes_type(spec_of(it), type_name))
-        .max_by_key(|it| listens_to(spec_of(it), source))
-}
-
 /// Returns `true` if a handler takes messages from this source.
 pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
     spec.from.is_empty() || spec.from.contains(&source)

@@ -7,7 +7,7 @@ use inbox_core::{HandlerSpec, MessageId, PayloadHash, Reply};
 
 use super::outcome::{Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, LASTING_TRIES};
-use crate::db::{ClaimMark, Content, Lease, StoredKey};
+use crate::db::{ClaimMark, Content, Lease, Recipients, StoredKey, Unidentified};
 use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
@@ -87,14 +87,17 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Returns the consumer that the leased row belongs to.
-    pub(super) fn stored_for(&self) -> Option<&str> {
-        self.row?.consumer.as_deref()
+    /// Returns the consumer that the message was routed to, even if its transform has failed since.
+    pub(super) fn consumer(&self) -> Option<&str> {
+        let routed = self.row.filter(|row| row.recipients().is_none());
+        self.spec
+            .map(|spec| spec.consumer)
+            .or(routed.map(|row| row.consumer.as_str()))
     }
 
-    /// Returns the leased row if it belongs to the consumer. The purge keeps the claim of such a row.
+    /// Returns the leased row if it has the message's id. The purge keeps the claim of such a row.
     pub(super) fn own_row(&self) -> Option<&LeasedRow> {
-        self.row.filter(|row| row.consumer.is_some())
+        self.row.filter(|row| row.unidentified.is_none())
     }
 
     /// Returns the row of a stored message. Every write about such a message is guarded by its lease.
@@ -231,10 +234,9 @@ impl History {
 
 /// The row of a message that was leased from the database.
 pub(crate) struct LeasedRow {
-    /// `None` if the message is routed by its type.
-    pub(crate) consumer: Option<String>,
-    /// For a row without `consumer`: the only consumer that gets it, identifying it like a broker delivery.
-    pub(crate) only_for: Option<String>,
+    pub(crate) consumer: String,
+    /// Set if the message is identified now, like a delivery from its source.
+    pub(crate) unidentified: Option<Unidentified>,
     /// The id that `consumer` claims, even if its id rule has changed since.
     pub(crate) id: Option<MessageId>,
     /// The creation time that goes with `id`.
@@ -242,8 +244,6 @@ pub(crate) struct LeasedRow {
     pub(crate) lease: Lease,
     /// Whether the row stays when the message is finished, as in stored mode. A parked row is deleted.
     pub(crate) is_stored_mode: bool,
-    /// Whether the row was parked before the message had a handler or an id.
-    pub(crate) is_unidentified: bool,
     /// Whether the handler's transaction has marked the row as done.
     pub(crate) is_done: AtomicBool,
     /// The ordering key whose first unfinished row this is.
@@ -251,8 +251,6 @@ pub(crate) struct LeasedRow {
     pub(crate) lost_leases: u32,
     /// See [`Message::rerun`].
     pub(crate) rerun: Option<String>,
-    /// The time since the message was stored on receipt.
-    pub(crate) age: Option<Duration>,
     /// The time since the message was last parked, released or replayed.
     pub(crate) waited: Option<Duration>,
     /// The reason why the row cannot be read as a message.
@@ -260,8 +258,9 @@ pub(crate) struct LeasedRow {
 }
 
 impl LeasedRow {
-    /// Returns the only consumer that gets the message, if there is one.
-    pub(crate) fn addressee(&self) -> Option<&str> {
-        self.consumer.as_deref().or(self.only_for.as_deref())
+    /// Returns the consumers that may take the message, or `None` if it was already routed.
+    pub(crate) fn recipients(&self) -> Option<&Recipients> {
+        let unrouted = self.unidentified.as_ref().filter(|it| it.is_unrouted());
+        unrouted.map(|it| &it.recipients)
     }
 }

@@ -32,13 +32,13 @@ pub(crate) use context::Context;
 pub(crate) use dry_run::dry_run;
 pub(crate) use exclusive::{Exclusive, Permit};
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
-pub(crate) use handler::{Registered, handler_of_row, listens_to, takes_type};
+pub(crate) use handler::{Registered, listens_to, takes_type};
 pub(crate) use message::{History, LeasedRow, Message, Revocable};
 pub(crate) use outcome::{Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
     Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload, park,
-    park_unidentified,
+    park_unidentified, route_row,
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::{Sharing, SharingLimits};

@@ -17,8 +17,6 @@ use crate::process::LeasedRow;
 pub(super) struct Deliverer<Db: InboxDatabase> {
     /// Keyed by the message's original source.
     intakes: HashMap<String, Intake<Db>>,
-    /// For sources that this process does not have.
-    any_source: Route<Db>,
     /// Only used for counting. The lease windows set the limit.
     unsettled: Prefetch,
 }
@@ -27,7 +25,6 @@ impl<Db: InboxDatabase> Deliverer<Db> {
     pub(super) fn new<'r>(
         dispatcher: &Arc<Dispatcher<Db>>,
         routes: impl Iterator<Item = &'r Route<Db>>,
-        any_source: &Route<Db>,
     ) -> Self {
         // A row can wait for any delay, and its nacks are not counted.
         let capabilities = Capabilities::new()
@@ -38,18 +35,21 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             intakes: routes
                 .map(|route| (route.source.clone(), Intake::new(dispatcher, route)))
                 .collect(),
-            any_source: any_source.with(capabilities),
             unsettled: Prefetch::new(NonZeroUsize::MAX),
         }
     }
 
     pub(super) async fn deliver(
-        &mut self,
+        &self,
         dispatcher: &Arc<Dispatcher<Db>>,
         leases: &Arc<Leases<Db>>,
         lane: usize,
         message: LeasedMessage,
     ) {
+        // A lease takes only rows whose source this process has.
+        let Some(intake) = self.intakes.get(&message.source) else {
+            return;
+        };
         let Some(slot) = self.unsettled.slot().await else {
             return;
         };
@@ -57,8 +57,6 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             .cx
             .hook
             .reach(FailPoint::AfterLease, &message.message_id);
-        let only_for = message.only_for().map(str::to_owned);
-        let is_unidentified = message.is_unidentified();
         let (received, unreadable) = match message.received {
             Ok(received) => (received, None),
             Err(error) => (
@@ -69,36 +67,25 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             ),
         };
         let backlog = &dispatcher.backlog.lanes[lane];
-        let consumer = backlog.consumer.as_ref();
+        let is_identified = message.unidentified.is_none();
         let row = Arc::new(LeasedRow {
-            consumer: consumer.map(ToString::to_string),
-            only_for: only_for.filter(|_| consumer.is_none()),
-            id: consumer.and(MessageId::from_stored(&message.message_id).ok()),
+            consumer: backlog.name().to_owned(),
+            unidentified: message.unidentified,
+            id: MessageId::from_stored(&message.message_id)
+                .ok()
+                .filter(|_| is_identified),
             created_at: message.created_at,
             lease: message.lease,
             // During a rolling update, the row and the handler can have different modes.
-            is_stored_mode: message.age.is_some() || backlog.is_stored,
-            is_unidentified: is_unidentified && consumer.is_none(),
+            is_stored_mode: is_identified && (message.age.is_some() || backlog.is_stored),
             is_done: false.into(),
             ordering_key: message.ordering_key,
             lost_leases: message.lost_leases,
             rerun: message.rerun,
-            age: message.age,
             waited: message.waited,
             unreadable,
         });
-        let intake = self
-            .intakes
-            .entry(message.source)
-            .or_insert_with_key(|source| {
-                Intake::new(
-                    dispatcher,
-                    Arc::new(Route {
-                        source: source.clone(),
-                        ..self.any_source.clone()
-                    }),
-                )
-            });
+        let recorded_type = message.message_type.filter(|_| row.recipients().is_none());
         let token = leases.add(lane, Arc::clone(&row));
         let delivery = Delivery::new(received.original, token).redelivered(row.lost_leases > 0);
         let settle = Arc::<Leases<Db>>::clone(leases);
@@ -106,6 +93,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         intake.accept(
             Received {
                 original,
+                recorded_type: recorded_type.map(Box::from),
                 ..received
             },
             receipt,

@@ -15,7 +15,7 @@ use super::leases::Leases;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
 use crate::db::{
-    FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Owners, Position, Session,
+    FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Position, Session,
     TransactionOptions,
 };
 use crate::dispatch::{Dispatcher, Route};
@@ -52,11 +52,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
     pub(crate) fn new<'r>(
         dispatcher: Arc<Dispatcher<Db>>,
         routes: impl Iterator<Item = &'r Route<Db>>,
-        any_source: &Route<Db>,
     ) -> Self {
         Self {
             leases: Arc::new(Leases::new(Arc::clone(&dispatcher))),
-            deliverer: Deliverer::new(&dispatcher, routes, any_source),
+            deliverer: Deliverer::new(&dispatcher, routes),
             name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
             begin: dispatcher
                 .cx
@@ -205,10 +204,8 @@ impl<Db: InboxDatabase> Leaser<Db> {
             _ => Some(Write::Remove),
         };
         self.unwritten.extend(write.map(|write| (row.lease, write)));
-        if let (Disposition::Ack, Some(consumer), Some(ordering_key)) =
-            (disposition, row.consumer.clone(), row.ordering_key.clone())
-        {
-            let row = row.lease.row;
+        if let (Disposition::Ack, Some(ordering_key)) = (disposition, row.ordering_key.clone()) {
+            let (consumer, row) = (row.consumer.clone(), row.lease.row);
             self.turns
                 .entry(consumer)
                 .or_default()
@@ -305,14 +302,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if self.leases.is_empty() {
             self.renewed_at = Instant::now();
         }
-        let no_owners = Owners::default();
         let terms = LeaseTerms {
             begin: &self.begin,
-            consumer: backlog.name(),
-            owners: match backlog.consumer {
-                Some(_) => &no_owners,
-                None => &dispatcher.backlog.owners,
-            },
+            subscriptions: &backlog.subscriptions,
             worker: &self.name,
             duration: dispatcher.cx.settings.lease,
             limit,

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::__private::ErrorClass;
-use inbox_core::ConsumerName;
 
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
-use crate::db::{FullPolls, InboxDatabase, Position, StoredRows};
+use crate::db::{FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
 use crate::dispatch::{Dispatcher, Route};
 
 /// The shortest pause between two polls.
@@ -18,7 +17,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct Poller<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
     /// One for each lane.
-    consumers: Vec<Option<ConsumerName>>,
+    consumers: Vec<Subscriptions>,
     full_polls: FullPolls,
     /// Where the next poll starts, unless it is a full poll.
     position: Position,
@@ -30,12 +29,7 @@ pub(crate) struct Poller<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Poller<Db> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>, routes: Vec<Route<Db>>) -> Self {
         Self {
-            consumers: dispatcher
-                .backlog
-                .lanes
-                .iter()
-                .map(|lane| lane.consumer.clone())
-                .collect(),
+            consumers: dispatcher.backlog.subscriptions(),
             full_polls: FullPolls::new(Duration::ZERO),
             position: Position::START,
             routes,
@@ -95,9 +89,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         } else {
             self.position
         };
-        let found = rows
-            .poll(&self.consumers, &dispatcher.backlog.owners, from)
-            .await?;
+        let found = rows.poll(&self.consumers, from).await?;
         let mut pause = found.next_due.unwrap_or(Duration::MAX);
         if !is_full {
             // The work that this poll was woken for may be behind its position.

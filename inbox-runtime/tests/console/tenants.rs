@@ -182,7 +182,7 @@ on_each_database! {
         Db::run(pool, &format!("UPDATE inbox_messages SET {orphan} WHERE id = {removed}")).await;
         scene.broker.publish("orders", order_of("acme", "sealed"));
         all_acked(&scene.broker).await;
-        let unrouted = async || scene.id("inbox_messages WHERE consumer_name = ''").await.to_string();
+        let unrouted = async || scene.id("inbox_messages WHERE recipients IS NOT NULL").await.to_string();
         for (id, state) in [
             (unrouted().await, "delayed"),
             (waiting_id(url, "acme", "slow-1").await, "delayed"),
@@ -199,16 +199,16 @@ on_each_database! {
         all_acked(&scene.broker).await;
         booked(&scene, "acme", &["ok-3"]).await;
         assert_eq!(changed(url, "dead-letters discard --all --consumer removed").await, 1);
-        scene.until(0, "inbox_messages WHERE consumer_name IN ('', 'removed')").await;
+        scene.until(0, "inbox_messages WHERE consumer_name = 'removed' OR recipients IS NOT NULL").await;
 
         // A replay that no process takes returns to its own dead letter.
-        let set_owners = |owners| format!("UPDATE inbox_dead_letters SET owners = {owners} WHERE tenant IS NULL");
-        let letter = scene.id("inbox_dead_letters WHERE owners = ',billing@orders,'").await;
-        Db::run(pool, &set_owners("',removed@orders,'")).await;
+        let set_recipients = |recipients| format!("UPDATE inbox_dead_letters SET recipients = {recipients} WHERE tenant IS NULL");
+        let letter = scene.id("inbox_dead_letters WHERE recipients = 'billing'").await;
+        Db::run(pool, &set_recipients("'removed'")).await;
         changed(url, &format!("dead-letters replay {letter}")).await;
         changed(url, &format!("waiting dead-letter {}", unrouted().await)).await;
         assert_eq!(scene.id("inbox_dead_letters WHERE tenant IS NULL AND replayed_at IS NULL").await, letter);
-        Db::run(pool, &set_owners("',billing@orders,'")).await;
+        Db::run(pool, &set_recipients("'billing'")).await;
 
         assert_eq!(changed(url, "dead-letters replay --all --all-consumers --reason canceled --type OrderPlaced").await, 4);
         booked(&scene, "acme", &["far", "ok-3", "sealed", "slow-1"]).await;

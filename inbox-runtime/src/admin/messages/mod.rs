@@ -4,9 +4,11 @@ mod replay;
 
 use super::dead_letters::Force;
 use super::transaction::commit;
-use super::validate::{MAX_NAME_BYTES, check_filter, check_names_consumers, check_text};
+use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
-use crate::db::{BlockedKey, Ended, InboxDatabase, Scan, StoredEntry, StoredMessage, WaitingEntry};
+use crate::db::{
+    BlockedKey, Ended, InboxDatabase, Reassignment, Scan, StoredEntry, StoredMessage, WaitingEntry,
+};
 pub use replay::ReplayReport;
 
 /// The filter conditions that select waiting messages.
@@ -199,45 +201,68 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Gives the waiting messages of an owner that no longer exists to `consumer` and `source`. Returns their number.
+    /// Moves waiting messages to another source, type or consumer, and returns their number.
     ///
-    /// A message without a consumer or an id, such as a replayed `unknown_type` dead letter, waits for a process in
-    /// which one of the same consumers listens to the same source. After you rename those, [`Admin::status`] reports
-    /// the `owner` that is missing, such as `billing@orders`. The messages are then identified like deliveries from
-    /// `source`. `by` is the operator's name for the audit log.
+    /// A waiting message runs only in a handler of its consumer that takes its source and type. If you move or rename
+    /// that handler, its messages keep waiting, and [`Admin::status`] raises an alert. Running messages, processed
+    /// messages and dead letters do not change. `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run `consumer`, or an error if `source` is blank or a
-    /// statement fails.
+    /// Returns [`AdminError::SourceNotFound`] if no inbox has run the resulting consumer with the resulting source, or
+    /// an error if a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the messages that were already moved stay moved. Call it again to move the rest.
     ///
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Reassignment};
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.messages().reassign("billing@orders", "billing", "shop", "ada").await?;
+    /// let moved = Reassignment::new("billing", "orders").to_source("invoices");
+    /// admin.messages().reassign(&moved, "ada").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reassign(
-        &self,
-        owner: &str,
-        consumer: &str,
-        source: &str,
-        by: &str,
-    ) -> Result<u64, AdminError> {
-        check_text("source name", source, MAX_NAME_BYTES)?;
+    pub async fn reassign(&self, change: &Reassignment, by: &str) -> Result<u64, AdminError> {
         let work = async {
-            self.admin.check_consumer(consumer).await?;
-            let writing = self.admin.write("a waiting message", move |session, _| {
-                Box::pin(async move { session.messages().reassign(owner, consumer, source).await })
-            });
-            writing.await
+            self.check_destination(change).await?;
+            let (mut next, mut done) = (Some(0), 0);
+            while let Some(after) = next {
+                let writing = self.admin.write("a waiting message", move |session, _| {
+                    Box::pin(async move { session.messages().reassign(change, after).await })
+                });
+                let ids = writing.await?;
+                done += ids.len() as u64;
+                next = ids.last().copied();
+            }
+            Ok(done)
         };
-        let action = format!("reassign the messages of `{owner}` to `{consumer}` on `{source}`");
+        let action = format!("reassign {change}");
         self.admin
             .audited(by, action, work, |count| format!("{count} reassigned"))
             .await
+    }
+
+    async fn check_destination(&self, change: &Reassignment) -> Result<(), AdminError> {
+        let consumer = change.to_consumer.as_ref().unwrap_or(&change.consumer);
+        let source = change.to_source.as_ref().unwrap_or(&change.source);
+        let rows = self.admin.consumer_rows().await?;
+        let record = rows.iter().find(|row| row.name == *consumer);
+        let entries = record
+            .and_then(|row| row.routing_entries())
+            .unwrap_or_default();
+        if entries
+            .iter()
+            .any(|it| it.subscription.source.as_ref() == Some(source))
+        {
+            return Ok(());
+        }
+        Err(AdminError::SourceNotFound {
+            consumer: consumer.clone(),
+            name: source.clone(),
+        })
     }
 
     /// Returns one page of blocked ordering keys, oldest head first.

@@ -81,10 +81,15 @@ fn handler_problems<Db: InboxDatabase>(
             missing.type_name()
         ));
     }
-    // A worker for stored messages names the sources of other processes.
-    let is_worker = !config.has_broker() && spec.is_stored();
+    if spec.is_stored() && config.source_names().next().is_none() {
+        problems.push(
+            "it is stored, but the inbox has no source; to run the messages that other processes store, add \
+             `.source(name, SourceConfig::without_broker())` for each of their sources"
+                .to_owned(),
+        );
+    }
     for from in spec.from {
-        if !is_worker && !config.has_source(from) {
+        if !config.has_source(from) {
             problems.push(format!(
                 "it listens to the source `{from}`, which does not exist; the sources are {}",
                 list(config.source_names())

@@ -288,16 +288,27 @@ pub(super) enum Waiting {
         #[command(flatten)]
         filter: WaitingFilter,
     },
-    /// Hand over the messages that wait for a consumer or source that was renamed
+    /// Move the messages that wait for a handler that was moved or renamed
+    #[command(group = clap::ArgGroup::new("to").required(true).multiple(true))]
     Reassign {
-        /// The missing owner, as shown by `inbox status`
-        owner: String,
-        /// A consumer of the service that takes over
+        /// The consumer that the messages belong to
         #[arg(long)]
         consumer: String,
-        /// The source that this consumer listens to
+        /// The source that the messages came from
         #[arg(long)]
         source: String,
+        /// Only messages of this type; '' selects those without one
+        #[arg(long = "type", value_name = "TYPE")]
+        message_type: Option<String>,
+        /// Run them in the handlers of this source
+        #[arg(long, group = "to", value_name = "SOURCE")]
+        to_source: Option<String>,
+        /// Run them in the handler of this type
+        #[arg(long, group = "to", value_name = "TYPE", requires = "message_type")]
+        to_type: Option<String>,
+        /// Give them to this consumer, as new deliveries
+        #[arg(long, group = "to", value_name = "CONSUMER")]
+        to_consumer: Option<String>,
     },
 }
 

@@ -15,7 +15,7 @@ use super::arguments::{
     Blocked, CliCommand, Consumers, DeadLetters, Options, Outbox, Partitions, Stored, Waiting,
 };
 use super::output::{Output, confirm, print_error, write};
-use crate::admin::{Admin, AdminError, DeadLetterState, Filter, Progress};
+use crate::admin::{Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment};
 use crate::console::action::{Action, needs_force};
 use crate::console::dashboard::Dashboard;
 use crate::console::table::Cell;
@@ -265,14 +265,20 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Waiting(Waiting::DeadLetter { id }) => Action::DeadLetter(id),
             CliCommand::Waiting(Waiting::Reassign {
-                owner,
                 consumer,
                 source,
-            }) => Action::Reassign {
-                owner,
+                message_type,
+                to_source,
+                to_type,
+                to_consumer,
+            }) => Action::Reassign(Reassignment {
                 consumer,
                 source,
-            },
+                message_type,
+                to_source,
+                to_type,
+                to_consumer,
+            }),
             CliCommand::Blocked(Blocked::Resume { head }) => Action::Resume(head),
             CliCommand::Blocked(Blocked::Skip { head }) => Action::Skip(head),
             CliCommand::Stored(Stored::Replay {

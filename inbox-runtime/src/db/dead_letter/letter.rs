@@ -7,6 +7,7 @@ use sha2::{Digest as _, Sha256};
 use super::failure_text::FailureText;
 use super::reason::DeadLetterReason;
 use crate::db::content::Content;
+use crate::db::stored::Unidentified;
 
 /// How to update the entry if a message is already a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,8 +27,10 @@ pub struct DeadLetter<'a> {
     pub source: &'a str,
     /// The consumer that dead-lettered it, or `None` if no consumer handles it.
     pub consumer: Option<&'a str>,
-    /// Without a consumer: the value of the `owners` column, which names those who may replay it.
-    pub owners: Option<&'a str>,
+    /// Without a consumer: the consumers that a replay offers the message to, separated by spaces.
+    pub recipients: Option<&'a str>,
+    /// The row in which the message has waited without an id.
+    pub(crate) waited_in: Option<&'a Unidentified>,
     /// The handler's name, for display only.
     pub handler: Option<&'a str>,
     /// The message id, or the invalid value if the reason is [`InvalidId`](DeadLetterReason::InvalidId).
@@ -60,7 +63,8 @@ impl<'a> DeadLetter<'a> {
         Self {
             source,
             consumer: None,
-            owners: None,
+            recipients: None,
+            waited_in: None,
             handler: None,
             id: None,
             tenant: None,
@@ -73,7 +77,7 @@ impl<'a> DeadLetter<'a> {
         }
     }
 
-    /// Hashes the source, the consumer or owners, the id and the payload, so that a second copy reopens the entry.
+    /// Hashes the source, the consumer or recipients, the id and the payload, so that a second copy reopens the entry.
     ///
     /// Without a valid id, a copy cannot be told from another message with the same content. Every call then returns a
     /// new key, because a duplicate entry is better than a lost message.
@@ -90,11 +94,16 @@ impl<'a> DeadLetter<'a> {
                 (b"untimed", id.as_bytes())
             }
             Some(id) if is_identified => (b"id", id.as_bytes()),
+            // The rows of one message share an entry.
+            _ if let Some(row) = self.waited_in => (b"placeholder", row.placeholder.as_bytes()),
             _ => (b"random", &fastrand::u128(..).to_be_bytes()),
         };
         let parts: [&[u8]; 5] = [
             self.source.as_bytes(),
-            self.consumer.or(self.owners).unwrap_or_default().as_bytes(),
+            self.consumer
+                .or(self.recipients)
+                .unwrap_or_default()
+                .as_bytes(),
             kind,
             id,
             &self.content.original.payload,

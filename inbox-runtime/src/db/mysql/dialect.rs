@@ -55,6 +55,10 @@ impl Dialect for MySql {
             .to_owned()
     }
 
+    fn text_literal(text: &str) -> String {
+        binary(text)
+    }
+
     fn now_plus(microseconds: &str) -> String {
         format!("UTC_TIMESTAMP(6) + INTERVAL {microseconds} MICROSECOND")
     }

@@ -120,6 +120,10 @@ impl Dialect for Postgres {
             .to_owned()
     }
 
+    fn text_literal(text: &str) -> String {
+        super::literals::text(text).to_string()
+    }
+
     fn now_plus(microseconds: &str) -> String {
         format!("statement_timestamp() + {microseconds} * interval '1 microsecond'")
     }

@@ -78,16 +78,25 @@ impl Leasing for Postgres {
         state: &mut State,
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
-        let (consumer, worker, nonce) = (text(terms.consumer), text(terms.worker), Nonce::new());
+        let taken = terms.subscriptions;
+        let (consumer, worker, nonce) = (text(&*taken.consumer), text(terms.worker), Nonce::new());
         let (limit, duration) = (terms.limit, terms.duration.as_micros());
         let (time, id) = (terms.from.time, terms.from.row);
-        let owners = texts(terms.owners.names().map(Some)).to_string();
+        let subscriptions = format!(
+            "{},{},{},{}",
+            texts(taken.sources.iter().map(|source| Some(&**source))),
+            texts(taken.types.iter().map(|(source, _)| Some(&**source))),
+            texts(taken.types.iter().map(|(_, name)| Some(&**name))),
+            texts(taken.identifies.iter().map(|source| Some(&**source)))
+        );
         let mut pipeline = between_transactions(conn, statements, state)?;
         push_begin(&mut pipeline, terms.begin);
         pipeline.execute(Prepared::LeaseSettings, "'500ms'");
         let lease = pipeline.execute(
             Prepared::Lease,
-            format_args!("{consumer},{limit},{worker},'{nonce}',{duration},{time},{id},{owners}"),
+            format_args!(
+                "{consumer},{limit},{worker},'{nonce}',{duration},{time},{id},{subscriptions}"
+            ),
         );
         pipeline.push("COMMIT");
         let results = pipeline.run(conn).await?;

@@ -63,6 +63,10 @@ impl Dialect for Sqlite {
         )
     }
 
+    fn text_literal(text: &str) -> String {
+        format!("'{}'", text.replace('\'', "''"))
+    }
+
     fn now_plus(microseconds: &str) -> String {
         format!(
             "strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {microseconds} / 1e6))"

@@ -3,7 +3,6 @@
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
 use inbox_core::__private::stored_id;
-use inbox_core::Envelope;
 
 use super::order::Advancing;
 use super::rows::StoredRows;
@@ -12,7 +11,6 @@ use crate::db::content::Received;
 use crate::db::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry, FailureText};
 use crate::db::dead_letters::DeadLetterRows;
 use crate::db::driver::{Query, run};
-use crate::db::unrouted_id;
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
@@ -36,10 +34,14 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         self.lock_order(consumer).await?;
         // Since it was read, the row may have ended and been reused for a rerun, or for another message with its id.
         let select = Query::<Db>::new(format!(
-            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 {}",
+            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 \
+             AND consumer_name = $3 {}",
             Db::FOR_UPDATE
         ));
-        let select = select.integer(id).bytes(&message.envelope.payload);
+        let select = select
+            .integer(id)
+            .bytes(&message.envelope.payload)
+            .id(consumer.as_str());
         let Some(row) = select.uncached().optional(self.conn).await? else {
             return Ok(false);
         };
@@ -47,7 +49,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             return Ok(false);
         }
         let (key, now) = (row.optional_text(0)?, Db::CURRENT_TIME);
-        if consumer.is_empty() {
+        if message.unidentified.is_some() {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
         } else {
             let dead = format!("status = 'dead', not_before = NULL, next_attempt_at = {now}");
@@ -64,14 +66,10 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         why: &str,
     ) -> sqlx::Result<()> {
         let entry = &message.entry;
-        // A dead letter takes only its type from the formatted message.
-        let formatted = message
-            .message_type
-            .iter()
-            .fold(Envelope::default(), Envelope::message_type);
         let received = Received {
             original: message.envelope.clone(),
-            formatted: Some(formatted.into()),
+            formatted: None,
+            recorded_type: message.message_type.as_deref().map(Box::from),
             needs_transform: message.needs_transform,
         };
         let text = match &entry.failure {
@@ -80,14 +78,20 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         };
         let id = stored_id(&entry.message_id, entry.tenant.as_deref());
         let mut letter = DeadLetter::new(&message.source, received.content(), reason, &text);
-        if entry.consumer.is_empty() {
-            if let Some(replayed) = unrouted_id::letter(&id)
+        let recipients;
+        if let Some(row) = &message.unidentified {
+            if let Some(replayed) = row.dead_letter()
                 && self.letters().reopen(replayed).await?
             {
                 return Ok(());
             }
-            letter.consumer = unrouted_id::only_for(&id);
-            letter.owners = message.owners.as_deref();
+            letter.waited_in = Some(row);
+            if row.is_unrouted() {
+                recipients = row.recipients.to_string();
+                letter.recipients = Some(&recipients);
+            } else {
+                letter.consumer = Some(&entry.consumer);
+            }
         } else {
             letter.consumer = Some(&entry.consumer);
             letter.id = Some(&id);

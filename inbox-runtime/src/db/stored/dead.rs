@@ -6,7 +6,6 @@ use inbox_core::__private::stored_id;
 
 use super::lease::Lease;
 use super::order::{Advancing, StoredKey};
-use super::owners::Owners;
 use super::rows::StoredRows;
 use crate::db::claim::{BY_KEY, ClaimKey};
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
@@ -14,7 +13,6 @@ use crate::db::dead_letters::{DeadLetterRows, IS_OPEN_LETTER};
 use crate::db::driver::Query;
 use crate::db::filter::Filter;
 use crate::db::tenant::{id_and_tenant, without_tenant};
-use crate::db::unrouted_id;
 
 /// An ordering key whose messages wait behind a dead letter.
 ///
@@ -106,9 +104,9 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         entry: &DeadLetterEntry,
         key: Option<ClaimKey<'_>>,
     ) -> sqlx::Result<bool> {
-        // Without a claim key, the message is routed and identified again.
-        let made_up = unrouted_id::of_replay(entry.id, entry.consumer.as_deref());
-        let key = key.unwrap_or(ClaimKey::new("", &made_up));
+        let Some(key) = key else {
+            return self.queue_unidentified(entry).await;
+        };
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
         let dequeued = match self.lock_row(key).await? {
             None => None,
@@ -119,14 +117,6 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         };
         let letter = DeadLetterRows::<Db>::new(self.conn, self.statements).read(entry.id);
         let letter = letter.await?.ok_or(sqlx::Error::RowNotFound)?;
-        let owners = match (key.consumer, entry.consumer.as_deref()) {
-            ("", Some(consumer)) => Owners::of([consumer], &entry.source).column(),
-            ("", None) => {
-                let letters = DeadLetterRows::<Db>::new(self.conn, self.statements);
-                letters.owners(entry.id).await?
-            }
-            _ => None,
-        };
         let park = key
             .query::<Db>(Db::sql(self.statements).park.text())
             .text(&*entry.source)
@@ -134,7 +124,6 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .bytes(&letter.payload)
             .integer(0)
             .text(entry.message_type.as_deref())
-            .text(owners.as_deref())
             .time(key.created_at);
         let is_queued = park.execute(self.conn).await.map_err(Db::name_sequence)? > 0;
         if let Some((id, ordering_key)) = dequeued {

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use inbox_core::InvalidDocument;
 
 use super::order::StoredKey;
-use super::owners::Owners;
 use super::rows::{BATCH_SIZE, StoredRows};
+use super::subscriptions::Subscriptions;
+use super::unidentified::Unidentified;
 use crate::db::content::Received;
 use crate::db::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::{Query, Row, run};
@@ -17,7 +18,6 @@ use crate::db::position::Position;
 use crate::db::session::Sessions;
 use crate::db::sql::RowwiseSql;
 use crate::db::time::moment;
-use crate::db::unrouted_id;
 
 /// The assignments that clear a lease.
 const RELEASED: &str =
@@ -36,10 +36,7 @@ fn old_place<Db: Dialect>() -> String {
 pub(crate) struct LeaseTerms<'a> {
     /// The SQL that begins the transaction.
     pub(crate) begin: &'a str,
-    /// The consumer's name, or `""` for messages that are routed by their type.
-    pub(crate) consumer: &'a str,
-    /// The owners whose messages this process may route. Empty for a consumer's own rows.
-    pub(crate) owners: &'a Owners,
+    pub(crate) subscriptions: &'a Subscriptions,
     /// The lease holder's name, for display only.
     pub(crate) worker: &'a str,
     pub(crate) duration: Duration,
@@ -96,6 +93,8 @@ pub(crate) struct LeasedMessage {
     pub(crate) created_at: Option<SystemTime>,
     /// The source that first delivered the message.
     pub(crate) source: String,
+    pub(crate) message_type: Option<String>,
+    pub(crate) unidentified: Option<Unidentified>,
     /// The message, or an error if its stored headers were corrupted.
     pub(crate) received: Result<Received, InvalidDocument>,
     pub(crate) payload: Bytes,
@@ -114,18 +113,9 @@ pub(crate) struct LeasedMessage {
 }
 
 impl LeasedMessage {
-    /// For a row without a consumer, returns the only consumer that may handle it, if its generated id names one.
-    pub(crate) fn only_for(&self) -> Option<&str> {
-        unrouted_id::only_for(&self.message_id)
-    }
-
-    /// For a row without a consumer, returns `true` if it was parked, and `false` if it is a replayed dead letter.
-    pub(crate) fn is_unidentified(&self) -> bool {
-        unrouted_id::is_parked(&self.message_id)
-    }
-
     /// Reads a row of the `lease` or `select_due` statement.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
+        let message_id = row.text(1)?;
         let payload = Bytes::from(row.bytes(5)?);
         let time = |microseconds: i64| Duration::from_micros(microseconds.max(0).unsigned_abs());
         Ok(Self {
@@ -133,7 +123,13 @@ impl LeasedMessage {
                 row: row.integer(0)?,
                 nonce,
             },
-            message_id: row.text(1)?,
+            unidentified: Unidentified::of_row(
+                row.integer(0)?,
+                &message_id,
+                row.optional_text(13)?.as_deref(),
+            ),
+            message_id,
+            message_type: row.optional_text(12)?,
             source: row.text(2)?,
             received: Received::from_document(&row.text(3)?, payload.clone()),
             ordering_key: row.optional_text(4)?.as_deref().map(StoredKey::new),
@@ -180,10 +176,10 @@ pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
 ) -> sqlx::Result<Vec<LeasedMessage>> {
     let nonce = Nonce::new();
     Db::begin(conn, statements, state, terms.begin).await?;
-    let is_owned = terms.owners.may_take();
-    let select = Query::<Db>::new(sql.select_due.fill(&[("is_owned", &is_owned)]));
+    let is_subscribed = terms.subscriptions.condition::<Db>();
+    let select = Query::<Db>::new(sql.select_due.fill(&[("is_subscribed", &is_subscribed)]));
     let rows = select
-        .id(terms.consumer)
+        .id(&*terms.subscriptions.consumer)
         .integer(terms.limit)
         .integer(terms.from.time)
         .integer(terms.from.row)

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use super::owners::Owners;
 use super::rows::StoredRows;
 use crate::db::claim::{BY_KEY, ClaimKey, IS_OPEN};
 use crate::db::content::Content;
 use crate::db::dialect::Dialect;
-use crate::db::unrouted_id;
 
 /// A message to store or park.
 #[derive(Debug, Clone, Copy)]
@@ -24,15 +22,6 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         message: &WaitingMessage<'_>,
         delay: Duration,
     ) -> sqlx::Result<()> {
-        self.park_for(None, message, delay).await
-    }
-
-    async fn park_for(
-        &mut self,
-        owners: Option<&str>,
-        message: &WaitingMessage<'_>,
-        delay: Duration,
-    ) -> sqlx::Result<()> {
         message
             .key
             .query::<Db>(Db::sql(self.statements).park.text())
@@ -41,39 +30,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .bytes(&message.content.original.payload)
             .integer(delay.as_micros())
             .text(message.content.message_type().as_deref())
-            .text(owners)
             .time(message.key.created_at)
             .execute(self.conn)
             .await
             .map_err(Db::name_sequence)?;
         Ok(())
-    }
-
-    /// Parks a message without a consumer and id for `delay`. With `only_for`, no other consumer gets it.
-    pub(crate) async fn park_unidentified(
-        &mut self,
-        only_for: Option<&str>,
-        owners: &Owners,
-        source: &str,
-        content: Content<'_>,
-        delay: Duration,
-    ) -> sqlx::Result<()> {
-        let owners = match only_for {
-            Some(consumer) => Owners::of([consumer], source).column(),
-            None => owners.column(),
-        };
-        let id = unrouted_id::of_parked(only_for);
-        let key = ClaimKey::new("", &id);
-        self.park_for(
-            owners.as_deref(),
-            &WaitingMessage {
-                key,
-                source,
-                content,
-            },
-            delay,
-        )
-        .await
     }
 
     /// Returns the payload of the unfinished row with this key.

@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::ConsumerName;
-
 use super::lease::{is_due, is_expired};
-use super::owners::Owners;
 use super::rows::StoredRows;
+use super::subscriptions::Subscriptions;
 use crate::db::dialect::{Dialect, list};
 use crate::db::driver::one_row;
 use crate::db::position::{Position, due_time};
@@ -39,14 +37,12 @@ pub(crate) struct Poll {
 
 // These queries have no parameters, so they are planned for the table's current size and are safe behind a pooler.
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Checks for work without taking locks. A consumer of `None` stands for messages that are routed by their type.
-    /// Of those, only the messages of `owners` count.
+    /// Checks for work without taking locks.
     ///
     /// Only messages that became due since `from` are found. Only a full poll looks for the reaper's work.
     pub(crate) async fn poll(
         &mut self,
-        consumers: &[Option<ConsumerName>],
-        owners: &Owners,
+        consumers: &[Subscriptions],
         from: Position,
     ) -> sqlx::Result<Poll> {
         let (due_time, since) = (due_time::<Db>(), from.since::<Db>());
@@ -54,15 +50,16 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let records = &Db::table_names(self.statements).consumers;
         // An operator may have postponed a row to a time that cannot be converted to a number, such as 'infinity'.
         let in_a_day = Db::now_plus("86400000000");
-        let of_each = list(consumers, |consumer| {
-            let name = literal(consumer);
-            let mut pending =
+        let of_each = list(consumers, |subscriptions| {
+            let (name, is_subscribed) = (
+                Db::text_literal(&subscriptions.consumer),
+                subscriptions.condition::<Db>(),
+            );
+            let pending =
                 format!("FROM {table} WHERE status = 'pending' AND consumer_name = {name}");
-            if consumer.is_none() {
-                pending = format!("{pending} AND {}", owners.may_take());
-            }
             format!(
-                "(SELECT {due_time} {pending} AND {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1), \
+                "(SELECT {due_time} {pending} AND {is_due} AND {since} AND {is_subscribed} \
+                  ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
                   ORDER BY next_attempt_at LIMIT 1), \
                  (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL), \
@@ -89,24 +86,20 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let (mut first_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut standbys = RecordedStandbys::new();
         let mut breaker_closings = BTreeSet::new();
-        for (consumer, column) in consumers.iter().zip((2..).step_by(5)) {
-            if let (Some(consumer), Some(time)) = (consumer, row.optional_integer(column + 3)?) {
-                breaker_closings.insert((consumer.to_string(), moment(time)));
+        for (Subscriptions { consumer, .. }, column) in consumers.iter().zip((2..).step_by(5)) {
+            if let Some(time) = row.optional_integer(column + 3)? {
+                breaker_closings.insert((consumer.clone(), moment(time)));
             }
-            if let (Some(consumer), Some(required)) = (consumer, Standbys::read(&row, column + 4)?)
-            {
-                standbys.insert(consumer.to_string(), required);
+            if let Some(required) = Standbys::read(&row, column + 4)? {
+                standbys.insert(consumer.clone(), required);
             }
             let is_paused = row.flag(column + 2)?;
             let due = row.optional_integer(column)?.filter(|_| !is_paused);
             first_due.push(due.map(Position::at));
             times.extend(row.optional_integer(column + 1)?.map(moment));
-            paused.extend(
-                consumer
-                    .iter()
-                    .filter(|_| is_paused)
-                    .map(ToString::to_string),
-            );
+            if is_paused {
+                paused.insert(consumer.clone());
+            }
         }
         let now = moment(row.integer(0)?);
         Ok(Poll {
@@ -123,9 +116,4 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 .min(),
         })
     }
-}
-
-/// Quotes a consumer's name, which never needs escaping.
-fn literal(consumer: &Option<ConsumerName>) -> String {
-    format!("'{}'", consumer.as_ref().map_or("", ConsumerName::as_str))
 }

@@ -219,7 +219,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         keys: &[RowKey],
     ) -> sqlx::Result<Vec<(RowKey, StoredContent)>> {
         let select = Query::<Db>::new(format!(
-            "SELECT {KEY}, source, headers, payload FROM {} WHERE {} ORDER BY id",
+            "SELECT {KEY}, source, headers, payload, message_type FROM {} WHERE {} ORDER BY id",
             self.table,
             has_id(keys.iter().map(|key| key.id))
         ));
@@ -227,6 +227,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         for row in select.uncached().all(self.conn).await? {
             let source = row.text(4)?;
             let received = Received::from_document(&row.text(5)?, row.bytes(6)?);
+            let recorded_type = row.optional_text(7)?.map(Box::from);
+            let received = received.map(|received| Received {
+                recorded_type,
+                ..received
+            });
             contents.push((RowKey::read(&row)?, StoredContent { source, received }));
         }
         Ok(contents)

@@ -37,10 +37,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             )
         };
         let is_unscheduled = format!("(not_before IS NULL OR not_before <= {now})");
-        // `absent_owner` finds the overdue rows that have owners.
         let select = format!(
             "WITH sampled AS (SELECT * FROM {soonest} AS soonest UNION SELECT * FROM {latest} AS latest) SELECT \
-             (SELECT CASE WHEN owners IS NULL OR consumer_name <> '' THEN id END {pending} = $1 \
+             (SELECT id {pending} = $1 \
               AND next_attempt_at < {lag_ago} ORDER BY next_attempt_at LIMIT 1), \
              (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}), \
              (SELECT min(id) FROM sampled WHERE next_attempt_at > {delay_ahead} AND \

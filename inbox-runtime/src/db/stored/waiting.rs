@@ -6,6 +6,7 @@ use bytes::Bytes;
 use inbox_core::Envelope;
 
 use super::rows::{BATCH_SIZE, StoredRows};
+use super::unidentified::Unidentified;
 use crate::db::claim::KEY_COLUMNS;
 use crate::db::content::Received;
 use crate::db::dialect::{Dialect, count_up_to, has_id};
@@ -35,9 +36,9 @@ pub struct WaitingEntry {
     pub id: i64,
     /// The reason why the message is waiting.
     pub state: WaitingState,
-    /// The consumer. Empty if the message will be routed again.
+    /// The consumer.
     pub consumer: String,
-    /// The message id.
+    /// The message id, or a placeholder if the message has yet to be identified.
     pub message_id: String,
     /// The message's tenant, if it has one.
     pub tenant: Option<String>,
@@ -115,7 +116,7 @@ pub struct StoredMessage {
     /// The message as it was delivered, before any transform. If its headers were corrupted, it has only the payload.
     pub envelope: Envelope,
     pub(super) needs_transform: bool,
-    pub(super) owners: Option<String>,
+    pub(super) unidentified: Option<Unidentified>,
     pub(super) created_at: Option<SystemTime>,
     pub(super) rerun: Option<String>,
 }
@@ -184,7 +185,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
         let created_at = Db::epoch_microseconds("created_at");
         let columns =
-            format!(", headers, payload, source, message_type, owners, {created_at}, rerun");
+            format!(", headers, payload, source, message_type, recipients, {created_at}, rerun");
         let select = format!(
             "{} WHERE id = {id} AND {IS_WAITING}",
             self.select_entries(&columns)
@@ -205,7 +206,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             message_type: row.optional_text(11)?,
             envelope: received.original,
             needs_transform: received.needs_transform,
-            owners: row.optional_text(12)?,
+            unidentified: Unidentified::of_row(
+                id,
+                &row.text(2)?,
+                row.optional_text(12)?.as_deref(),
+            ),
             created_at: row.optional_integer(13)?.map(moment),
             rerun: row.optional_text(14)?,
         }))

@@ -7,7 +7,7 @@ use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
 use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
-    InboxDatabase, Owners, Session, StoredCopy, UNKNOWN_TENANT,
+    InboxDatabase, Recipients, Session, StoredCopy, UNKNOWN_TENANT,
 };
 use crate::observe::Event;
 use crate::process::connection::Connection;
@@ -15,7 +15,7 @@ use crate::process::context::Context;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::message::Message;
+use crate::process::message::{LeasedRow, Message};
 use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{guarded, report_collision, statement, storing};
 use crate::process::transform::TransformError;
@@ -49,14 +49,14 @@ pub(crate) enum Invalid {
 
 /// Dead-letters a message that cannot be given to a handler. `id` and `tenant` are set if they are valid.
 ///
-/// If the message has no consumer, its dead letter belongs to `owners`.
+/// If the message has no consumer, a replay offers it to the `recipients` of its source.
 pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     message: &Message<'_>,
     id: Option<MessageId>,
     tenant: Option<Tenant>,
     invalid: &Invalid,
-    owners: &Owners,
+    recipients: &Recipients,
 ) -> Outcome {
     let tenant = match &id {
         Some(id) => id.tenant(),
@@ -94,10 +94,14 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
             return store(conn, message, &letter).await;
         }
     };
-    let owners = owners.column();
+    let of_row = message
+        .row
+        .and_then(LeasedRow::recipients)
+        .unwrap_or(recipients);
+    let recipients = Recipients::from_iter(recipients.iter().chain(of_row.iter())).to_string();
     let mut letter = letter_of(message, id, reason, &text);
     letter.tenant = tenant;
-    letter.owners = owners.as_deref().filter(|_| letter.consumer.is_none());
+    letter.recipients = letter.consumer.is_none().then_some(&recipients);
     let (Some(consumer), Some(message_id)) = (letter.consumer, id) else {
         return store(conn, message, &letter).await;
     };
@@ -318,10 +322,8 @@ fn letter_of<'a>(
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
     let mut letter = DeadLetter::new(message.source, message.content, reason, text);
-    letter.consumer = message
-        .spec
-        .map(|spec| spec.consumer)
-        .or(message.stored_for());
+    letter.consumer = message.consumer();
+    letter.waited_in = message.row.and_then(|row| row.unidentified.as_ref());
     letter.handler = message.spec.map(|spec| spec.name);
     letter.id = id;
     letter.tenant = id.and_then(|id| split_stored_id(id).1);
@@ -417,10 +419,7 @@ async fn drop_if_discarded<Db: InboxDatabase>(
     let reading = session.dead_letters().is_discarded(letter, retries_vary);
     let is_discarded = storing(cx, message, STORING, reading).await?;
     if is_discarded && let Some(row) = message.stored_row() {
-        let (consumer, ordering_key) = (
-            message.stored_for().unwrap_or_default(),
-            row.ordering_key.as_ref(),
-        );
+        let (consumer, ordering_key) = (&row.consumer, row.ordering_key.as_ref());
         guarded(
             session
                 .messages()

@@ -17,7 +17,7 @@ use inbox_core::Reply;
 pub(crate) use self::dead_letter::{
     Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload,
 };
-pub(crate) use self::park::{park, park_unidentified};
+pub(crate) use self::park::{park, park_unidentified, route_row};
 use super::connection::Connection;
 use super::failure::{Abort, Blocked};
 use super::group::Group;

@@ -6,13 +6,13 @@ use inbox_core::MessageId;
 
 use super::dead_letter;
 use super::reclaim::{commit_without_claim, reclaim};
-use crate::db::{InboxDatabase, Owners, Session, WaitingMessage};
+use crate::db::{InboxDatabase, Recipients, Session, WaitingMessage};
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::message::Message;
-use crate::process::outcome::{Finished, Outcome};
+use crate::process::message::{LeasedRow, Message};
+use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{report_collision, statement, storing};
 
 const PARKING: &str = "parking the message";
@@ -51,19 +51,37 @@ pub(crate) async fn park<Db: InboxDatabase>(
     Ok(Finished::Parked)
 }
 
-/// Parks a message that has no handler or no id. One of `owners` routes and identifies it again when it is due.
+/// Parks a message that has no id. If it has no handler either, each of `recipients` gets a row.
 pub(crate) async fn park_unidentified<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     message: &Message<'_>,
-    owners: &Owners,
+    recipients: &Recipients,
     delay: Duration,
 ) -> Outcome {
-    let only_for = message.spec.map(|spec| spec.consumer);
     let mut session = conn.open_transaction().await?;
     let mut rows = session.messages();
-    let parking = rows.park_unidentified(only_for, owners, message.source, message.content, delay);
+    let parking = rows.park_unidentified(
+        message.consumer(),
+        recipients,
+        message.source,
+        message.content,
+        delay,
+    );
     storing(conn.cx, message, PARKING, parking).await?;
     conn.commit(session).await.and(Ok(Finished::Parked))
+}
+
+/// Records which consumers take the unrouted message in a row. Returns `false` if none does, in any process.
+pub(crate) async fn route_row<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    row: &LeasedRow,
+    takers: &Recipients,
+) -> Result<bool, Retry> {
+    let mut session = conn.open_transaction().await?;
+    let mut rows = session.messages();
+    let routing = rows.route(row.lease, &row.consumer, takers);
+    let has_recipient = statement("routing the message", routing).await?;
+    conn.commit(session).await.and(Ok(has_recipient))
 }
 
 /// Finishes a message whose copy is already parked, and will be tried.

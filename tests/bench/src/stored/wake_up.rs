@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Envelope, Inbox, InboxBuilder, MessageId, ShutdownReport, State, Tx, inbox_handler,
+    Envelope, Inbox, InboxBuilder, MessageId, ShutdownReport, SourceConfig, State, Tx,
+    inbox_handler,
 };
 use rustix::time::{ClockId, clock_gettime};
 use sqlx::{ConnectOptions as _, PgPool, Postgres};
@@ -247,6 +248,7 @@ fn other_process(url: &str) -> Result<(Child, UnboundedReceiver<f64>)> {
 pub(crate) async fn work_for(url: &str) -> Result<()> {
     let (started, mut starts) = unbounded_channel::<f64>();
     let inbox = Inbox::builder(PgPool::connect(url).await?)
+        .source("orders", SourceConfig::without_broker())
         .register(elsewhere::handler())
         .state(started)
         .listen_notify()

@@ -144,8 +144,9 @@ on_each_database! {
         let rows = "SELECT payload FROM inbox_messages WHERE message_type = 'OrderPlaced' AND ordering_key = 'acc-1'";
         assert_eq!(Db::bytes(&sandbox.pool, rows).await, [sealed("m-1").payload]);
 
-        let worker = || builder(&sandbox).register(stored::handler());
-        let (without, with) = (worker().build().await.unwrap(), worker().source("orders", vault.reading(SourceConfig::without_broker())));
+        let worker = |source| builder(&sandbox).source("orders", source).register(stored::handler());
+        let without = worker(SourceConfig::without_broker()).build().await.unwrap();
+        let with = worker(vault.reading(SourceConfig::without_broker()));
         let (with, filter) = (with.build().await.unwrap(), Filter::new().consumer("billing"));
         assert_eq!(with.dry_run(&filter, |_| {}).await.unwrap().succeeded, 1);
         let request = inbox_runtime::admin::ReplayRequest { id: "again", by: "ada", reason: "a test" };

@@ -505,7 +505,7 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_without_a_consumer_is_replayed_to_the_current_consumers() {
+    async fn a_dead_letter_without_a_consumer_is_replayed_to_each_consumer_of_its_source() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
@@ -515,10 +515,11 @@ on_each_database! {
         for (source, envelope) in [("a", order("m-1")), ("b", order("m-1")), ("a", Envelope::new("no id"))] {
             let mut letter = DeadLetter::new(source, &envelope, DeadLetterReason::UnknownType, &text);
             letter.id = envelope.id.as_deref();
+            letter.recipients = Some("audit billing");
             let id = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
             assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
             assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
-            expected.push(format!("|dead-letter:{id}|{source}|pending"));
+            expected.extend(["audit", "billing"].map(|name| format!("{name}|inbox:dead-letter:{id}\x1F \x1F|{source}|pending")));
         }
         assert_eq!(waiting(&sandbox).await, expected);
     }
@@ -822,6 +823,7 @@ on_each_database! {
         let (envelope, text) = (order("m-1").header("x-order", "o-1"), FailureText::new("no handler"));
         let mut letter = DeadLetter::new("orders", &envelope, DeadLetterReason::UnknownType, &text);
         letter.id = Some("m-1");
+        letter.recipients = Some("billing");
         let unrouted = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
         let unidentified = keeper.keep(DeadLetterReason::InvalidId, &envelope).await;
         let builder = inbox(&sandbox, &broker).serve(charge_by_header::handler());

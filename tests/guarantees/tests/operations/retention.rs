@@ -462,7 +462,7 @@ on_each_database! {
                 11..=15 => dead_letter(pool, "", &id).await,
                 16..=25 => stored(pool, "billing", &id, "pending").await,
                 26..=30 => stored(pool, "billing", &id, "processing").await,
-                _ => stored(pool, "", &id, "pending").await,
+                _ => stored(pool, "billing", &id, "pending").await,
             }
         }
         let mut needed = ids(pool, "inbox_processed_messages").await;
@@ -509,7 +509,13 @@ on_each_database! {
         claims(pool, "old", 2, "5000000").await;
         dead_letter(pool, "", "old-1").await;
         Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at").await;
-        stored(pool, "", "dead-letter:1", "pending").await;
+        stored(pool, "billing", "inbox:dead-letter:1\x1F \x1F", "pending").await;
+        // For its own consumer, the row may turn out to be any message.
+        Db::run(pool, "UPDATE inbox_messages SET recipients = 'billing'").await;
+        admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+        assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1", "old-2"]);
+
+        Db::run(pool, "UPDATE inbox_messages SET consumer_name = 'audit'").await;
         admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
         assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1"]);
     }

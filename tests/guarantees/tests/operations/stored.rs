@@ -11,8 +11,8 @@ use inbox_guarantees::{
 use inbox_runtime::admin::{Admin, BlockedKey, Filter, ReplayOutcome, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    AdminError, Attempt, Envelope, HandlerError, Inbox, MessageId, PurgePolicy, Retention, State,
-    Tables, Tx, inbox_handler,
+    AdminError, Attempt, Envelope, HandlerError, Inbox, MessageId, PurgePolicy, Retention,
+    SourceConfig, State, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Database as _, PgPool, Postgres};
@@ -363,7 +363,7 @@ on_each_database! {
         set(&sandbox, "stopped", "status = 'stopped'").await;
         let claims = sandbox.claims_total().await;
         let script = cases.iter().fold(Script::default(), |script, case| script.always(case.0, case.1.clone()));
-        let inbox = Inbox::builder(sandbox.pool.clone()).register(charge::handler()).state(script).build().await.unwrap();
+        let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", SourceConfig::without_broker()).register(charge::handler()).state(script).build().await.unwrap();
 
         let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
         let (failed, first) = (cases.len(), r#""fails" (consumer `billing`): no\u{1b}[2J"#);
@@ -389,7 +389,7 @@ on_each_database! {
     async fn a_dry_run_continues_after_a_timeout() {
         let sandbox = Db::fresh(8).await;
         done(&sandbox, ["a", "b"]).await;
-        let inbox = Inbox::builder(sandbox.pool.clone()).register(hang::handler()).build().await.unwrap();
+        let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", SourceConfig::without_broker()).register(hang::handler()).build().await.unwrap();
         let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
         assert_eq!(report.to_string().matches("did not finish within 50ms").count(), 2, "{report}");
         assert_eq!(sandbox.ledger_total().await, 0);
@@ -428,6 +428,7 @@ async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
     let pooler = pooler.database(sandbox.pool.connect_options().get_database().unwrap());
     let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
     let inbox = Inbox::builder(pool.clone())
+        .source("orders", SourceConfig::without_broker())
         .behind_transaction_pooler()
         .register(postgres::charge::handler())
         .state(Script::default().once("commits", [run("COMMIT")]));

@@ -107,6 +107,8 @@ impl Clerk {
 }
 
 /// Bills an account named after the consumer. That account has no row, so no row lock can impose an order.
+///
+/// A handler named `refund` books a negative amount.
 pub(crate) struct Booking<Db> {
     spec: HandlerSpec,
     clerk: Clerk,
@@ -117,7 +119,7 @@ impl<Db: TestDatabase> Booking<Db> {
     async fn book(&self, batch: &[Incoming<'_>], tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         let order = OrderPlaced {
             account: self.spec.consumer.to_owned(),
-            amount: 1,
+            amount: if self.spec.name == "refund" { -1 } else { 1 },
         };
         for message in batch {
             let run = Run {

@@ -23,8 +23,8 @@ on_each_database! {
         scene.inbox(STORED.on(&["Paid", "Sent"])).retention(480 * HOUR).build().await.unwrap();
         scene.worker(STORED).build().await.unwrap();
         assert_eq!(admin.consumers().await.unwrap()[0].processed_retention, Some(480 * HOUR));
-        scene.worker(INLINE.on(&["Paid"])).build().await.unwrap();
-        scene.worker(INLINE.on(&["Paid"])).source("renamed", scene.broker.queue("other")).build().await.unwrap();
+        scene.builder(INLINE.on(&["Paid"])).build().await.unwrap();
+        scene.builder(INLINE.on(&["Paid"])).source("renamed", scene.broker.queue("other")).build().await.unwrap();
         original().build().await.unwrap();
     }
 
@@ -64,7 +64,7 @@ on_each_database! {
     #[tokio::test]
     async fn renaming_a_schedule_changes_the_ids_of_its_ticks() {
         let scene = Scene::<Db>::new().await;
-        let named = |name: &'static str| scene.worker(INLINE).source("clock", Cron::new(name, "0 3 * * *")).build();
+        let named = |name: &'static str| scene.builder(INLINE).source("clock", Cron::new(name, "0 3 * * *")).build();
         named("settle").await.unwrap();
         let refused = named("settlement").await.unwrap_err().to_string();
         assert!(refused.contains("id=tick:settlement"), "{refused}");

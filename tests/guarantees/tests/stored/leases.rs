@@ -37,7 +37,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|_| true);
         let impatient = scene.broker.queue("orders").with_capabilities(Capabilities::new().settle_window(HOUR / 30));
-        let running = start(scene.worker(STORED).source("orders", impatient).lease(LEASE).shutdown_timeout(HOUR)).await;
+        let running = start(scene.builder(STORED).source("orders", impatient).lease(LEASE).shutdown_timeout(HOUR)).await;
         let rival = scene.worker(STORED).lease(LEASE).build().await.unwrap();
         scene.deliver(&["a-1"]).await;
         hold.until_it_has(1).await;

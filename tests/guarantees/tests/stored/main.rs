@@ -25,12 +25,12 @@ mod modes;
 mod neighbors;
 mod order;
 #[cfg(feature = "servers")]
-mod owners;
-#[cfg(feature = "servers")]
 mod reaper;
 mod receipt;
 #[cfg(feature = "servers")]
 mod reruns;
+#[cfg(feature = "servers")]
+mod routing;
 #[cfg(feature = "servers")]
 mod setup;
 #[cfg(feature = "servers")]

@@ -71,7 +71,7 @@ on_each_database! {
         scene.clerk.fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
         // The old instance parks failed messages.
         let without_delays = scene.broker.queue("old").with_capabilities(Capabilities::new());
-        let old = scene.worker(INLINE).source("orders", without_delays).retry(RetryPolicy::default().first_delay(SECOND / 100).max_delay(SECOND / 10).max_delay_in_memory(SECOND / 1000));
+        let old = scene.builder(INLINE).source("orders", without_delays).retry(RetryPolicy::default().first_delay(SECOND / 100).max_delay(SECOND / 10).max_delay_in_memory(SECOND / 1000));
         let (old, new) = tokio::join!(start(old), start(scene.inbox(ORDERED)));
         for some in ids.chunks(4) {
             for id in some {
@@ -103,7 +103,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.clerk.fail(|_| Some(HandlerError::retry_after(600 * SECOND, "not yet")));
         let without_delays = scene.broker.queue("orders").with_capabilities(Capabilities::new());
-        let old = start(scene.worker(INLINE).source("orders", without_delays)).await;
+        let old = start(scene.builder(INLINE).source("orders", without_delays)).await;
         scene.deliver(&["a-1"]).await;
         old.stop().await;
         scene.clerk.repair();

@@ -3,7 +3,7 @@
 use inbox_guarantees::{TestDatabase as _, all_acked, eventually};
 use inbox_runtime::handler::Mode;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, HandlerError, Inbox};
+use inbox_runtime::{Envelope, HandlerError, Inbox, SourceConfig};
 use sqlx::{Postgres, Sqlite};
 
 use crate::clerk::Clerk;
@@ -12,32 +12,14 @@ use crate::scene::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_version_leaves_a_new_type_to_the_newer_one_for_a_day() {
-    let scene = Scene::<Postgres>::new().await;
-    scene.store(ORDERED, &["a-1", "a-2", "b-1"]).await;
-    let long_ago = Postgres::in_seconds(-90_000);
-    scene
-        .run(&format!(
-            "UPDATE inbox_messages SET received_at = {long_ago} WHERE message_id = 'b-1'"
-        ))
-        .await;
-    let (older, monitor) = watch(scene.worker(ORDERED.on(&["Old"]))).await;
-    scene
-        .until_rows(1, "status = 'stopped' AND message_id = 'b-1'")
-        .await;
-    eventually("it says so", || async { monitor.health().fault.is_some() }).await;
-    older.stop().await;
-    let newer = start(scene.worker(ORDERED)).await;
-    scene.expect_in_order(&["a-1", "a-2"]).await;
-    newer.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_process_without_sources_takes_the_handler_of_the_source_that_delivered() {
+async fn a_worker_takes_the_handler_of_the_source_that_delivered() {
     let scene = Scene::<Postgres>::new().await;
     scene.store(STORED, &["a-1"]).await;
     let stranger = Clerk::default();
     let builder = Inbox::builder(scene.sandbox.another_pool(8).await)
+        .source("orders", SourceConfig::without_broker())
+        .source("refunds", SourceConfig::without_broker())
+        .source("returns", SourceConfig::without_broker())
         .register(stranger.handler::<Postgres>(STORED.from(&["refunds"])))
         .register(scene.clerk.handler::<Postgres>(STORED.from(&["orders"])))
         .register(stranger.handler::<Postgres>(STORED.from(&["returns"])));

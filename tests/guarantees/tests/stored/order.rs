@@ -183,7 +183,7 @@ mod races {
             let lock = "UPDATE accounts SET balance = 1 WHERE id = 'acc-2'";
             scene.with_the_receipt_of("a-1", lock).await;
             let one = start(scene.inbox(ORDERED).claim_timeout(HOUR / 60)).await;
-            let other = start(scene.worker(ORDERED).source("orders", scene.broker.queue("other"))).await;
+            let other = start(scene.builder(ORDERED).source("orders", scene.broker.queue("other"))).await;
             let mut holder = scene.sandbox.pool.begin().await.unwrap();
             sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
             scene.publish(&["a-1"]);

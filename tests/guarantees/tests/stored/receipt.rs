@@ -75,7 +75,7 @@ on_each_database! {
             let scene = Scene::<Db>::new().await;
             let ids = ids(10, 3);
             let one = start(scene.inbox(spec)).await;
-            let other = start(scene.worker(spec).source("orders", scene.broker.queue("backwards"))).await;
+            let other = start(scene.builder(spec).source("orders", scene.broker.queue("backwards"))).await;
             for (id, from_behind) in ids.iter().zip(ids.iter().rev()) {
                 scene.broker.publish_copies("orders", message(id), 2);
                 scene.broker.publish("backwards", message(from_behind));

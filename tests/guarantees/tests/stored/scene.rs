@@ -77,28 +77,34 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Returns an inbox that both receives and processes messages.
     pub(crate) fn inbox(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
-        self.receiving(self.worker(spec))
+        self.receiving(self.builder(spec))
     }
 
     /// Returns an inbox whose source has the id scope `eu`.
     pub(crate) fn scoped(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
         let source = SourceConfig::new(self.broker.queue("orders")).id_scope("eu");
-        self.worker(spec).source("orders", source)
+        self.builder(spec).source("orders", source)
     }
 
     pub(crate) fn receiving(&self, worker: InboxBuilder<Db>) -> InboxBuilder<Db> {
         worker.source("orders", self.broker.queue("orders"))
     }
 
-    /// Returns an inbox without a source.
+    /// Returns an inbox that only processes the messages that others have stored.
     pub(crate) fn worker(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
+        self.builder(spec)
+            .source("orders", SourceConfig::without_broker())
+    }
+
+    /// Returns an inbox without a source.
+    pub(crate) fn builder(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
         let address = Clone::clone(&*self.sandbox.pool.connect_options());
         let options = self.sandbox.pool.options().clone().max_connections(8);
-        self.worker_on(options.connect_lazy_with(address), spec)
+        self.builder_on(options.connect_lazy_with(address), spec)
     }
 
     /// Leases never expire here, so the reaper cannot hide a missing release.
-    pub(crate) fn worker_on(&self, pool: Pool<Db>, spec: HandlerSpec) -> InboxBuilder<Db> {
+    pub(crate) fn builder_on(&self, pool: Pool<Db>, spec: HandlerSpec) -> InboxBuilder<Db> {
         let retry = RetryPolicy::default().first_delay(POLL / 5);
         Inbox::builder(pool)
             .register(self.clerk.handler::<Db>(spec))

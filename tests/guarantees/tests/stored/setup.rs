@@ -20,7 +20,7 @@ fn behind_pgbouncer(scene: &Scene<Postgres>) -> InboxBuilder<Postgres> {
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
     let pooler = pooler.database(direct.get_database().unwrap());
     let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
-    let inbox = scene.worker_on(pool, ORDERED);
+    let inbox = scene.builder_on(pool, ORDERED);
     scene.receiving(inbox).behind_transaction_pooler()
 }
 
@@ -67,7 +67,7 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let (ids, workers) = (ids(10, 3), workers::<Db>(2));
         let needed = u32::try_from(workers).unwrap() + 3;
-        let on = |pool| scene.receiving(scene.worker_on(pool, ORDERED)).concurrency(workers);
+        let on = |pool| scene.receiving(scene.builder_on(pool, ORDERED)).concurrency(workers);
         assert_refused(on(scene.sandbox.another_pool(needed - 1).await), &["pool", &needed.to_string()]).await;
 
         let pool = scene.sandbox.another_pool(needed).await;

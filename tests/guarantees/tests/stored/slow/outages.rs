@@ -51,7 +51,7 @@ on_each_server! {
         let scene = Scene::<Db>::new().await;
         let ids = ids(6, 20);
         let (proxy, address) = Db::proxy_to(&scene.sandbox).await;
-        let inbox = scene.receiving(scene.worker_on(Pool::connect_lazy_with(address), ORDERED));
+        let inbox = scene.receiving(scene.builder_on(Pool::connect_lazy_with(address), ORDERED));
         let running = start(inbox.lease(2 * SECOND)).await;
         for some in ids.chunks(15) {
             scene.deliver(&some[..5]).await;

@@ -1,0 +1,277 @@
+//! A row runs only in a handler of its consumer that matches its source and type, whichever versions are running.
+
+use inbox_guarantees::{TestDatabase, all_acked, eventually, on_each_database};
+use inbox_runtime::admin::{Filter, Reassignment};
+use inbox_runtime::handler::{HandlerSpec, Mode};
+use inbox_runtime::{Admin, HandlerError, InboxBuilder, Place, SourceConfig};
+
+use crate::scene::{AUDIT, DUE, HOUR, INLINE, ORDERED, SECOND, STORED, Scene, message, start};
+
+const REFUND: HandlerSpec = HandlerSpec::new("billing", "refund").mode(Mode::Stored);
+
+#[derive(Clone, Copy)]
+enum Transform {
+    Up,
+    Down,
+    Rejecting,
+}
+
+impl<Db: TestDatabase> Scene<Db> {
+    /// Returns an inbox with these handlers and no source.
+    fn with_handlers(&self, specs: &[HandlerSpec]) -> InboxBuilder<Db> {
+        let mut builder = self.builder(specs[0]);
+        for spec in &specs[1..] {
+            builder = builder.register(self.clerk.handler::<Db>(*spec));
+        }
+        builder
+    }
+
+    /// Returns an inbox whose transform finds the type `a` in the message `a-1`.
+    fn transforming(&self, specs: &[HandlerSpec], transform: Transform) -> InboxBuilder<Db> {
+        let source = SourceConfig::new(self.broker.queue("orders"))
+            .id([Place::IdProperty])
+            .transform(move |envelope| async move {
+                let name = envelope.text_at("/customer").unwrap();
+                match transform {
+                    Transform::Up => Ok(envelope.message_type(name)),
+                    Transform::Down => Err(HandlerError::retry_after(HOUR, "the vault is down")),
+                    Transform::Rejecting => Err(HandlerError::reject("unknown key")),
+                }
+            });
+        self.with_handlers(specs).source("orders", source)
+    }
+
+    /// Parks messages before their ids and types are known.
+    async fn park(&self, specs: &[HandlerSpec], ids: &[&str]) {
+        let running = start(self.transforming(specs, Transform::Down)).await;
+        self.deliver(ids).await;
+        running.stop().await;
+        self.make_overdue().await;
+    }
+
+    /// Delivers `a-1` to an inbox that has no handler for its type.
+    async fn dead_letter(&self, inbox: InboxBuilder<Db>) {
+        let running = start(inbox).await;
+        self.deliver_one(message("a-1").message_type("New")).await;
+        running.stop().await;
+    }
+
+    async fn admin(&self) -> Admin<Db> {
+        self.worker(STORED).build().await.unwrap().admin()
+    }
+
+    async fn replay_all(&self) {
+        let letters = self.admin().await.dead_letters();
+        letters
+            .replay_all(&Filter::new().all_consumers(), "ada", drop)
+            .await
+            .unwrap();
+        self.make_overdue().await;
+    }
+
+    async fn make_overdue(&self) {
+        let due = Db::in_seconds(-3600);
+        self.run(&format!("UPDATE inbox_messages SET not_before = NULL, next_attempt_at = {due} WHERE status <> 'done'")).await;
+    }
+
+    /// Runs an inbox until exactly `rows` unfinished rows are left.
+    async fn run_until_left(&self, inbox: InboxBuilder<Db>, rows: i64) {
+        let running = start(inbox).await;
+        self.until_rows(rows, "status <> 'done'").await;
+        running.stop().await;
+        assert_eq!(self.rows("status <> 'done'").await, rows);
+    }
+}
+
+on_each_database! {
+    slow: mysql, sqlite;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_older_version_leaves_the_rows_of_a_new_source() {
+        let scene = Scene::<Db>::new().await;
+        let specs = [STORED.from(&["orders"]).not_before(DUE), REFUND.from(&["it's $1"]).not_before(DUE)];
+        let newer = || {
+            let refunds = SourceConfig::new(scene.broker.queue("refunds")).id_scope("refunds");
+            scene.receiving(scene.with_handlers(&specs)).source("it's $1", refunds)
+        };
+        let store = async |queue, id| {
+            let running = start(newer()).await;
+            scene.broker.publish(queue, message(id).header("due", "2100-01-01T00:00:00Z"));
+            all_acked(&scene.broker).await;
+            running.stop().await;
+        };
+        let older = [scene.inbox(STORED.from(&["orders"])), scene.inbox(INLINE), scene.worker(STORED)];
+        for (older, id) in older.into_iter().zip(["a-1", "b-1", "c-1"]) {
+            store("refunds", id).await;
+            store("orders", id).await;
+            scene.make_overdue().await;
+            scene.run_until_left(older, 1).await;
+            scene.run_until_left(newer(), 0).await;
+        }
+        let refunds = Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger WHERE amount < 0 ORDER BY id").await;
+        assert_eq!(refunds, ["refunds/a-1", "refunds/b-1", "refunds/c-1"]);
+        assert_eq!(scene.booked("billing").await.len(), 6);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_row_waits_for_a_version_that_takes_its_type() {
+        let scene = Scene::<Db>::new().await;
+        scene.store(ORDERED, &["a-1", "a-2", "b-1", "c-1"]).await;
+        scene.run("UPDATE inbox_messages SET message_type = NULLIF(ordering_key, 'b')").await;
+        scene.run_until_left(scene.worker(ORDERED.on(&["c"])), 3).await;
+        scene.expect(&["c-1"]).await;
+
+        let untyped = Reassignment::new("billing", "orders").message_type("").to_type("a");
+        assert_eq!(scene.admin().await.messages().reassign(&untyped, "ada").await.unwrap(), 1);
+        scene.run_until_left(scene.worker(ORDERED.on(&["a"])), 0).await;
+        scene.expect_in_order(&["a-1", "a-2", "b-1", "c-1"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_worker_must_name_its_sources() {
+        let error = Scene::<Db>::new().await.builder(STORED).build().await.unwrap_err();
+        assert!(error.to_string().contains("SourceConfig::without_broker()"), "{error}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_rows_of_a_consumer_that_moved_run_after_the_command_in_the_alert() {
+        let scene = Scene::<Db>::new().await;
+        scene.store(ORDERED, &["a-1", "a-2"]).await;
+        scene.make_overdue().await;
+        let moved = scene.receiving(scene.with_handlers(&[ORDERED.from(&["invoices"]), AUDIT.from(&["orders"])]));
+        let running = start(moved.source("invoices", scene.broker.queue("invoices")).report_interval(SECOND)).await;
+        scene.broker.publish("invoices", message("b-1"));
+        scene.expect(&["b-1"]).await;
+        let admin = scene.admin().await;
+        let command = "`inbox waiting reassign --consumer billing --source orders --to-source NAME`";
+        eventually("the alert names the command", || async {
+            admin.status().await.unwrap().alerts.concat().contains(command)
+        })
+        .await;
+
+        let (messages, from) = (admin.messages(), Reassignment::new("billing", "orders"));
+        let error = messages.reassign(&from.clone().to_source("invoice"), "ada").await.unwrap_err();
+        assert!(error.to_string().contains("`invoice`"), "{error}");
+        assert_eq!(messages.reassign(&from.to_source("invoices"), "ada").await.unwrap(), 2);
+        scene.expect_in_order(&["a-1", "a-2", "b-1"]).await;
+        running.stop().await;
+        assert!(scene.sandbox.dead_letters().await.is_empty());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_consumer_gets_a_message_that_was_parked_before_it_was_identified() {
+        let scene = Scene::<Db>::new().await;
+        let (billing, audit) = (STORED.on(&["both", "billing"]), AUDIT.on(&["both", "audit"]));
+        scene.park(&[billing.mode(Mode::Inline), audit], &["both-1", "billing-1", "audit-1", "ignored-1", "unknown-1"]).await;
+
+        // Neither role knows which types the other takes.
+        scene.run_until_left(scene.transforming(&[audit], Transform::Up).ignore(["ignored"]), 5).await;
+        assert!(scene.sandbox.dead_letters().await.is_empty());
+        scene.run_until_left(scene.transforming(&[billing], Transform::Up), 0).await;
+
+        scene.expect(&["both-1", "billing-1"]).await;
+        let mut audited = scene.booked("audit").await;
+        audited.sort();
+        assert_eq!(audited, ["audit-1", "both-1"]);
+        let dead = "SELECT message_id FROM inbox_dead_letters WHERE consumer_name IS NULL";
+        assert_eq!(Db::texts(&scene.sandbox.pool, dead).await, ["unknown-1"]);
+        assert_eq!(scene.sandbox.dead_letters().await, ["unknown_type"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replay_reaches_a_consumer_that_was_added_for_it() {
+        for (billing, booked) in [(INLINE.on(&["Old"]), 0), (INLINE, 1)] {
+            let scene = Scene::<Db>::new().await;
+            scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
+            scene.replay_all().await;
+            scene.run_until_left(scene.receiving(scene.with_handlers(&[billing, AUDIT])), 0).await;
+            assert_eq!(scene.booked("audit").await, ["a-1"]);
+            assert_eq!(scene.booked("billing").await.len(), booked);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_rows_of_a_rejected_message_share_a_dead_letter_that_is_as_old_as_they_are() {
+        let scene = Scene::<Db>::new().await;
+        scene.park(&[INLINE, AUDIT], &["a-1"]).await;
+        scene.run(&format!("UPDATE inbox_messages SET delayed_since = {}", Db::in_seconds(-7200))).await;
+        scene.run_until_left(scene.transforming(&[INLINE, AUDIT], Transform::Rejecting), 0).await;
+        assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
+        let old = format!("SELECT count(*) FROM inbox_dead_letters WHERE first_failed_at < {}", Db::in_seconds(-3600));
+        assert_eq!(scene.number(&old).await, 1);
+
+        scene.replay_all().await;
+        scene.run_until_left(scene.transforming(&[INLINE, AUDIT], Transform::Up), 0).await;
+        assert_eq!([scene.booked("billing").await, scene.booked("audit").await], [["a-1"]; 2]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_row_keeps_its_type_when_its_transform_fails() {
+        let scene = Scene::<Db>::new().await;
+        let spec = [INLINE.on(&["a"])];
+        scene.clerk.fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
+        let running = start(scene.transforming(&[STORED.on(&["a"])], Transform::Up)).await;
+        scene.deliver(&["a-1"]).await;
+        scene.until_rows(1, "delayed_since IS NOT NULL").await;
+        running.stop().await;
+        scene.clerk.repair();
+        scene.make_overdue().await;
+        let running = start(scene.transforming(&spec, Transform::Rejecting)).await;
+        scene.until_rows(1, "status = 'dead'").await;
+        running.stop().await;
+
+        scene.replay_all().await;
+        scene.run_until_left(scene.transforming(&spec, Transform::Up), 0).await;
+        scene.expect(&["a-1"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn services_with_the_same_source_name_each_get_their_own_replays() {
+        let scene = Scene::<Db>::new().await;
+        scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
+        scene.dead_letter(scene.inbox(AUDIT.on(&["Old"]))).await;
+        assert_eq!(scene.sandbox.dead_letters().await, ["unknown_type"; 2]);
+        scene.replay_all().await;
+        assert_eq!(scene.rows("TRUE").await, 2);
+
+        scene.run_until_left(scene.inbox(AUDIT), 1).await;
+        assert_eq!(scene.booked("audit").await, ["a-1"]);
+        scene.run_until_left(scene.inbox(INLINE), 0).await;
+        scene.expect(&["a-1"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_worker_leaves_a_replay_to_a_process_that_knows_its_ids() {
+        let scene = Scene::<Db>::new().await;
+        scene.dead_letter(scene.scoped(STORED.on(&["Old"]))).await;
+        let running = start(scene.scoped(STORED)).await;
+        scene.deliver(&["a-1"]).await;
+        scene.until_rows(1, "status = 'done'").await;
+        running.stop().await;
+        scene.replay_all().await;
+
+        // The worker finds this row and the replay in the same poll.
+        scene.run("UPDATE inbox_messages SET status = 'pending', done_at = NULL").await;
+        scene.run_until_left(scene.worker(STORED), 1).await;
+        scene.run_until_left(scene.scoped(STORED), 0).await;
+        assert_eq!(scene.booked("billing").await, ["eu/a-1"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn another_consumer_gets_reassigned_messages_like_new_deliveries() {
+        let scene = Scene::<Db>::new().await;
+        scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
+        scene.store(ORDERED, &["b-1", "b-2"]).await;
+        scene.replay_all().await;
+        let running = start(scene.scoped(AUDIT)).await;
+        scene.deliver(&["b-1"]).await;
+
+        let renamed = Reassignment::new("billing", "orders").to_consumer("audit");
+        assert_eq!(scene.admin().await.messages().reassign(&renamed, "ada").await.unwrap(), 3);
+        eventually("every row has ended", || async { scene.rows("TRUE").await == 0 }).await;
+        running.stop().await;
+        let mut audited = scene.booked("audit").await;
+        audited.sort();
+        assert_eq!(audited, ["eu/a-1", "eu/b-1", "eu/b-2"]);
+    }
+}
