@@ -9,6 +9,7 @@ mod model;
 mod operation;
 mod process;
 mod system;
+mod version;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -18,7 +19,7 @@ use futures_util::FutureExt as _;
 use inbox_guarantees::{TestDatabase, on_each_database};
 use sqlx::Pool;
 
-use crate::model::{Model, SERVICES};
+use crate::model::Model;
 use crate::operation::{Operation, Setup, Step, sequence};
 use crate::system::System;
 
@@ -40,7 +41,7 @@ mod slow {
 
 async fn explore<Db: TestDatabase>() {
     let (wanted, mut seed) = (
-        setting("INBOX_MODEL_STEPS", 700),
+        setting("INBOX_MODEL_STEPS", 500),
         setting("INBOX_MODEL_SEED", 0),
     );
     let (sandbox, mut done, mut counts) = (Db::fresh(5).await, 0, BTreeMap::<_, usize>::new());
@@ -66,8 +67,11 @@ async fn explore<Db: TestDatabase>() {
     for (name, count) in &counts {
         eprintln!("{:<12}{name:<20}{count:>8}", Db::NAME);
     }
-    for event in ["crashes", "purged claims"] {
-        assert!(counts[event] > 0, "no {event}; raise INBOX_MODEL_STEPS");
+    for event in ["crashes", "purged claims", "Deploy", "Rerun", "Rewind"] {
+        assert!(
+            counts.get(event) > Some(&0),
+            "no {event}; raise INBOX_MODEL_STEPS"
+        );
     }
 }
 
@@ -106,7 +110,7 @@ impl Run {
         steps: &[Step],
         step_limit: Duration,
     ) -> Result<Self, Self> {
-        let (mut run, model) = (Self::default(), Model::new());
+        let (mut run, model) = (Self::default(), Model::new(setup));
         let system = System::start(pool, setup, &model, step_limit).await;
         match AssertUnwindSafe(run.perform(system, model, steps))
             .catch_unwind()
@@ -124,35 +128,35 @@ impl Run {
         mut model: Model,
         steps: &[Step],
     ) {
-        let partitions = system.admin.partitions().await.unwrap().len();
+        let mut partitions = system.admin.partitions().await.unwrap().len();
         for &step in steps {
             let Some(message) = model.choose(step) else {
                 continue;
             };
-            let (consumer, operation) = (
-                SERVICES[step.service].consumer,
-                format!("{:?}", step.operation),
-            );
+            let operation = format!("{:?}", step.operation);
             self.steps.push(step);
-            self.trace
-                .push(format!("{consumer:<8}{message:>3} {operation}"));
             model.apply(step, message);
+            self.trace.push(describe(step, message, &model));
             system.apply(step, message, &model).await;
             if step.operation == Operation::Purge {
-                self.count(
-                    "purged claims",
-                    forget_purged_claims(&system, &mut model).await,
-                );
+                let left = system.admin.partitions().await.unwrap().len();
+                let dropped = std::mem::replace(&mut partitions, left).saturating_sub(left);
+                self.count("dropped partitions", dropped);
+                let purged = accept_purge(&system, &mut model, dropped > 0).await;
+                self.count("purged claims", purged);
             }
-            system.compare(&model).await;
+            let snapshots = system.compare(&model).await;
+            for (service, snapshot) in model.services.iter_mut().zip(snapshots) {
+                for (number, message) in service.messages.iter_mut().enumerate() {
+                    message.can_rerun = snapshot.done.contains(&number);
+                }
+            }
             self.count(operation.split('(').next().unwrap(), 1);
             self.count(
                 "crashes",
                 model.services[step.service].events.crashes.into(),
             );
         }
-        let left = system.admin.partitions().await.unwrap().len();
-        self.count("dropped partitions", partitions.saturating_sub(left));
     }
 
     fn count(&mut self, name: &str, count: usize) {
@@ -160,17 +164,39 @@ impl Run {
     }
 }
 
-async fn forget_purged_claims<Db: TestDatabase>(system: &System<Db>, model: &mut Model) -> usize {
+/// Describes a step, and the versions that run after it.
+fn describe(step: Step, message: usize, model: &Model) -> String {
+    let service = &model.services[step.service];
+    let (consumer, mut operation) = (service.settings.consumer, format!("{:?}", step.operation));
+    if step.operation.delivers() {
+        let (topic, version) = (service.messages[message].topic, service.queue.version);
+        operation += &format!(" of a {topic:?} to {version:?}");
+    }
+    let versions = service.running.iter().map(|&version| {
+        let mode = if service.is_stored(version) {
+            "stored"
+        } else {
+            "inline"
+        };
+        format!(" {version:?} ({mode})")
+    });
+    format!(
+        "{consumer:<8}{message:>3} {operation:<52}{}",
+        String::from_iter(versions)
+    )
+}
+
+/// Returns the number of purged claims.
+async fn accept_purge<Db: TestDatabase>(
+    system: &System<Db>,
+    model: &mut Model,
+    has_dropped: bool,
+) -> usize {
     let (snapshots, mut count) = (system.snapshots(model).await, 0);
     for (service, snapshot) in model.services.iter_mut().zip(snapshots) {
         let watermark = system.watermark(service.settings.consumer).await;
-        service.watermark = service.watermark.min(watermark);
-        for (number, actual) in snapshot.states.iter().enumerate() {
-            if service.messages[number].state.is_claimed && !actual.is_claimed {
-                service.forget_claim(number);
-                count += 1;
-            }
-        }
+        let has_dropped = has_dropped && service.settings.has_created_at;
+        count += service.accept_purge(&snapshot.states, watermark, has_dropped);
     }
     count
 }

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 
 use inbox_runtime::testing::FailPoint;
 
-use crate::operation::{Behavior, Operation, Step};
+use crate::operation::{Behavior, Operation, Setup, Step};
+use crate::version::{Queue, Topic, Version};
 
 /// Time stops advancing on this day.
 pub(crate) const LAST_DAY: u32 = 8;
@@ -39,6 +40,10 @@ pub(crate) fn key_of(message: usize) -> usize {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) effects: u32,
+    /// How often the dead-letter hook has committed.
+    pub(crate) compensations: u32,
+    /// The number of different ids among the messages that the handler and the hook have sent.
+    pub(crate) outgoing_ids: u32,
     pub(crate) is_claimed: bool,
     pub(crate) letter: Option<Letter>,
     pub(crate) row: Option<Row>,
@@ -49,6 +54,10 @@ pub(crate) enum Letter {
     Open,
     Late,
     Replayed,
+    /// It stops copies unless it had been replayed.
+    Discarded {
+        was_open: bool,
+    },
 }
 
 /// The state of a stored or parked message.
@@ -75,6 +84,14 @@ impl State {
         matches!(self.letter, Some(Letter::Open | Letter::Late))
     }
 
+    fn is_discarded(self) -> bool {
+        matches!(self.letter, Some(Letter::Discarded { .. }))
+    }
+
+    fn stops_copies(self) -> bool {
+        self.is_dead() || self.letter == Some(Letter::Discarded { was_open: true })
+    }
+
     fn is_waiting(self) -> bool {
         self.row.is_some_and(|row| row != Row::Blocking)
     }
@@ -89,9 +106,25 @@ pub(crate) struct Message {
     pub(crate) state: State,
     pub(crate) behavior: Behavior,
     pub(crate) created_on: u32,
+    pub(crate) topic: Topic,
+    /// Whether a processed row with its payload exists. This is read from the database, because it depends on which
+    /// version won the lease.
+    pub(crate) can_rerun: bool,
+    /// The number of reruns that an operator has asked for.
+    reruns: u32,
+    /// Whether its row or its dead letter belongs to a rerun that has not taken effect.
+    is_rerunning: bool,
+    /// Whether its dead letter records that the hook has run.
+    is_compensated: bool,
     label: u32,
     claimed_on: u32,
-    was_discarded: bool,
+    discarded_on: Option<u32>,
+}
+
+impl Message {
+    fn forget_letter(&mut self) {
+        (self.state.letter, self.is_compensated) = (None, false);
+    }
 }
 
 /// The events that the latest step must cause.
@@ -100,6 +133,8 @@ pub(crate) struct Events {
     /// Whether `Admin` must refuse the operation.
     pub(crate) is_refused: bool,
     pub(crate) crashes: bool,
+    /// The messages that the broker delivers again.
+    pub(crate) rewound: Vec<usize>,
     /// The stored messages that take effect, in the order of each key.
     pub(crate) ordered_effects: Vec<usize>,
 }
@@ -110,14 +145,19 @@ pub(crate) struct Service {
     pub(crate) messages: Vec<Message>,
     /// The redeliveries that wait in the broker.
     pub(crate) broker: VecDeque<usize>,
-    pub(crate) is_stored: bool,
+    /// The queue of the latest delivery. No other queue has messages, because two queues would race.
+    pub(crate) queue: Queue,
+    pub(crate) running: Vec<Version>,
+    /// Whether each version is in stored mode.
+    stores: [bool; 2],
+    pub(crate) has_hook: bool,
     pub(crate) is_paused: bool,
     pub(crate) today: u32,
     pub(crate) events: Events,
-    /// The stored messages, oldest first. A dead letter keeps its position for a replay.
+    /// The stored messages, oldest first. Each keeps its position for a replay or a rerun.
     order: Vec<usize>,
     /// The last day whose claims may have been purged.
-    pub(crate) watermark: Option<u32>,
+    watermark: Option<u32>,
 }
 
 pub(crate) struct Model {
@@ -125,12 +165,15 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(setup: Setup) -> Self {
         let mut services = SERVICES.map(|settings| Service {
             settings,
+            stores: [false, true],
             ..Service::default()
         });
-        services[1].is_stored = true;
+        services[0].running.push(Version::Old);
+        services[1].running.push(Version::New);
+        services[setup.hooked_service].has_hook = true;
         Self { services }
     }
 
@@ -143,20 +186,31 @@ impl Model {
             let numbers = numbers.filter(|&it| applies(&service.messages[it]));
             numbers.min_by_key(|&it| service.messages[it].label ^ step.label)
         };
-        // Without `created_at`, the guarantee covers only the copies that arrive within the retention.
-        let is_covered = |it: &Message| {
-            service.settings.has_created_at
-                || service.today < it.created_on + service.settings.retention_days
+        let can_copy = |it: &Message| {
+            // After a pause, an unmarked copy would race its original, and either result would be correct.
+            let may_wait = matches!(step.operation, Redeliver(_));
+            let queue = service.queue_for(step, it.topic);
+            service.is_covered(it) && queue.is_some_and(|it| may_wait || service.is_receiving(it))
         };
+        let is_deploying = service.running.len() > 1;
+        // Either version may lease a row, and a crash leaves it in a state that depends on that version's mode.
+        if is_deploying && matches!(step.operation.behavior(), Some(Behavior::Crash(_))) {
+            return None;
+        }
         let can_wait = |it: &Service| {
             it.today < LAST_DAY && (it.settings.has_created_at || it.broker.is_empty())
         };
         let message = match step.operation {
-            Deliver(_) => service.messages.len(),
-            // After the pause, this copy would race its original, and either result would be correct.
-            Duplicate(_) if !service.is_receiving() => return None,
-            Duplicate(_) | Redeliver(_) => pick(&is_covered)?,
-            Replay(_) | Discard => pick(&|it| it.state.letter.is_some())?,
+            Deliver(_) => {
+                service.queue_for(step, service.new_topic(step))?;
+                service.messages.len()
+            }
+            // The crash would interrupt the other messages at an unknown point.
+            Rewind(Behavior::Crash(_)) => return None,
+            Duplicate(_) | Redeliver(_) | Rewind(_) => pick(&can_copy)?,
+            Rerun(_) => pick(&|it| it.can_rerun && !it.state.is_unfinished())?,
+            Replay(_) | Forget => pick(&|it| it.state.letter.is_some())?,
+            Discard => pick(&|it| it.state.letter.is_some() && !it.state.is_discarded())?,
             ForceReplay(_) => {
                 pick(&|it| it.state.letter == Some(Letter::Late) && it.state.effects == 0)?
             }
@@ -168,7 +222,9 @@ impl Model {
             Pause if service.is_paused => return None,
             Resume if !service.is_paused => return None,
             AdvanceTime if !self.services.iter().all(can_wait) => return None,
-            Fix | Pause | Resume | SwitchMode | AdvanceTime | Purge => 0,
+            Deploy if is_deploying => return None,
+            Retire if !is_deploying || !service.broker.is_empty() => return None,
+            Fix | Pause | Resume | SwitchMode | Deploy | Retire | AdvanceTime | Purge => 0,
         };
         Some(message)
     }
@@ -197,70 +253,114 @@ impl Model {
 }
 
 impl Service {
-    /// Accepts that the purge removed a claim. The model says which claims may go, but not when they must.
-    pub(crate) fn forget_claim(&mut self, number: usize) {
-        let message = &mut self.messages[number];
-        let day = if self.settings.has_created_at {
-            message.created_on
-        } else {
-            message.claimed_on
-        };
+    pub(crate) fn is_stored(&self, version: Version) -> bool {
+        self.stores[version as usize]
+    }
+
+    /// Checks and adopts the result of a purge. The model says which records may go, but not when they must.
+    ///
+    /// Returns the number of purged claims.
+    pub(crate) fn accept_purge(
+        &mut self,
+        actual: &[State],
+        watermark: Option<u32>,
+        has_dropped: bool,
+    ) -> usize {
+        let Settings {
+            consumer,
+            retention_days,
+            has_created_at,
+        } = self.settings;
+        let expired = self.today.checked_sub(retention_days);
+        let (mut claims, mut has_removed) = (0, has_dropped);
+        for (number, (message, actual)) in self.messages.iter_mut().zip(actual).enumerate() {
+            let is_late = Some(message.created_on) <= watermark;
+            if message.state.is_claimed && !actual.is_claimed {
+                let has_expired = has_created_at || Some(message.claimed_on) <= expired;
+                assert!(
+                    is_late && has_expired && !message.state.is_unfinished(),
+                    "the purge removed a claim that {consumer} needs for message {number}: {message:?}"
+                );
+                (message.state.is_claimed, has_removed) = (false, true);
+                claims += 1;
+            }
+            if message.state.is_discarded() && actual.letter.is_none() {
+                assert!(
+                    is_late && message.discarded_on <= expired,
+                    "the purge forgot that {consumer} discarded message {number}: {message:?}"
+                );
+                message.forget_letter();
+                has_removed = true;
+            }
+        }
+        let highest = if has_removed { expired } else { self.watermark };
         assert!(
-            Some(day) <= self.watermark && !message.state.is_unfinished(),
-            "the purge removed a claim that {} needs for message {number}: {message:?}",
-            self.settings.consumer
+            (self.watermark..=highest).contains(&watermark),
+            "the watermark of {consumer} went from day {:?} to {watermark:?}, but may reach only {highest:?}",
+            self.watermark
         );
-        message.state.is_claimed = false;
+        self.watermark = watermark;
+        claims
     }
 
     fn check_guarantee(&self) {
         for (number, message) in self.messages.iter().enumerate() {
             let is_kept = message.state.is_unfinished() || self.broker.contains(&number);
             match message.state.effects {
-                0 => assert!(is_kept || message.was_discarded, "message {number} is lost"),
-                effects => assert_eq!(effects, 1, "message {number} is doubled"),
+                0 => assert!(
+                    is_kept || message.discarded_on.is_some(),
+                    "message {number} is lost"
+                ),
+                effects => assert!(effects <= 1 + message.reruns, "message {number} is doubled"),
             }
         }
     }
 
-    fn apply(
-        &mut self,
-        Step {
-            operation, label, ..
-        }: Step,
-        number: usize,
-    ) {
+    fn apply(&mut self, step: Step, number: usize) {
         use Operation::*;
+        let operation = step.operation;
         if let Deliver(_) = operation {
             self.messages.push(Message {
                 created_on: self.today,
-                label,
+                topic: self.new_topic(step),
+                label: step.label,
                 ..Message::default()
             });
         }
         if let Some(behavior) = operation.behavior() {
             self.messages[number].behavior = behavior;
         }
+        if operation.delivers() {
+            self.queue = self.queue_for(step, self.messages[number].topic).unwrap();
+        }
         match operation {
             Deliver(_) | Redeliver(_) => self.broker.push_back(number),
             Duplicate(_) => self.receive(number, false),
+            Rewind(_) => self.rewind(number),
+            Rerun(_) => self.rerun(number),
             Replay(_) => self.replay(number, Letter::Open),
             ForceReplay(_) => self.replay(number, Letter::Late),
             RetryNow(_) => self.state(number).row = DUE,
             Discard => self.discard(number),
+            Forget => {
+                self.discard(number);
+                self.messages[number].forget_letter();
+            }
             Cancel if self.state(number).row == Some(Row::Leased) => self.events.is_refused = true,
             Cancel | Skip => {
                 self.state(number).letter = Some(Letter::Open);
                 self.state(number).row = None;
                 self.reorder(number);
             }
-            Erase => {}
+            Erase | Purge => {}
             Fix => self
                 .messages
                 .iter_mut()
                 .for_each(|it| it.behavior = Behavior::Succeed),
             Pause | Resume => self.is_paused = operation == Pause,
-            SwitchMode => self.is_stored = !self.is_stored,
+            SwitchMode => self.stores[step.version as usize] ^= true,
+            Deploy => self.running.push(self.running[0].other()),
+            Retire => self.running.retain(|&it| it != step.version),
             ExpireLeases => self
                 .rows()
                 .filter(|row| **row == Row::Leased)
@@ -273,7 +373,6 @@ impl Service {
                     }
                 }
             }
-            Purge => self.watermark = self.today.checked_sub(self.settings.retention_days),
         }
     }
 
@@ -281,8 +380,11 @@ impl Service {
     fn work(&mut self) {
         loop {
             self.advance_keys();
-            let due = self.messages.iter().position(|it| it.state.row == DUE);
-            if self.is_receiving()
+            let due = self
+                .messages
+                .iter()
+                .position(|it| it.state.row == DUE && self.handles(it.topic));
+            if self.is_receiving(self.queue)
                 && let Some(number) = self.broker.pop_front()
             {
                 self.receive(number, true);
@@ -300,7 +402,8 @@ impl Service {
     }
 
     fn receive(&mut self, number: usize, is_redelivered: bool) {
-        if self.is_stored && self.crashes(number, FailPoint::BeforeStore) {
+        let is_stored = self.is_stored(self.queue.version);
+        if is_stored && self.crashes(number, FailPoint::BeforeStore) {
             return self.broker.push_back(number);
         }
         let Message {
@@ -310,19 +413,24 @@ impl Service {
             ..
         } = self.messages[number];
         let is_late = self.settings.has_created_at && Some(created_on) <= self.watermark;
-        let reads_history = is_redelivered || is_late || self.is_stored || state.letter.is_some();
-        if state.is_claimed || (reads_history && state.is_unfinished()) {
+        // Any other copy may overtake its waiting original.
+        let finds_row =
+            is_redelivered || is_late || is_stored || self.has_hook || state.letter.is_some();
+        if state.is_claimed || state.stops_copies() || (finds_row && state.is_waiting()) {
             return;
+        }
+        if state.row.is_none() {
+            self.order.retain(|&it| it != number);
         }
         match behavior {
             _ if is_late => self.state(number).letter = Some(Letter::Late),
-            _ if self.is_stored => {
+            _ if is_stored => {
                 self.state(number).row = Some(Row::Behind { is_due: true });
                 self.order.push(number);
             }
             Behavior::Fail | Behavior::Postpone if state.is_unfinished() => {}
             Behavior::Fail | Behavior::Postpone => self.state(number).row = DELAYED,
-            Behavior::Reject => self.state(number).letter = Some(Letter::Open),
+            Behavior::Reject => self.reject(number),
             Behavior::Succeed | Behavior::Crash(_) => {
                 if !self.commit(number) || self.crashes(number, FailPoint::AfterCommit) {
                     self.broker.push_back(number);
@@ -333,23 +441,28 @@ impl Service {
 
     fn run_row(&mut self, number: usize) {
         let Message {
-            state, behavior, ..
+            state,
+            behavior,
+            is_rerunning,
+            ..
         } = self.messages[number];
+        let has_ended = state.is_claimed || (state.is_discarded() && state.stops_copies());
         let is_ordered = self.order.contains(&number);
-        self.state(number).row = if state.is_claimed {
-            self.order.retain(|&it| it != number);
+        self.state(number).row = if has_ended && !is_rerunning {
             None
-        } else if state.is_dead() || behavior == Behavior::Reject {
-            self.state(number).letter = Some(Letter::Open);
+        } else if state.is_dead() {
+            is_ordered.then_some(Row::Blocking)
+        } else if behavior == Behavior::Reject {
+            self.reject(number);
             is_ordered.then_some(Row::Blocking)
         } else if matches!(behavior, Behavior::Fail | Behavior::Postpone) {
             DELAYED
         } else if self.commit(number) {
             self.events
                 .ordered_effects
-                .extend(self.order.extract_if(.., |it| *it == number));
+                .extend(is_ordered.then_some(number));
             // A stored row ends with the commit, and a parked row with the ack.
-            let is_parked = !is_ordered && !self.is_stored;
+            let is_parked = !is_ordered && !self.is_stored(self.running[0]);
             (self.crashes(number, FailPoint::AfterCommit) && is_parked).then_some(Row::Leased)
         } else {
             Some(Row::Leased)
@@ -363,9 +476,23 @@ impl Service {
         }
         let message = &mut self.messages[number];
         message.state.effects += 1;
-        message.state.is_claimed = true;
-        message.claimed_on = self.today;
+        message.state.outgoing_ids += 1;
+        message.is_rerunning = false;
+        if !message.state.is_claimed {
+            (message.state.is_claimed, message.claimed_on) = (true, self.today);
+        }
         true
+    }
+
+    fn reject(&mut self, number: usize) {
+        let message = &mut self.messages[number];
+        message.state.letter = Some(Letter::Open);
+        if self.has_hook && !message.is_rerunning && !message.is_compensated {
+            message.is_compensated = true;
+            // If the first run was forgotten, the hook publishes under the same id again.
+            message.state.outgoing_ids += u32::from(message.state.compensations == 0);
+            message.state.compensations += 1;
+        }
     }
 
     fn crashes(&mut self, number: usize, point: FailPoint) -> bool {
@@ -373,9 +500,31 @@ impl Service {
             && !std::mem::replace(&mut self.events.crashes, true)
     }
 
+    fn rewind(&mut self, first: usize) {
+        for number in first..self.messages.len() {
+            let message = &self.messages[number];
+            if self.queue.carries(message.topic) && self.is_covered(message) {
+                self.events.rewound.push(number);
+                self.receive(number, false);
+            }
+        }
+    }
+
+    fn rerun(&mut self, number: usize) {
+        let message = &mut self.messages[number];
+        message.reruns += 1;
+        (message.is_rerunning, message.state.row) = (true, DUE);
+        self.reorder(number);
+    }
+
     fn replay(&mut self, number: usize, allowed: Letter) {
-        let state = self.state(number);
-        if state.is_claimed || state.is_waiting() || state.letter != Some(allowed) {
+        let Message {
+            state,
+            is_rerunning,
+            ..
+        } = &mut self.messages[number];
+        let is_duplicate = state.is_claimed && !*is_rerunning;
+        if is_duplicate || state.is_waiting() || state.letter != Some(allowed) {
             self.events.is_refused = true;
         } else {
             (state.letter, state.row) = (Some(Letter::Replayed), DUE);
@@ -384,13 +533,15 @@ impl Service {
     }
 
     fn discard(&mut self, number: usize) {
-        let state = *self.state(number);
-        self.state(number).letter = None;
+        let message = &mut self.messages[number];
+        let state = message.state;
+        message.state.letter = Some(Letter::Discarded {
+            was_open: state.is_dead(),
+        });
+        message.discarded_on = Some(self.today);
         if state.is_dead() && !state.is_waiting() {
-            self.messages[number].was_discarded = true;
-            self.state(number).row = None;
+            (message.is_rerunning, message.state.row) = (false, None);
             self.reorder(number);
-            self.order.retain(|&it| it != number);
         }
     }
 
@@ -426,8 +577,35 @@ impl Service {
             .collect()
     }
 
-    fn is_receiving(&self) -> bool {
-        self.is_stored || !self.is_paused
+    /// Without `created_at`, the guarantee covers only the copies that arrive within the retention.
+    fn is_covered(&self, message: &Message) -> bool {
+        self.settings.has_created_at
+            || self.today < message.created_on + self.settings.retention_days
+    }
+
+    fn handles(&self, topic: Topic) -> bool {
+        self.running.iter().any(|it| it.topics().contains(&topic))
+    }
+
+    fn new_topic(&self, step: Step) -> Topic {
+        if self.handles(step.topic) {
+            step.topic
+        } else {
+            Topic::Payment
+        }
+    }
+
+    /// Returns the queue that gets a step's delivery, if there is one.
+    fn queue_for(&self, step: Step, topic: Topic) -> Option<Queue> {
+        [step.version, step.version.other()]
+            .into_iter()
+            .filter(|it| self.running.contains(it))
+            .flat_map(Version::queues)
+            .find(|&it| it.carries(topic) && (self.broker.is_empty() || it == self.queue))
+    }
+
+    fn is_receiving(&self, queue: Queue) -> bool {
+        self.is_stored(queue.version) || !self.is_paused
     }
 
     fn state(&mut self, number: usize) -> &mut State {

@@ -3,6 +3,8 @@
 use fastrand::Rng;
 use inbox_runtime::testing::FailPoint;
 
+use crate::version::{Topic, Version};
+
 /// The choices that hold for a whole sequence.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Setup {
@@ -10,6 +12,8 @@ pub(crate) struct Setup {
     pub(crate) has_tenants: bool,
     /// Only PostgreSQL has partitions.
     pub(crate) prefers_partitions: bool,
+    /// The service that has a dead-letter hook.
+    pub(crate) hooked_service: usize,
 }
 
 /// An operation on one service.
@@ -19,6 +23,10 @@ pub(crate) struct Step {
     /// A new message gets this label. Other operations choose the message with the closest one, so that their choice
     /// stays the same when shrinking removes other messages.
     pub(crate) label: u32,
+    /// The version that the operation applies to, if both are possible.
+    pub(crate) version: Version,
+    /// The topic of a new message, if a running version handles it.
+    pub(crate) topic: Topic,
     pub(crate) operation: Operation,
 }
 
@@ -28,11 +36,17 @@ pub(crate) enum Operation {
     /// The producer sends a copy, which the broker does not mark as redelivered.
     Duplicate(Behavior),
     Redeliver(Behavior),
+    /// Delivers a message and all later ones of its source again, without marking them as redelivered.
+    Rewind(Behavior),
+    /// Runs a processed stored message again.
+    Rerun(Behavior),
     Replay(Behavior),
     /// Forces the replay of a late message that has had no effect.
     ForceReplay(Behavior),
     RetryNow(Behavior),
     Discard,
+    /// Deletes a dead letter, so that a copy may run.
+    Forget,
     /// Dead-letters a waiting message.
     Cancel,
     /// Skips the message that blocks an ordering key.
@@ -44,6 +58,10 @@ pub(crate) enum Operation {
     Pause,
     Resume,
     SwitchMode,
+    /// Starts the other version next to the running one. If that is the old version, this begins a rollback.
+    Deploy,
+    /// Stops one of two running versions.
+    Retire,
     ExpireLeases,
     /// Advances the time of both services by a day.
     AdvanceTime,
@@ -64,11 +82,20 @@ pub(crate) enum Behavior {
 }
 
 impl Operation {
+    pub(crate) fn delivers(self) -> bool {
+        matches!(
+            self,
+            Self::Deliver(_) | Self::Duplicate(_) | Self::Redeliver(_) | Self::Rewind(_)
+        )
+    }
+
     pub(crate) fn behavior(self) -> Option<Behavior> {
         match self {
             Self::Deliver(behavior)
             | Self::Duplicate(behavior)
             | Self::Redeliver(behavior)
+            | Self::Rewind(behavior)
+            | Self::Rerun(behavior)
             | Self::Replay(behavior)
             | Self::ForceReplay(behavior)
             | Self::RetryNow(behavior) => Some(behavior),
@@ -84,11 +111,15 @@ pub(crate) fn sequence(seed: u64) -> (Setup, Vec<Step>) {
     let rng = &mut Rng::with_seed(seed);
     let setup = Setup {
         has_tenants: rng.bool(),
-        prefers_partitions: rng.bool(),
+        // These follow the seed, so that the two sequences of a short run differ in both.
+        prefers_partitions: seed.is_multiple_of(2),
+        hooked_service: usize::from(seed.is_multiple_of(3)),
     };
     let step = |_| Step {
         service: rng.usize(..2),
         label: rng.u32(..),
+        version: any(rng, &Version::ALL),
+        topic: any(rng, Version::New.topics()),
         operation: operation(rng),
     };
     (setup, (0..SEQUENCE_LENGTH).map(step).collect())
@@ -104,12 +135,15 @@ fn operation(rng: &mut Rng) -> Operation {
     };
     match rng.u8(..100) {
         ..12 => Deliver(behavior),
-        12..30 => Duplicate(behavior),
-        30..40 => Redeliver(behavior),
-        40..54 => Replay(behavior),
-        54..66 => any(rng, &[RetryNow(behavior), ForceReplay(behavior)]),
-        66..90 => any(rng, &[Discard, Cancel, Skip, Resume, ExpireLeases, Purge]),
-        _ => any(rng, &[Erase, Fix, Pause, SwitchMode, AdvanceTime]),
+        12..21 => Duplicate(behavior),
+        21..23 => Rewind(behavior),
+        23..30 => Redeliver(behavior),
+        30..38 => Rerun(behavior),
+        38..50 => Replay(behavior),
+        50..60 => any(rng, &[RetryNow(behavior), ForceReplay(behavior)]),
+        60..82 => any(rng, &[Discard, Cancel, Skip, Resume, ExpireLeases, Purge]),
+        82..90 => any(rng, &[Deploy, Retire, Retire]),
+        _ => any(rng, &[Erase, Fix, Pause, SwitchMode, AdvanceTime, Forget]),
     }
 }
 

@@ -1,6 +1,5 @@
-//! An inbox on its own thread, whose handler follows a script. Dropping its runtime is a crash.
+//! An inbox on its own thread, whose handlers follow a script. Dropping its runtime is a crash.
 
-use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -10,12 +9,15 @@ use inbox_runtime::handler::{
     CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Requirements,
 };
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{HandlerError, InboxBuilder, Monitor, Tx};
+use inbox_runtime::{FailedMessage, HandlerError, InboxBuilder, Monitor, Tx};
 use tokio::sync::{Notify, oneshot};
 
 use crate::operation::Behavior;
 
 const DELAY: Duration = Duration::from_hours(1);
+
+/// A message's consumer and number.
+type Payload = (String, usize);
 
 #[derive(Default)]
 pub(crate) struct Script {
@@ -82,22 +84,30 @@ impl Drop for Process {
     }
 }
 
-/// Writes to the ledger, and then succeeds or fails. The payload is the message's number.
-pub(crate) struct Scripted<Db>(HandlerSpec, Arc<Mutex<Script>>, PhantomData<fn() -> Db>);
+/// Records its run, and then succeeds or fails.
+pub(crate) struct Scripted<Db: TestDatabase> {
+    spec: HandlerSpec,
+    script: Arc<Mutex<Script>>,
+    hooks: Hooks<Db>,
+}
 
 impl<Db: TestDatabase> Scripted<Db> {
-    pub(crate) fn new(spec: HandlerSpec, script: &Arc<Mutex<Script>>) -> Self {
-        Self(spec, Arc::clone(script), PhantomData)
+    pub(crate) fn new(spec: HandlerSpec, script: &Arc<Mutex<Script>>, has_hook: bool) -> Self {
+        let (script, mut hooks) = (Arc::clone(script), Hooks::default());
+        if has_hook {
+            hooks.dead_letter = Some(Arc::new(compensate::<Db>));
+        }
+        Self {
+            spec,
+            script,
+            hooks,
+        }
     }
 
     async fn handle(&self, message: &Incoming<'_>, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        let number: usize = serde_json::from_slice(&message.envelope().payload)?;
-        let order = OrderPlaced {
-            account: self.0.consumer.to_owned(),
-            amount: 1,
-        };
-        Db::bill(tx, &order, message.id().stored()).await?;
-        match self.1.lock().unwrap().behaviors[number] {
+        let (_, number): Payload = serde_json::from_slice(&message.envelope().payload)?;
+        record(tx, self.spec.consumer, number, self.spec.name).await?;
+        match self.script.lock().unwrap().behaviors[number] {
             Behavior::Succeed | Behavior::Crash(_) => Ok(()),
             Behavior::Fail => Err(HandlerError::retry_after(DELAY, "failed")),
             Behavior::Postpone => Err(HandlerError::postpone(DELAY, "too early")),
@@ -110,13 +120,13 @@ impl<Db: TestDatabase> Handler for Scripted<Db> {
     type Db = Db;
 
     fn spec(&self) -> HandlerSpec {
-        self.0
+        self.spec
     }
 
     fn requirements(&self, _: &mut Requirements) {}
 
     fn hooks(&self) -> Hooks<Db> {
-        Hooks::default()
+        self.hooks.clone()
     }
 
     fn call<'a>(&'a self, batch: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
@@ -127,4 +137,33 @@ impl<Db: TestDatabase> Handler for Scripted<Db> {
                 .map_err(CallError::Handler)
         })
     }
+}
+
+async fn compensate<Db: TestDatabase>(
+    failed: FailedMessage<'_>,
+    tx: &mut Tx<Db>,
+) -> Result<(), HandlerError> {
+    let (consumer, number): Payload = failed.decode()?;
+    record(tx, &consumer, number, "hook").await
+}
+
+/// Writes the function's name to the ledger, and publishes a message.
+async fn record<Db: TestDatabase>(
+    tx: &mut Tx<Db>,
+    consumer: &str,
+    number: usize,
+    function: &str,
+) -> Result<(), HandlerError> {
+    let order = OrderPlaced {
+        account: consumer.to_owned(),
+        amount: 1,
+    };
+    Db::bill(tx, &order, &format!("{number} ran {function}")).await?;
+    tx.publish(destination(consumer, number), function).await?;
+    Ok(())
+}
+
+/// Returns the queue for the messages that one message causes.
+pub(crate) fn destination(consumer: &str, number: usize) -> String {
+    format!("{consumer} {number}")
 }

@@ -1,4 +1,4 @@
-//! The system under test: two inboxes on one database, a broker and an operator.
+//! The system under test: two services and a relay on one database, a broker and an operator.
 //!
 //! A test cannot move every clock, so the model's days lie in the past. New rows are backdated to the model's day, and
 //! the recorded retention is longer by the distance from that day to the real time.
@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::__private::stored_id;
-use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, workers};
+use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, unique, workers};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Filter, ReplayOutcome};
+use inbox_runtime::admin::{Filter, ReplayOutcome, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::{HandlerSpec, Isolation, Mode};
 use inbox_runtime::testing::TimeLimit;
@@ -20,11 +20,13 @@ use sqlx::{Database as _, Pool, Postgres, Sqlite};
 
 use crate::model::{LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
 use crate::operation::{Behavior, Operation, Setup, Step};
-use crate::process::{Process, Script, Scripted};
+use crate::process::{Process, Script, Scripted, destination};
+use crate::version::{PAYMENTS, REFUNDS, Version};
 
 const HOUR: u64 = 60 * 60;
 const DAY: u64 = 24 * HOUR;
 const TICK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 pub(crate) struct System<Db: TestDatabase> {
     pub(crate) admin: Admin<Db>,
@@ -36,7 +38,9 @@ pub(crate) struct System<Db: TestDatabase> {
     first_day: u64,
     broker: MemoryBroker,
     scripts: [Arc<Mutex<Script>>; 2],
-    processes: [Option<Process>; 2],
+    /// Indexed by service and version.
+    processes: [[Option<Process>; 2]; 2],
+    _relay: Process,
 }
 
 /// One service's rows in the database.
@@ -45,6 +49,8 @@ pub(crate) struct Snapshot {
     pub(crate) states: Vec<State>,
     /// The messages in the ledger, oldest first.
     effects: Vec<usize>,
+    /// The processed messages whose payloads are still stored.
+    pub(crate) done: Vec<usize>,
 }
 
 impl<Db: TestDatabase> System<Db> {
@@ -56,25 +62,32 @@ impl<Db: TestDatabase> System<Db> {
     ) -> Self {
         Db::run(pool, &format!("{DROP_INBOX_TABLES} DELETE FROM ledger")).await;
         inbox_runtime::migrate(pool).await.unwrap();
+        let broker = MemoryBroker::new();
+        let relay = Inbox::builder(separate(pool))
+            .relay(broker.clone())
+            .retention(Retention::default().purge(None))
+            .poll_interval(POLL_INTERVAL)
+            .report_interval(None);
         let mut system = Self {
             admin: Admin::open(pool.clone(), &Tables::default()).await.unwrap(),
             pool: pool.clone(),
             setup,
             time_limit,
             first_day: (now() / DAY - u64::from(LAST_DAY) - 1) * DAY + 12 * HOUR,
-            broker: MemoryBroker::new(),
+            broker,
             scripts: Default::default(),
             processes: Default::default(),
+            _relay: Process::start(relay, Arc::default()).await,
         };
         for (number, service) in model.services.iter().enumerate() {
             // Later processes have the shorter, real retention, which must not replace the recorded one.
             let distance = now() - system.first_day - HOUR;
             system
-                .builder(pool.clone(), number, service, distance)
+                .builder(pool.clone(), number, service, service.running[0], distance)
                 .build()
                 .await
                 .unwrap();
-            system.restart(number, service).await;
+            system.deploy(number, service).await;
         }
         system
     }
@@ -95,6 +108,7 @@ impl<Db: TestDatabase> System<Db> {
             Ok(is_accepted) => !is_accepted,
             Err(
                 AdminError::NeedsForce { .. }
+                | AdminError::DeadLetterNotFound { .. }
                 | AdminError::Erased { .. }
                 | AdminError::NotWaiting { .. }
                 | AdminError::Unfinished { .. },
@@ -113,16 +127,22 @@ impl<Db: TestDatabase> System<Db> {
             );
             tokio::time::sleep(TICK).await;
         }
-        if service.events.crashes || step.operation == Operation::SwitchMode {
-            self.restart(step.service, service).await;
+        if service.events.crashes {
+            self.kill(step.service, service.running[0]);
+        } else if matches!(step.operation, Operation::SwitchMode | Operation::Retire) {
+            self.kill(step.service, step.version);
         }
+        self.deploy(step.service, service).await;
     }
 
     /// Waits until the system is idle and agrees with the model.
-    pub(crate) async fn compare(&self, model: &Model) {
+    pub(crate) async fn compare(&self, model: &Model) -> [Snapshot; 2] {
         let (mut time_limit, mut pause) = (TimeLimit::new(self.time_limit), TICK);
-        while let Err(difference) = self.difference(model).await {
-            assert!(time_limit.has_time_left(), "{difference}");
+        loop {
+            match self.check(model).await {
+                Ok(snapshots) => return snapshots,
+                Err(difference) => assert!(time_limit.has_time_left(), "{difference}"),
+            }
             tokio::time::sleep(pause).await;
             pause += TICK;
         }
@@ -142,9 +162,14 @@ impl<Db: TestDatabase> System<Db> {
             Db::in_seconds(60)
         );
         let mut select = format!(
-            "SELECT concat_ws(' ', account, msg_id, 'effect'), id FROM ledger
+            "SELECT concat_ws(' ', account, msg_id), id FROM ledger
+             UNION ALL SELECT concat_ws(' ', min(destination), 'sent'), 0 FROM inbox_outbox
+                 GROUP BY message_id HAVING count(sent_at) = count(*)
+             UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'kept'), 0 FROM inbox_messages
+                 WHERE status = 'done' AND length(payload) > 0
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_processed_messages
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'letter',
+                 CASE WHEN discarded_at IS NOT NULL THEN 'discarded' END,
                  CASE WHEN replayed_at IS NULL THEN reason END), 0 FROM inbox_dead_letters
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, status, {due}), 0 FROM inbox_messages
                  WHERE status NOT IN ('done', 'dead') OR claimed_at IS NOT NULL"
@@ -158,22 +183,32 @@ impl<Db: TestDatabase> System<Db> {
         });
         for line in Db::texts(&self.pool, &format!("{select} ORDER BY 2")).await {
             let words = Vec::from_iter(line.split(' '));
-            let snapshot = &mut snapshots[SERVICES
+            let service = SERVICES
                 .iter()
                 .position(|it| it.consumer == words[0])
-                .unwrap()];
-            let number = number_of(words[1]);
+                .unwrap();
+            let (snapshot, number) = (&mut snapshots[service], number_of(words[1]));
             let state = &mut snapshot.states[number];
             match words[2..] {
-                ["effect"] => {
+                ["ran", "hook"] => state.compensations += 1,
+                ["ran", handler] => {
+                    let topic = model.services[service].messages[number].topic;
+                    assert_eq!(handler, topic.handler(), "the wrong handler: {line:?}");
                     state.effects += 1;
                     snapshot.effects.push(number);
                 }
+                ["sent"] => state.outgoing_ids += 1,
+                ["kept"] => snapshot.done.push(number),
                 ["claim"] if !state.is_claimed => state.is_claimed = true,
                 ["letter", ..] if state.letter.is_some() => {
                     panic!("a second dead letter: {line:?}")
                 }
                 ["letter"] => state.letter = Some(Letter::Replayed),
+                ["letter", "discarded", ref reason @ ..] => {
+                    state.letter = Some(Letter::Discarded {
+                        was_open: !reason.is_empty(),
+                    })
+                }
                 ["letter", "late"] => state.letter = Some(Letter::Late),
                 ["letter", "rejected" | "canceled"] => state.letter = Some(Letter::Open),
                 ["pending", time] => {
@@ -195,40 +230,52 @@ impl<Db: TestDatabase> System<Db> {
         snapshots
     }
 
-    async fn difference(&self, model: &Model) -> Result<(), String> {
+    /// Returns the snapshots, or describes the first difference.
+    async fn check(&self, model: &Model) -> Result<[Snapshot; 2], String> {
         // The broker comes first, because a message leaves it only after the database has it.
-        for (service, process) in model.services.iter().zip(self.processes.iter().flatten()) {
-            let (queue, health) = (
-                self.broker.queue_state(service.settings.consumer),
-                process.monitor.health(),
-            );
-            if (queue.ready, queue.outstanding) != (service.broker.len(), 0)
-                || health.paused_consumers.is_empty() == service.is_paused
-            {
-                return Err(format!(
-                    "{} is not idle: {queue:?}, {health:?}",
-                    service.settings.consumer
-                ));
+        for (service, processes) in model.services.iter().zip(&self.processes) {
+            let consumer = service.settings.consumer;
+            let queue = self.broker.queue_state(&service.queue.name(consumer));
+            for health in processes.iter().flatten().map(|it| it.monitor.health()) {
+                if (queue.ready, queue.outstanding) != (service.broker.len(), 0)
+                    || health.paused_consumers.is_empty() == service.is_paused
+                {
+                    return Err(format!("{consumer} is not idle: {queue:?}, {health:?}"));
+                }
             }
         }
-        for (service, snapshot) in model.services.iter().zip(self.snapshots(model).await) {
+        let snapshots = self.snapshots(model).await;
+        for (service, snapshot) in model.services.iter().zip(&snapshots) {
             let consumer = service.settings.consumer;
-            for (number, actual) in snapshot.states.into_iter().enumerate() {
+            for (number, &actual) in snapshot.states.iter().enumerate() {
                 let expected = service.messages[number].state;
                 if actual != expected {
                     return Err(format!(
                         "message {number} of {consumer} is {actual:?}, but must be {expected:?}"
                     ));
                 }
+                let sent = self
+                    .broker
+                    .queue_state(&destination(consumer, number))
+                    .ready;
+                assert_eq!(
+                    sent,
+                    (expected.effects + expected.compensations) as usize,
+                    "the messages that {consumer} sent for message {number}"
+                );
             }
-            let (mut actual, mut expected) =
-                (snapshot.effects, service.events.ordered_effects.clone());
+            let (mut actual, mut expected) = (
+                snapshot.effects.clone(),
+                service.events.ordered_effects.clone(),
+            );
             actual.retain(|it| expected.contains(it));
+            // A rerun also has effects from earlier steps.
+            actual.drain(..actual.len() - expected.len());
             actual.sort_by_key(|&it| key_of(it));
             expected.sort_by_key(|&it| key_of(it));
             assert_eq!(actual, expected, "the order of {consumer}");
         }
-        Ok(())
+        Ok(snapshots)
     }
 
     /// Returns `false` if a replay queued nothing.
@@ -253,13 +300,28 @@ impl<Db: TestDatabase> System<Db> {
             );
             Db::number(&self.pool, &select).await
         };
+        let queue = &service.queue.name(consumer);
         match step.operation {
-            Deliver(_) | Duplicate(_) => self
-                .broker
-                .publish(consumer, self.envelope(service, message)),
+            Deliver(_) | Duplicate(_) => {
+                self.broker.publish(queue, self.envelope(service, message))
+            }
             Redeliver(_) => self
                 .broker
-                .publish_redelivered(consumer, self.envelope(service, message)),
+                .publish_redelivered(queue, self.envelope(service, message)),
+            Rewind(_) => {
+                for &number in &service.events.rewound {
+                    self.broker.publish(queue, self.envelope(service, number));
+                }
+            }
+            Rerun(_) => {
+                let request = ReplayRequest {
+                    id: &unique("ticket"),
+                    by: "ada",
+                    reason: "the VAT was wrong",
+                };
+                let filter = filter.consumer(consumer);
+                return Ok(messages.replay(&filter, request, drop).await?.queued > 0);
+            }
             Replay(_) => {
                 return Ok(letters.replay(id_in("dead_letters").await, "ada").await?
                     == ReplayOutcome::Queued);
@@ -275,13 +337,14 @@ impl<Db: TestDatabase> System<Db> {
                     .retry_now(&Filter::new().id(id_in("messages").await), "ada", drop)
                     .await?
             }
-            Discard => letters.forget(id_in("dead_letters").await, "ada").await?,
+            Discard => letters.discard(id_in("dead_letters").await, "ada").await?,
+            Forget => letters.forget(id_in("dead_letters").await, "ada").await?,
             Cancel => messages.dead_letter(id_in("messages").await, "ada").await?,
             Skip => messages.skip(id_in("messages").await, "ada").await?,
-            Erase => _ = admin.erase(&filter.clone().all_consumers(), "ada").await?,
+            Erase => _ = admin.erase(&filter.all_consumers(), "ada").await?,
             Pause => _ = admin.pause(consumer, "ada").await?,
             Resume => _ = admin.resume(consumer, "ada").await?,
-            Fix | SwitchMode => {}
+            Fix | SwitchMode | Deploy | Retire => {}
             ExpireLeases => {
                 self.end_waits(&format!(
                     "status = 'processing' AND consumer_name = '{consumer}'"
@@ -316,8 +379,8 @@ impl<Db: TestDatabase> System<Db> {
 
     /// Moves the times that were written since the last call to the model's `day`.
     async fn backdate(&self, day: u32) {
-        let (then, recent) = (
-            Db::in_seconds(-(now() - self.noon(day)).cast_signed()),
+        let (age, recent) = (
+            (now() - self.noon(day)).cast_signed(),
             Db::in_seconds(-3600),
         );
         let mut columns = vec![
@@ -325,33 +388,41 @@ impl<Db: TestDatabase> System<Db> {
             ("attempts", "last_failed_at"),
             ("messages", "done_at"),
             ("dead_letters", "replayed_at"),
+            ("dead_letters", "discarded_at"),
         ];
         columns.extend(
             self.is_partitioned()
                 .then_some(("partitioned_claims", "received_at")),
         );
-        let update = |(table, column)| {
+        // Each column gets another minute, so that a discard stays later than a replay.
+        let update = |((table, column), minute): (_, i64)| {
+            let then = Db::in_seconds(minute * 60 - age);
             format!("UPDATE inbox_{table} SET {column} = {then} WHERE {column} > {recent};")
         };
         Db::run(
             &self.pool,
-            &String::from_iter(columns.into_iter().map(update)),
+            &String::from_iter(columns.into_iter().zip(0..).map(update)),
         )
         .await;
     }
 
-    async fn restart(&mut self, number: usize, service: &Service) {
-        self.processes[number] = None;
-        self.broker.disconnect(service.settings.consumer);
-        // Connections belong to the runtime that opened them, so each process needs its own pool.
-        let pool = self
-            .pool
-            .options()
-            .clone()
-            .connect_lazy_with(Clone::clone(&*self.pool.connect_options()));
-        let builder = self.builder(pool, number, service, 0);
-        self.processes[number] =
-            Some(Process::start(builder, Arc::clone(&self.scripts[number])).await);
+    fn kill(&mut self, number: usize, version: Version) {
+        self.processes[number][version as usize] = None;
+        for queue in version.queues() {
+            self.broker
+                .disconnect(&queue.name(SERVICES[number].consumer));
+        }
+    }
+
+    /// Starts each version that should be running and is not.
+    async fn deploy(&mut self, number: usize, service: &Service) {
+        for &version in &service.running {
+            if self.processes[number][version as usize].is_none() {
+                let builder = self.builder(separate(&self.pool), number, service, version, 0);
+                let process = Process::start(builder, Arc::clone(&self.scripts[number])).await;
+                self.processes[number][version as usize] = Some(process);
+            }
+        }
     }
 
     fn builder(
@@ -359,11 +430,12 @@ impl<Db: TestDatabase> System<Db> {
         pool: Pool<Db>,
         number: usize,
         service: &Service,
+        version: Version,
         extra_seconds: u64,
     ) -> InboxBuilder<Db> {
         let settings = service.settings;
         let mut spec = HandlerSpec::new(settings.consumer, "handle")
-            .mode(if service.is_stored {
+            .mode(if service.is_stored(version) {
                 Mode::Stored
             } else {
                 Mode::Inline
@@ -383,19 +455,29 @@ impl<Db: TestDatabase> System<Db> {
         } else if Db::NAME != Sqlite::NAME {
             spec = spec.isolation(Isolation::RepeatableRead);
         }
-        // The source cannot delay messages, so they are parked.
-        let source = self
-            .broker
-            .queue(settings.consumer)
-            .with_capabilities(Capabilities::new());
-        let builder = Inbox::builder(pool)
-            .source("orders", source)
-            .register(Scripted::<Db>::new(spec, &self.scripts[number]))
+        let mut builder = Inbox::builder(pool)
             .concurrency(workers::<Db>(2))
             .retention(retention)
             .lease(Duration::from_hours(1))
-            .poll_interval(Duration::from_millis(30))
+            .poll_interval(POLL_INTERVAL)
             .report_interval(None);
+        for queue in version.queues() {
+            // The source cannot delay messages, so they are parked.
+            let source = self.broker.queue(&queue.name(settings.consumer));
+            builder = builder.source(queue.source, source.with_capabilities(Capabilities::new()));
+        }
+        if version == Version::New {
+            builder = builder.shared_id_space([PAYMENTS, REFUNDS]);
+        }
+        for topic in version.topics() {
+            let mut spec = spec.from(topic.sources()).on(topic.types());
+            spec.name = topic.handler();
+            builder = builder.register(Scripted::<Db>::new(
+                spec,
+                &self.scripts[number],
+                service.has_hook,
+            ));
+        }
         match self.setup.has_tenants {
             true => builder.tenant(Place::header("tenant")),
             false => builder,
@@ -405,7 +487,9 @@ impl<Db: TestDatabase> System<Db> {
     fn envelope(&self, service: &Service, number: usize) -> Envelope {
         let (id, tenant) = self.identity(number);
         let created_at = self.noon(service.messages[number].created_on);
-        let envelope = Envelope::new(number.to_string())
+        let envelope = Envelope::json(&(service.settings.consumer, number))
+            .unwrap()
+            .message_type(service.messages[number].topic.types()[0])
             .id(id)
             .header("created-at", created_at.to_string());
         match tenant {
@@ -430,6 +514,12 @@ impl<Db: TestDatabase> System<Db> {
     fn is_partitioned(&self) -> bool {
         self.setup.prefers_partitions && Db::NAME == Postgres::NAME
     }
+}
+
+/// Connections belong to the runtime that opened them, so each process needs its own pool.
+fn separate<Db: TestDatabase>(pool: &Pool<Db>) -> Pool<Db> {
+    let options = Clone::clone(&*pool.connect_options());
+    pool.options().clone().connect_lazy_with(options)
 }
 
 fn number_of(stored_id: &str) -> usize {
