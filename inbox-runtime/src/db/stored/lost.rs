@@ -5,6 +5,7 @@
 use super::order::Advancing;
 use super::rows::StoredRows;
 use crate::db::dead_letter::DeadLetterReason::{Collision, HandlerCommitted, Late};
+use crate::db::dead_letters::IS_OPEN_LETTER;
 use crate::db::dialect::time_literal;
 use crate::db::driver::Query;
 use crate::db::periods::Periods;
@@ -32,7 +33,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             is_inside.join(" OR ")
         );
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET reason = '{Late}' WHERE {is_affected} AND replayed_at IS NULL \
+            "UPDATE {} SET reason = '{Late}' WHERE {is_affected} AND {IS_OPEN_LETTER} \
              AND reason NOT IN ('{Late}', '{Collision}', '{HandlerCommitted}')",
             Db::table_names(self.statements).dead_letters,
         ));
