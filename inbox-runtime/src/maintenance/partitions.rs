@@ -53,15 +53,18 @@ pub(crate) async fn alert<Db: InboxDatabase>(
         detached,
     } = coverage(pool, statements, consumer).await?;
     let soon = SystemTime::now() + MIN_AHEAD;
-    Ok(if !lost.is_empty() {
-        Some(format!(
-            "partitions with claims of `{consumer}` were removed, so their messages wait; restore them, or run \
-             `inbox partitions accept-loss {consumer}`"
-        ))
-    } else if !detached.is_empty() {
+    // Detached partitions come first, because after an accepted loss they look as if the purge were dropping them.
+    Ok(if !detached.is_empty() {
         Some(format!(
             "partitions with claims of `{consumer}` were detached, so their messages wait; attach {} again",
             list(detached.iter().map(String::as_str))
+        ))
+    } else if !lost.is_empty() {
+        // A dump attaches a partition before it loads the rows, and copies would win their claims in between.
+        Some(format!(
+            "partitions with claims of `{consumer}` were removed, so their messages wait; do not recreate them or add \
+             a default partition, but either stop the consumer's processes and restore them from a backup, or run \
+             `inbox partitions accept-loss {consumer}`"
         ))
     } else if existing.end().is_some_and(|end| end < soon) {
         Some(format!(

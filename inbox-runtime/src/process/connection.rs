@@ -181,7 +181,8 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
             _ if Db::is_missing_partition(&error) => {
                 let what = "a partition of claims is missing; if this lasts and `inbox status` shows no cause, end long \
-                    transactions, and run `inbox partitions create` and `inbox purge` as the owner of the tables";
+                    transactions, and run `inbox partitions create` and `inbox purge --consumer NAME` as the \
+                    owner of the tables";
                 self.cx.monitor.report_fault(what, text.as_str());
                 self.roll_back(session).await;
                 Retry::Infrastructure(None)

@@ -12,7 +12,7 @@ use super::citus::objects;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
 use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements, timeouts};
 use super::literals::text;
-use super::{durability, pooler};
+use super::{durability, partitions, pooler};
 use crate::db::driver::run;
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
@@ -57,6 +57,7 @@ pub(super) async fn inspect(
         findings.extend(check_workers(&mut tx).await?);
     }
     findings.extend(check_tables::<Postgres>(&mut tx, tables, &schema, is_distributed).await?);
+    findings.extend(partitions::check_default(&mut tx, &names).await?);
     let foreign: Vec<String> = sqlx::query_scalar(FOREIGN_TABLES)
         .fetch_all(&mut *tx)
         .await?;

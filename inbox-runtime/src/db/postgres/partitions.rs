@@ -19,6 +19,7 @@ use super::literals::{text, texts};
 use crate::db::consumers::{ConsumerRow, ConsumerRows};
 use crate::db::dialect::{Hex, time_literal};
 use crate::db::driver::{all_rows, one_row, run};
+use crate::db::inspect::Finding;
 use crate::db::partitions::{Coverage, Partition, Partitioning, missing, period_start};
 use crate::db::periods::Periods;
 use crate::db::retention::Expiry;
@@ -297,6 +298,27 @@ impl Partitioning for Postgres {
             }
         }
     }
+}
+
+/// Reports a default partition, which would accept the claims whose own partition is gone.
+pub(super) async fn check_default(
+    conn: &mut PgConnection,
+    names: &TableNames,
+) -> sqlx::Result<Option<Finding>> {
+    // Unlike a cast to `regclass`, this does not fail if the table or a privilege is missing.
+    let select = format!(
+        "SELECT (SELECT partdefid::regclass::text FROM pg_partitioned_table JOIN pg_class c ON c.oid = partrelid \
+         JOIN pg_namespace n ON n.oid = relnamespace WHERE partdefid <> 0 AND nspname = {} AND relname = {})",
+        text(names.plain.schema_name()),
+        text(names.plain.name(TableKind::Partitioned)),
+    );
+    let name = one_row::<Postgres>(conn, select).await?.optional_text(0)?;
+    Ok(name.map(|name| {
+        Finding::problem(format!(
+            "the claims have the default partition {name}, so messages whose partition is gone would be applied \
+             again; detach it, and move its rows to the regular partitions"
+        ))
+    }))
 }
 
 /// Runs a DETACH. On Citus, new claims queue behind it while it waits for its locks, so it gets a lock timeout.

@@ -460,6 +460,17 @@ async fn a_copy_that_was_stored_while_its_partition_was_lost_does_not_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_default_partition_is_refused() {
+    let scene = Scene::daily().await;
+    scene
+        .run("CREATE TABLE leftovers PARTITION OF inbox_partitioned_claims DEFAULT")
+        .await;
+    let built = scene.inbox().register(charge::handler()).build().await;
+    let error = built.unwrap_err().to_string();
+    assert!(error.contains("default partition leftovers"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn accepting_the_loss_of_one_partition_keeps_the_claims_in_the_others() {
     let scene = Scene::daily().await;
     let _running = start(scene.inbox().register(charge::handler())).await;
