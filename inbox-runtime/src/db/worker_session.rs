@@ -86,6 +86,10 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
         Db::begin_text(&self.statements, options).into()
     }
 
+    pub(crate) fn tenant_header(&self) -> Option<&str> {
+        self.target.tenant_header.as_deref()
+    }
+
     pub(crate) fn namespace(&self) -> &str {
         &self.target.namespace
     }

@@ -105,8 +105,13 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         &mut self,
         session: &mut Session<Db>,
         round: &mut Round,
-        messages: Vec<OutboxMessage>,
+        mut messages: Vec<OutboxMessage>,
     ) -> sqlx::Result<SendReport> {
+        if let Some(header) = self.cx.session_config.tenant_header() {
+            for message in &mut messages {
+                message.find_tenant(header);
+            }
+        }
         let marks_ahead = Self::LOCKS_WHILE_SENDING && round.is_full && self.has_sent_all;
         let rows = Vec::from_iter(messages.iter().map(|message| message.row));
         let taken = rows.len();

@@ -45,6 +45,13 @@ pub(crate) struct OutboxMessage {
 }
 
 impl OutboxMessage {
+    /// Reads a missing tenant from `header`, whose name a transaction outside a handler did not know.
+    pub(crate) fn find_tenant(&mut self, header: &str) {
+        if let (None, Ok(envelope)) = (&self.tenant, &self.envelope) {
+            self.tenant = envelope.headers.get_str(header).map(str::to_owned);
+        }
+    }
+
     /// Returns the envelope to publish, or `None` if its stored headers were corrupted.
     pub(crate) fn to_published(&self) -> Option<Envelope> {
         let mut envelope = self.envelope.as_ref().ok()?.clone();

@@ -17,6 +17,21 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_tenant_header_that_was_set_outside_a_handler_counts_for_deduplication() {
+        let scene = Scene::<Db>::new().await;
+        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        for name in ["acme", "globex"] {
+            tx.publish("events", name).id("order-1001").header("x-tenant", name).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        let running = start(scene.relay().tenant(Place::header("x-tenant"))).await;
+        scene.until_rows(2, "status = 'sent'").await;
+        running.stop().await;
+        let arrived = scene.post.arrived();
+        assert_ne!(arrived[0].1.deduplication_id, arrived[1].1.deduplication_id);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn ordering_keys_and_erasing_apply_within_a_tenant() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["debited"], Fault::Invalid);
