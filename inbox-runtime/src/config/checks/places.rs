@@ -1,9 +1,10 @@
 //! Checks the transform of a source, and the places from which it and its handlers read values.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
 
 use inbox_core::__private::broker_side_time;
-use inbox_core::{Peer, Place, Purpose, broker_side_identifier};
+use inbox_core::{HandlerSpec, Peer, Place, Purpose, broker_side_identifier};
 
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
@@ -13,7 +14,6 @@ use crate::wording::{list, place};
 
 pub(super) fn problems<Db: InboxDatabase>(
     config: &Config<Db>,
-    name: &str,
     source: &SourceConfig,
 ) -> Vec<String> {
     let (mut problems, id) = (transform_problems(source), source.id_places());
@@ -27,18 +27,39 @@ pub(super) fn problems<Db: InboxDatabase>(
             problems.extend(place_problems(source, purpose, places));
         }
     }
-    for spec in config.specs().filter(|spec| listens_to(spec, name)) {
+    problems
+}
+
+/// Checks a handler's own places against each of its sources. A problem that several of them share is reported once.
+pub(super) fn handler_problems<Db: InboxDatabase>(
+    config: &Config<Db>,
+    spec: &HandlerSpec,
+) -> Vec<String> {
+    let mut sources_of = BTreeMap::<_, BTreeSet<_>>::new();
+    for (name, source) in config
+        .all_sources()
+        .filter(|(name, _)| listens_to(spec, name))
+    {
         for (purpose, option) in [
             (Purpose::Id, spec.id),
             (Purpose::CreatedAt, spec.created_at),
         ] {
             let Some(option) = option else { continue };
             for problem in place_problems(source, purpose, from_ref(option)) {
-                problems.push(format!("{}: {problem}", place(&spec)));
+                sources_of.entry(problem).or_default().insert(name);
             }
         }
     }
-    problems
+    sources_of
+        .into_iter()
+        .map(|(problem, names)| {
+            format!(
+                "source {}: {}: {problem}",
+                list(names.into_iter()),
+                place(spec)
+            )
+        })
+        .collect()
 }
 
 fn transform_problems(source: &SourceConfig) -> Vec<String> {

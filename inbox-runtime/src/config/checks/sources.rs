@@ -18,7 +18,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                 "the source name {name:?} is blank or has a control character; choose another name"
             ));
         }
-        let mut found = places::problems(config, name, source);
+        let mut found = places::problems(config, source);
         found.extend(scope_problem(source.scope(name)));
         if let Some(broker) = &source.broker {
             found.extend(broker.problems());
@@ -44,6 +44,9 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                 }
             }
         }
+    }
+    for spec in config.specs() {
+        problems.extend(places::handler_problems(config, &spec));
     }
     let shared = config.shared_id_spaces.iter().flatten();
     let shared = shared.map(|name| ("shared_id_space", name));
