@@ -168,12 +168,12 @@ fn route<Db: InboxDatabase>(
 ) -> Route<Db> {
     let listening = all.iter().filter(|it| listens_to(&it.handler.spec, name));
     let subscribers = Vec::from_iter(listening.cloned());
-    // `process` can name a source that no handler listens to. Its dead letters must still be replayable.
-    let recipients = if subscribers.is_empty() {
-        all
-    } else {
-        &subscribers
-    };
+    let specs = || all.iter().map(|it| &it.handler.spec);
+    let mut recipients = Vec::from_iter(specs().filter(|spec| identifies_for(spec, name, source)));
+    // `process` can name a source whose messages reach no handler. Its dead letters must still be replayable.
+    if recipients.is_empty() {
+        recipients.extend(specs());
+    }
     let (broker, unrouted) = (source.broker.as_ref(), Arc::new(Counters::new("")));
     Route {
         source: name.to_owned(),
@@ -183,10 +183,7 @@ fn route<Db: InboxDatabase>(
         id_places: source.id_places(),
         id_scope: source.scope(name).map(str::to_owned),
         tenant: config.tenant_of(source).cloned(),
-        recipients: recipients
-            .iter()
-            .map(|it| it.handler.spec.consumer)
-            .collect(),
+        recipients: recipients.iter().map(|spec| spec.consumer).collect(),
         subscribers,
         ignored: Arc::new(config.ignored.clone()),
         breaker: Arc::new(Breaker::new(broker.and(config.settings.breaker), &unrouted)),

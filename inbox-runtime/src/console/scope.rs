@@ -34,7 +34,12 @@ impl Action {
     ) -> Result<Option<String>, AdminError> {
         let name = match self {
             Self::ForceReplay { id, .. } | Self::Discard(id) | Self::Forget(id) => {
-                admin.dead_letters().get(*id).await?.entry.consumer
+                let entry = admin.dead_letters().entry(*id).await?;
+                if !entry.recipients.is_empty() {
+                    let names = list(entry.recipients.iter().map(String::as_str));
+                    return Ok(Some(format!("the consumers of its source ({names})")));
+                }
+                entry.consumer
             }
             Self::DeadLetter(id) | Self::RetryNow { id: Some(id), .. } => {
                 Some(admin.messages().get(*id).await?.entry.consumer)

@@ -45,6 +45,21 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         letter: &DeadLetter<'_>,
         existing: ExistingEntry,
     ) -> sqlx::Result<()> {
+        // The claim keeps its old hash until a forced collision has run, but copies must not reopen that entry.
+        if letter.reason == DeadLetterReason::Collision && letter.rerun.is_none() {
+            let forced = Query::<Db>::new(format!(
+                "SELECT id FROM {} WHERE entry_key = $1 AND replayed_at IS NOT NULL AND rerun IS NOT NULL",
+                self.table
+            ));
+            if forced
+                .bytes(&letter.entry_key())
+                .optional(self.conn)
+                .await?
+                .is_some()
+            {
+                return Ok(());
+            }
+        }
         let reopens = match existing {
             ExistingEntry::Reopen => "TRUE",
             ExistingEntry::Leave => &format!(
@@ -187,8 +202,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
-            document: row.text(20)?,
-            payload: row.bytes(21)?.into(),
+            document: row.text(21)?,
+            payload: row.bytes(22)?.into(),
         }))
     }
 
@@ -300,7 +315,7 @@ fn columns<Db: Dialect>() -> String {
     format!(
         "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
          replayed_by, attempts, replays, length(payload), {}, tenant, CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END, {}, \
-         rerun",
+         rerun, recipients",
         times.join(", "),
         Db::epoch_microseconds("discarded_at")
     )
@@ -328,6 +343,11 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         replayed_by: row.optional_text(8)?,
         attempts: row.integer(9)?,
         rerun: row.optional_text(19)?,
+        recipients: row
+            .text(20)?
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect(),
         replays: row.integer(10)?,
         payload_bytes: row.integer(11)?,
         is_erased: row.flag(17)?,

@@ -10,9 +10,15 @@ use super::tenant::UNKNOWN_TENANT;
 pub(super) const OF_LETTER: &str =
     "replace('inbox:dead-letter:N\x1F \x1F', 'N', CAST(letter.id AS CHAR(20)))";
 
-/// The condition that a row has a placeholder. The common prefix lets the index by id find such rows.
-pub(super) const IS_PLACEHOLDER: &str =
-    "message_id >= 'inbox:' AND message_id < 'inbox;' AND recipients IS NOT NULL";
+/// Returns the condition that no row of `consumer`, which is an SQL expression, has a placeholder.
+///
+/// Such a row may be a copy of any message, so the purge must forget none. The common prefix lets the index by id find it.
+pub(super) fn none_in(messages: &str, consumer: &str) -> String {
+    format!(
+        "0 = (SELECT count(*) FROM {messages} AS queued WHERE message_id >= 'inbox:' AND message_id < 'inbox;' \
+         AND recipients IS NOT NULL AND consumer_name = {consumer})"
+    )
+}
 
 pub(super) fn of_replay(letter: i64) -> String {
     stored(&format!("inbox:dead-letter:{letter}"))

@@ -7,7 +7,7 @@ use super::dialect::{Dialect, time_literal};
 use super::discarded;
 use super::driver::{Query, one_row};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
-use super::placeholder::{IS_PLACEHOLDER, OF_LETTER};
+use super::placeholder::{self, OF_LETTER};
 use super::tables::TableNames;
 use super::time::moment;
 
@@ -238,12 +238,8 @@ async fn erase_replayed<Db: Dialect>(
 ///
 /// A purge can run for hours, and must stop when a deploy raises the retention.
 pub(super) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
-    // A message that has yet to be identified may be a copy of any other.
     let all_identified = match rows {
-        PurgeTarget::Claims => format!(
-            " AND 0 = (SELECT count(*) FROM {} AS queued WHERE {IS_PLACEHOLDER} AND consumer_name = $5)",
-            tables.messages
-        ),
+        PurgeTarget::Claims => format!(" AND {}", placeholder::none_in(&tables.messages, "$5")),
         _ => String::new(),
     };
     format!(

@@ -103,7 +103,7 @@ fn parts_of_row<Db: InboxDatabase>(
     let mut parts = Parts::from_iter(own.cloned().map(Ok));
     // The recipients change if only others take the message, or if a consumer was added since it got its rows.
     if let Some(recipients) = row.recipients()
-        && takers().any(|it| own.is_none() || !recipients.contains(it.handler.spec.consumer))
+        && takers().any(|it| own.is_none() || !recipients.reaches(it.handler.spec.consumer))
     {
         parts.push(Err(Unrouted::NoHandler(
             "other consumers take the message".to_owned(),

@@ -146,7 +146,12 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         let fits_memory = delay <= in_memory
             && delay < job.time_left()
             && !matches!(why, Retry::ProbeFailed { .. });
-        let must_park = (prefers_database && job.row().is_none())
+        // Once a row's message has a handler and an id, it must wait under them, or it would be routed again.
+        let is_newly_identified = job.row().is_some_and(|row| row.unidentified.is_some())
+            && job.id().is_ok()
+            && !job.is_to_be_stored();
+        let must_park = is_newly_identified
+            || (prefers_database && job.row().is_none())
             || !(fits_memory || job.source_can_delay(delay, why));
         (must_park && peer != Peer::Client).then_some(delay)
     }

@@ -234,7 +234,7 @@ on_each_database! {
         scene.running.stop().await;
 
         // Without a consumer, the replay waits under another id.
-        Db::run(pool, "UPDATE inbox_dead_letters SET consumer_name = NULL").await;
+        Db::run(pool, "UPDATE inbox_dead_letters SET recipients = consumer_name, consumer_name = NULL").await;
         inbox(url, &format!("dead-letters replay {id} --force --yes"), 0).await;
         assert_eq!(asked(url, "erase --all-consumers bad-1 --yes", 1).await["unfinished"][0]["state"], "waiting");
     }

@@ -185,6 +185,15 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         reading.await?.ok_or(AdminError::DeadLetterNotFound { id })
     }
 
+    /// Returns a dead letter without its message, even if it was discarded.
+    #[cfg(any(feature = "cli", feature = "dashboard"))]
+    pub(crate) async fn entry(&self, id: i64) -> Result<DeadLetterEntry, AdminError> {
+        let reading = self.admin.read(|conn, statements| {
+            Box::pin(DeadLetterRows::<Db>::new(conn, statements).find(id))
+        });
+        reading.await?.ok_or(AdminError::DeadLetterNotFound { id })
+    }
+
     /// Checks whether a message with this dead letter's id has a claim, which means that it was processed.
     ///
     /// `false` does not prove the opposite for a replayed dead letter, whose claim expires with the retention. Returns

@@ -104,7 +104,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// Later messages with the same ordering key continue without it. A replay therefore runs it out of order, and
     /// ignores its `not_before` time. The handler's dead-letter hook does not run. If the message is a replayed dead
-    /// letter, that dead letter reopens.
+    /// letter, that dead letter reopens. If the message has yet to be identified, its copies can still run.
     ///
     /// `id` is the message's [row id](WaitingEntry::id). `by` is the operator's name for the audit log.
     ///
@@ -227,15 +227,16 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// ```
     pub async fn reassign(&self, change: &Reassignment, by: &str) -> Result<u64, AdminError> {
         let work = async {
-            self.check_destination(change).await?;
+            let keeps_ids = self.check_destination(change).await?;
             let (mut next, mut done) = (Some(0), 0);
             while let Some(after) = next {
                 let writing = self.admin.write("a waiting message", move |session, _| {
-                    Box::pin(async move { session.messages().reassign(change, after).await })
+                    Box::pin(
+                        async move { session.messages().reassign(change, keeps_ids, after).await },
+                    )
                 });
-                let ids = writing.await?;
-                done += ids.len() as u64;
-                next = ids.last().copied();
+                let (moved, last) = writing.await?;
+                (next, done) = (last, done + moved);
             }
             Ok(done)
         };
@@ -245,7 +246,8 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    async fn check_destination(&self, change: &Reassignment) -> Result<(), AdminError> {
+    /// Returns `true` if the destination has every id rule that its consumer has recorded for the old source.
+    async fn check_destination(&self, change: &Reassignment) -> Result<bool, AdminError> {
         let consumer = change.to_consumer.as_ref().unwrap_or(&change.consumer);
         let source = change.to_source.as_ref().unwrap_or(&change.source);
         let rows = self.admin.consumer_rows().await?;
@@ -253,11 +255,14 @@ impl<Db: InboxDatabase> Messages<Db> {
         let entries = record
             .and_then(|row| row.routing_entries())
             .unwrap_or_default();
-        if entries
-            .iter()
-            .any(|it| it.subscription.source.as_ref() == Some(source))
-        {
-            return Ok(());
+        let rules_of = |source| {
+            entries
+                .iter()
+                .filter(move |it| it.subscription.source.as_ref() == Some(source))
+        };
+        if rules_of(source).next().is_some() {
+            return Ok(rules_of(&change.source)
+                .all(|old| rules_of(source).any(|new| new.identifies_like(old))));
         }
         Err(AdminError::SourceNotFound {
             consumer: consumer.clone(),

@@ -27,6 +27,8 @@ pub struct DeadLetterEntry {
     pub source: String,
     /// The consumer that dead-lettered the message, or `None` if no consumer handles it.
     pub consumer: Option<String>,
+    /// Without a `consumer`: the consumers that listened to the source, to which a replay offers the message.
+    pub recipients: Vec<String>,
     /// The message id. In an invalid id, U+0000 is escaped and anything beyond 4,000 bytes is truncated.
     pub message_id: Option<String>,
     /// The message's tenant, if it has one.

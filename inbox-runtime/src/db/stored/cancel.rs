@@ -6,6 +6,7 @@ use inbox_core::__private::stored_id;
 
 use super::order::Advancing;
 use super::rows::StoredRows;
+use super::unidentified::Recipients;
 use super::waiting::{IS_WAITING, StoredMessage};
 use crate::db::content::Received;
 use crate::db::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry, FailureText};
@@ -87,7 +88,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             }
             letter.waited_in = Some(row);
             if row.is_unrouted() {
-                recipients = row.recipients.to_string();
+                recipients = Recipients::from_iter(row.recipients.iter()).to_string();
                 letter.recipients = Some(&recipients);
             } else {
                 letter.consumer = Some(&entry.consumer);

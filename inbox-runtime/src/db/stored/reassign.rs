@@ -1,14 +1,18 @@
 //! Changes the source, type or consumer of waiting messages at an operator's request.
 
 use std::fmt;
+use std::time::SystemTime;
 
 use super::order::Advancing;
-use super::rows::{BATCH_SIZE, StoredRows};
-use super::unidentified::Recipients;
+use super::rows::StoredRows;
 use super::waiting::IS_WAITING;
-use crate::db::dialect::has_id;
+use crate::db::claim::ClaimKey;
 use crate::db::driver::{Query, Row};
 use crate::db::placeholder;
+use crate::db::time::moment;
+
+/// The number of rows per transaction. Each takes a few statements.
+const BATCH_SIZE: usize = 200;
 
 /// The waiting messages that [`Messages::reassign`](crate::admin::Messages::reassign) moves, and where they go.
 ///
@@ -51,12 +55,17 @@ impl Reassignment {
     }
 
     /// Runs the messages in the handlers of another source. They keep their ids, attempts and order.
+    ///
+    /// A message that has yet to be identified becomes a delivery from that source. It moves only if both sources have
+    /// the same id rule, because it might otherwise miss the claim of a copy.
     pub fn to_source(mut self, name: impl Into<String>) -> Self {
         self.to_source = Some(name.into());
         self
     }
 
     /// Runs the messages in the handler of another type. Their payloads and headers do not change.
+    ///
+    /// This has no effect on a message that has yet to be routed, because its type is read when it runs.
     pub fn to_type(mut self, name: impl Into<String>) -> Self {
         self.to_type = Some(name.into());
         self
@@ -64,7 +73,8 @@ impl Reassignment {
 
     /// Gives the messages to another consumer, which identifies and deduplicates them like new deliveries.
     ///
-    /// They lose their attempts, their step results and their positions in their ordering keys.
+    /// They lose their attempts, their step results and their positions in their ordering keys. Messages that the
+    /// first consumer has already processed do not move.
     pub fn to_consumer(mut self, name: impl Into<String>) -> Self {
         self.to_consumer = Some(name.into());
         self
@@ -92,18 +102,77 @@ impl fmt::Display for Reassignment {
     }
 }
 
+/// A locked row that a reassignment selects.
+struct Selected {
+    id: i64,
+    message_id: String,
+    recipients: Option<String>,
+    ordering_key: Option<String>,
+    is_rerun: bool,
+    created_at: Option<SystemTime>,
+}
+
+impl Selected {
+    fn read<Db: Advancing>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: row.integer(0)?,
+            message_id: row.text(1)?,
+            recipients: row.optional_text(2)?,
+            ordering_key: row.optional_text(3)?,
+            is_rerun: row.optional_text(4)?.is_some(),
+            created_at: row.optional_integer(5)?.map(moment),
+        })
+    }
+}
+
 impl<Db: Advancing> StoredRows<'_, Db> {
-    /// Reassigns up to 1,000 rows after the id `after`, and returns their ids in ascending order.
+    /// Reassigns a batch of rows after the id `after`. Returns the number moved, and the last id examined.
+    ///
+    /// `keeps_ids` says whether an unidentified message gets the same id afterward.
     pub(crate) async fn reassign(
         &mut self,
         change: &Reassignment,
+        keeps_ids: bool,
         after: i64,
-    ) -> sqlx::Result<Vec<i64>> {
+    ) -> sqlx::Result<(u64, Option<i64>)> {
+        let from = change.consumer.as_str();
+        let to = change.to_consumer.as_deref().filter(|to| *to != from);
         self.lock_recipients().await?;
-        self.lock_order(&change.consumer).await?;
+        self.lock_order(from).await?;
+        let rows = self.select(change, after).await?;
+        let (mut moved, mut keys) = (0, Vec::new());
+        for row in &rows {
+            let might_run_twice = match to {
+                Some(_) => row.is_rerun || self.is_claimed(from, row).await?,
+                None => row.recipients.is_some() && !keeps_ids,
+            };
+            if might_run_twice {
+                continue;
+            }
+            let update = Query::<Db>::new(format!(
+                "UPDATE {} SET source = COALESCE($1, source), message_type = COALESCE($2, message_type) WHERE id = $3",
+                self.table
+            ));
+            let update = update
+                .text(change.to_source.as_deref())
+                .text(change.to_type.as_deref());
+            update.integer(row.id).execute(self.conn).await?;
+            if let Some(to) = to {
+                self.change_consumer(row, from, to).await?;
+                keys.extend(row.ordering_key.as_deref());
+            }
+            moved += 1;
+        }
+        self.reorder(from, &keys).await?;
+        Ok((moved, rows.last().map(|row| row.id)))
+    }
+
+    async fn select(&mut self, change: &Reassignment, after: i64) -> sqlx::Result<Vec<Selected>> {
         let select = Query::<Db>::new(format!(
-            "SELECT id, recipients, ordering_key FROM {} WHERE {IS_WAITING} AND consumer_name = $1 AND source = $2 \
-             AND ($3 IS NULL OR COALESCE(message_type, '') = $3) AND id > {after} ORDER BY id LIMIT {BATCH_SIZE} {}",
+            "SELECT id, message_id, recipients, ordering_key, rerun, {} FROM {} WHERE {IS_WAITING} \
+             AND consumer_name = $1 AND source = $2 AND ($3 IS NULL OR COALESCE(message_type, '') = $3) \
+             AND id > {after} ORDER BY id LIMIT {BATCH_SIZE} {}",
+            Db::epoch_microseconds("created_at"),
             self.table,
             Db::FOR_UPDATE,
         ));
@@ -111,60 +180,52 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             .id(&*change.consumer)
             .text(&*change.source)
             .text(change.message_type.as_deref());
-        let rows = select.uncached().all(self.conn).await?;
-        let ids: Vec<i64> = rows
+        select
+            .uncached()
+            .all(self.conn)
+            .await?
             .iter()
-            .map(|row| row.integer(0))
-            .collect::<Result<_, _>>()?;
-        let update = Query::<Db>::new(format!(
-            "UPDATE {} SET source = COALESCE($1, source), message_type = COALESCE($2, message_type) WHERE {}",
-            self.table,
-            has_id(ids.iter().copied()),
-        ));
-        let update = update
-            .text(change.to_source.as_deref())
-            .text(change.to_type.as_deref());
-        update.uncached().execute(self.conn).await?;
-        if let Some(to) = change
-            .to_consumer
-            .as_deref()
-            .filter(|to| *to != change.consumer)
-        {
-            self.change_consumer(rows, &change.consumer, to).await?;
-        }
-        Ok(ids)
+            .map(Selected::read)
+            .collect()
     }
 
-    /// An id, a creation time and a key are valid only under their consumer's rules, so the rows lose theirs.
-    async fn change_consumer(
-        &mut self,
-        rows: Vec<Row<Db>>,
-        from: &str,
-        to: &str,
-    ) -> sqlx::Result<()> {
-        let mut keys = Vec::new();
-        for row in rows {
-            let (id, is_unrouted) = (row.integer(0)?, !row.text(1)?.is_empty());
-            keys.extend(row.optional_text(2)?);
-            if is_unrouted {
-                self.replace_recipient(id, from, &Recipients::from_iter([to]))
-                    .await?;
-                continue;
+    async fn is_claimed(&mut self, consumer: &str, row: &Selected) -> sqlx::Result<bool> {
+        let key = ClaimKey {
+            consumer,
+            message_id: &row.message_id,
+            created_at: row.created_at,
+        };
+        for (table, by_key) in key.locations::<Db>(Db::table_names(self.statements)) {
+            let select = key.query::<Db>(format!("SELECT 1 FROM {table} WHERE {by_key}"));
+            if select.uncached().optional(self.conn).await?.is_some() {
+                return Ok(true);
             }
-            let update = Query::<Db>::new(format!(
-                "UPDATE {} SET consumer_name = $1, message_id = $2, recipients = '', status = 'pending', \
-                 ordering_key = NULL, created_at = NULL, rerun = NULL, lost_leases = 0, \
-                 delayed_since = COALESCE(received_at, delayed_since, stored_at) WHERE id = $3",
-                self.table
-            ));
-            update
-                .id(to)
-                .id(&*placeholder::of_parked())
-                .integer(id)
-                .execute(self.conn)
-                .await?;
         }
-        let keys = Vec::from_iter(keys.iter().map(String::as_str));
-        self.reorder(from, &keys).await
+        Ok(false)
+    }
+
+    async fn change_consumer(&mut self, row: &Selected, from: &str, to: &str) -> sqlx::Result<()> {
+        if row.recipients.as_ref().is_some_and(|it| !it.is_empty()) {
+            let replacing = self.update_recipients(row.id, from, |recipients| {
+                recipients.remove(from);
+                recipients.add(to);
+            });
+            return replacing.await.map(drop);
+        }
+        // An id, a creation time and a key are valid only under their consumer's rules.
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET consumer_name = $1, message_id = $2, recipients = '', status = 'pending', \
+             ordering_key = NULL, created_at = NULL, lost_leases = 0, \
+             delayed_since = COALESCE(received_at, delayed_since, stored_at) WHERE id = $3",
+            self.table
+        ));
+        let id = placeholder::of_parked();
+        update
+            .id(to)
+            .id(&*id)
+            .integer(row.id)
+            .execute(self.conn)
+            .await
+            .map(drop)
     }
 }

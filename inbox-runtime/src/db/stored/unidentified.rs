@@ -3,10 +3,10 @@
 //! Each consumer gets its own row, which is identified like a delivery when it runs, and is then deleted.
 //!
 //! If the message was not routed either, no single process may know which consumers take it, because versions and
-//! roles differ. Its rows therefore list their *recipients*. A consumer that does not take the message leaves that list,
-//! and the last one to leave dead-letters it.
+//! roles differ. Its rows therefore list their *recipients*. Each consumer that does not take the message
+//! *declines* it in that list, and the last one to decline dead-letters it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -25,33 +25,64 @@ use crate::db::placeholder;
 /// The columns that hold a message, both here and in the dead letters.
 const CONTENT: &str = "source, message_type, headers, payload";
 
-/// The consumers that may take a message that was not routed. Displays as the value of the `recipients` column.
+/// The consumers that got a row for an unrouted message, and whether each has declined it.
+///
+/// Displays as the value of the `recipients` column, such as `!audit billing` after `audit` has declined.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Recipients(BTreeSet<String>);
+pub(crate) struct Recipients(BTreeMap<String, bool>);
 
 impl Recipients {
     fn parse(column: &str) -> Self {
-        column.split_whitespace().collect()
+        let parse = |word: &str| {
+            (
+                word.trim_start_matches('!').to_owned(),
+                word.starts_with('!'),
+            )
+        };
+        Self(column.split_whitespace().map(parse).collect())
     }
 
+    /// Returns all names, including those that have declined, because a replay asks them again.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(String::as_str)
+        self.0.keys().map(String::as_str)
     }
 
-    pub(crate) fn contains(&self, consumer: &str) -> bool {
-        self.0.contains(consumer)
+    /// Returns `true` if the consumer has taken the message, or still has a row for it.
+    pub(crate) fn reaches(&self, consumer: &str) -> bool {
+        self.0.get(consumer) == Some(&false)
+    }
+
+    pub(super) fn add(&mut self, consumer: &str) {
+        self.0.insert(consumer.to_owned(), false);
+    }
+
+    pub(super) fn remove(&mut self, consumer: &str) {
+        self.0.remove(consumer);
+    }
+
+    fn decline(&mut self, consumer: &str) {
+        self.0.insert(consumer.to_owned(), true);
     }
 }
 
 impl<'a> FromIterator<&'a str> for Recipients {
     fn from_iter<I: IntoIterator<Item = &'a str>>(consumers: I) -> Self {
-        Self(consumers.into_iter().map(str::to_owned).collect())
+        Self(
+            consumers
+                .into_iter()
+                .map(|name| (name.to_owned(), false))
+                .collect(),
+        )
     }
 }
 
 impl fmt::Display for Recipients {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&Vec::from_iter(self.iter()).join(" "))
+        let word = |name: &str| match self.reaches(name) {
+            true => name.to_owned(),
+            false => format!("!{name}"),
+        };
+        f.write_str(&Vec::from_iter(self.iter().map(word)).join(" "))
     }
 }
 
@@ -131,18 +162,18 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let letters = &Db::table_names(self.statements).dead_letters;
         let id = placeholder::of_replay(entry.id);
         let select = Query::<Db>::new(format!(
-            "SELECT recipients, (SELECT count(*) FROM {table} WHERE message_id = $1) FROM {letters} WHERE id = $2"
+            "SELECT id FROM {table} WHERE message_id = $1 LIMIT 1"
         ));
-        let found = select
+        if select
             .id(&*id)
-            .integer(entry.id)
             .uncached()
-            .one(self.conn)
-            .await?;
-        if found.optional_integer(1)? > Some(0) {
+            .optional(self.conn)
+            .await?
+            .is_some()
+        {
             return Ok(false);
         }
-        let recipients = Recipients::parse(&found.text(0)?);
+        let recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
         let (consumers, column) = rows_for(entry.consumer.as_deref(), &recipients)?;
         for consumer in consumers {
             let insert = ClaimKey::new(consumer, &id).query::<Db>(format!(
@@ -166,7 +197,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         self.lock_recipients().await?;
         // If the lease was lost, its new holder decides.
-        Ok(!self.hold(lease).await? || self.replace_recipient(lease.row, consumer, takers).await?)
+        if !self.hold(lease).await? {
+            return Ok(true);
+        }
+        self.update_recipients(lease.row, consumer, |recipients| {
+            recipients.decline(consumer);
+            takers.iter().for_each(|taker| recipients.add(taker));
+        })
+        .await
     }
 
     /// Takes the lock for changing recipients, which must precede the locks on their rows.
@@ -174,13 +212,13 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         lock::<Db>(self.conn, self.statements, "recipients").await
     }
 
-    /// Replaces the consumer of a locked row with `successors`, each of which gets a row unless it is a recipient.
-    /// Returns `false`, and changes nothing, if that would leave no recipient.
-    pub(super) async fn replace_recipient(
+    /// Changes the recipients of the message in a locked row of `consumer`, and adds and deletes rows to match.
+    /// Returns `false`, and changes nothing, if the message would reach nobody.
+    pub(super) async fn update_recipients(
         &mut self,
         row: i64,
         consumer: &str,
-        successors: &Recipients,
+        change: impl FnOnce(&mut Recipients),
     ) -> sqlx::Result<bool> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!(
@@ -188,9 +226,10 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         ));
         let found = select.uncached().one(self.conn).await?;
         let (id, before) = (found.text(0)?, Recipients::parse(&found.text(1)?));
-        let others = before.iter().filter(|name| *name != consumer);
-        let after = Recipients::from_iter(others.chain(successors.iter())).to_string();
-        if after.is_empty() {
+        let mut after = before.clone();
+        change(&mut after);
+        let reached = Vec::from_iter(after.iter().filter(|name| after.reaches(name)));
+        if reached.is_empty() {
             return Ok(false);
         }
         let update = Query::<Db>::new(format!(
@@ -198,18 +237,21 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         ));
         update
             .id(&*id)
-            .text(&*after)
+            .text(&*after.to_string())
             .uncached()
             .execute(self.conn)
             .await?;
-        for added in successors.0.difference(&before.0) {
+        for added in reached {
+            if before.reaches(added) {
+                continue;
+            }
             let insert = Query::<Db>::new(format!(
                 "INSERT INTO {table} (message_id, consumer_name, recipients, {CONTENT}, delayed_since, next_attempt_at) \
                  SELECT message_id, $1, recipients, {CONTENT}, delayed_since, {now} FROM {table} WHERE id = {row}"
             ));
-            self.insert_copy(insert.id(added.as_str())).await?;
+            self.insert_copy(insert.id(added)).await?;
         }
-        if !successors.contains(consumer) {
+        if !after.reaches(consumer) {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {row}")).await?;
         }
         Ok(true)

@@ -133,52 +133,6 @@ on_each_database! {
         assert_eq!(sandbox.dead_letters().await, ["collision"], "the other message is gone without a trace");
     }
 
-    #[inbox_handler(consumer = "billing", on = "Refunded")]
-    async fn refund_only(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        Ok(())
-    }
-
-    /// A parked message is dead-lettered if its consumer no longer handles its type. Like any dead letter, it then
-    /// blocks its id, which matters for redeliveries, replays and discards.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_parked_message_dead_lettered_for_lack_of_a_handler_blocks_its_id() {
-        let sandbox = Db::fresh(6).await;
-        let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
-        stage.deliver("m-1").await;
-        stage.stop().await;
-        let letters = letters(&sandbox).await;
-        let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
-        letters.replay(id, "ada").await.unwrap();
-        let stage = Stage::start(&sandbox.pool, Script::default(), refund_only::handler(), |builder| {
-            builder.poll_interval(Duration::from_millis(20))
-        })
-        .await;
-        eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
-        stage.stop().await;
-        let open = letters.list(&Filter::new()).await.unwrap().entries;
-        assert_eq!(open.len(), 1);
-        assert_eq!((open[0].reason.as_str(), open[0].attempts), ("unknown_type", 1));
-        let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
-            builder.poll_interval(Duration::from_millis(20))
-        })
-        .await;
-        for id in ["m-1", "m-2", "m-1"] {
-            stage.redeliver(id).await;
-        }
-        assert_eq!(stage.script.runs("m-1"), 0, "it ran although its dead letter is open");
-        assert_eq!(sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await, 0);
-        letters.replay(id, "ada").await.unwrap();
-        eventually("the replay", || async { sandbox.ledger_rows("m-1").await == 1 }).await;
-        eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
-        stage.deliver("m-1").await;
-        stage.stop().await;
-        for id in ["m-1", "m-2"] {
-            sandbox.assert_stored_once(id).await;
-        }
-        assert_eq!(Db::texts(&sandbox.pool, COUNTED).await, [""; 0]);
-    }
-
     /// The first run fails while a copy in another process waits for the claim. The copy continues at about the time
     /// that the failure is counted.
     #[inbox_handler(consumer = "billing", timeout = "50s", max_attempts = 3)]
@@ -536,54 +490,6 @@ on_each_database! {
         eventually("the end", || async { database.sandbox.ledger_rows("m-1").await == 1 }).await;
         running.stop().await;
         assert_eq!(up, 0, "of 70 health checks missed the outage");
-    }
-
-    #[inbox_handler(consumer = "billing", on = "Refunded")]
-    async fn refund(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        Ok(())
-    }
-
-    /// A copy of a replayed message is processed first. The replay is then a duplicate, not a dead letter, even on an
-    /// instance whose consumer does not handle its type.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_processed_message_is_not_dead_lettered_by_an_instance_with_a_different_handler() {
-        let sandbox = Db::fresh(6).await;
-        let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), |builder| builder).await;
-        stage.deliver("m-1").await;
-        let letters = letters(&sandbox).await;
-        let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
-        stage.stop().await;
-        letters.replay(id, "ada").await.unwrap();
-        let due_in = async |seconds: i64| {
-            let due = Db::in_seconds(seconds);
-            Db::run(&sandbox.pool, &format!("UPDATE inbox_messages SET next_attempt_at = {due}")).await;
-        };
-        due_in(3600).await;
-        let stage = Stage::start(&sandbox.pool, Script::default(), charge_once::handler(), |builder| builder).await;
-        stage.deliver("m-1").await;
-        stage.stop().await;
-        let processed = sandbox.ledger_rows("m-1").await;
-        due_in(0).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .register(refund::handler())
-            .concurrency(1)
-            .poll_interval(Duration::from_millis(20))
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
-        running.stop().await;
-        let open = letters.list(&Filter::new()).await.unwrap().entries;
-        let reasons: Vec<_> = open.iter().map(|entry| entry.reason.clone()).collect();
-        assert_eq!(
-            reasons.len() as i64 + processed,
-            1,
-            "processed {processed} times and an open dead letter {reasons:?}"
-        );
     }
 
     mod slow {

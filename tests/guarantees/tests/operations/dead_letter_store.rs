@@ -173,6 +173,7 @@ on_each_database! {
             let mut letter = DeadLetter::new(source, &envelope, reason, &text);
             letter.id = envelope.id.as_deref();
             letter.consumer = (number % 2 == 0).then_some("billing");
+            letter.recipients = letter.consumer.is_none().then_some("billing");
             all.push(keeper.keep_as(&letter, ExistingEntry::Reopen).await);
         }
         let dead_letters = opened(&sandbox).await;

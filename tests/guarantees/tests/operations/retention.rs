@@ -512,8 +512,12 @@ on_each_database! {
         stored(pool, "billing", "inbox:dead-letter:1\x1F \x1F", "pending").await;
         // For its own consumer, the row may turn out to be any message.
         Db::run(pool, "UPDATE inbox_messages SET recipients = 'billing'").await;
+        dead_letter(pool, "billing", "discarded").await;
+        let long_ago = Db::in_seconds(-5_000_000);
+        Db::run(pool, &format!("UPDATE inbox_dead_letters SET discarded_at = {long_ago} WHERE id = 2")).await;
         admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
         assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1", "old-2"]);
+        assert_eq!(Db::number(pool, "SELECT count(*) FROM inbox_dead_letters").await, 2);
 
         Db::run(pool, "UPDATE inbox_messages SET consumer_name = 'audit'").await;
         admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();

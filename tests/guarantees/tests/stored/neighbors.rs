@@ -1,6 +1,6 @@
 //! A problem with one version, message or consumer does not affect the others.
 
-use inbox_guarantees::{TestDatabase as _, all_acked, eventually};
+use inbox_guarantees::{TestDatabase as _, all_acked};
 use inbox_runtime::handler::Mode;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Inbox, SourceConfig};
@@ -8,7 +8,7 @@ use sqlx::{Postgres, Sqlite};
 
 use crate::clerk::Clerk;
 use crate::scene::{
-    AUDIT, Gate, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
+    AUDIT, Gate, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,
 };
 
 #[tokio::test(flavor = "multi_thread")]

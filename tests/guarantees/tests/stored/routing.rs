@@ -176,6 +176,44 @@ on_each_database! {
         let dead = "SELECT message_id FROM inbox_dead_letters WHERE consumer_name IS NULL";
         assert_eq!(Db::texts(&scene.sandbox.pool, dead).await, ["unknown-1"]);
         assert_eq!(scene.sandbox.dead_letters().await, ["unknown_type"]);
+
+        // The replay also asks the role that declined first.
+        scene.replay_all().await;
+        scene.run_until_left(scene.transforming(&[STORED], Transform::Up), 1).await;
+        scene.run_until_left(scene.transforming(&[AUDIT], Transform::Up), 0).await;
+        assert_eq!(scene.booked("audit").await[2..], ["unknown-1"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_row_that_fails_after_it_was_identified_waits_under_its_id() {
+        let scene = Scene::<Db>::new().await;
+        scene.park(&[INLINE], &["a-1"]).await;
+        scene.clerk.fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
+        let running = start(scene.transforming(&[INLINE], Transform::Up)).await;
+        scene.until_rows(0, "recipients IS NOT NULL").await;
+        scene.clerk.repair();
+
+        let row = scene.number("SELECT id FROM inbox_messages WHERE message_type = 'a'").await;
+        scene.admin().await.messages().dead_letter(row, "ada").await.unwrap();
+        scene.deliver(&["a-1"]).await;
+        running.stop().await;
+        assert!(scene.booked("billing").await.is_empty());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_that_might_then_run_twice_is_not_reassigned() {
+        let scene = Scene::<Db>::new().await;
+        scene.store(STORED, &["a-1"]).await;
+        scene.run_until_left(scene.receiving(scene.with_handlers(&[STORED, AUDIT])), 0).await;
+        scene.run("UPDATE inbox_messages SET status = 'pending', done_at = NULL").await;
+        let (messages, from) = (scene.admin().await.messages(), Reassignment::new("billing", "orders"));
+        assert_eq!(messages.reassign(&from.clone().to_consumer("audit"), "ada").await.unwrap(), 0);
+        scene.run_until_left(scene.worker(STORED), 0).await;
+
+        let us = SourceConfig::without_broker().id_scope("us");
+        scene.dead_letter(scene.inbox(INLINE.on(&["Old"])).source("us", us)).await;
+        scene.replay_all().await;
+        assert_eq!(messages.reassign(&from.to_source("us"), "ada").await.unwrap(), 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -223,6 +261,11 @@ on_each_database! {
         scene.replay_all().await;
         scene.run_until_left(scene.transforming(&spec, Transform::Up), 0).await;
         scene.expect(&["a-1"]).await;
+
+        // Now that the message has a claim, the same failure makes its row a duplicate.
+        scene.run("UPDATE inbox_messages SET status = 'pending', done_at = NULL").await;
+        scene.run_until_left(scene.transforming(&spec, Transform::Rejecting), 0).await;
+        assert_eq!(scene.number("SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL").await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
