@@ -244,7 +244,7 @@ pub struct Claim<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HistoryLookup {
     /// Only whether there is a dead letter in any state, for a first delivery. This costs no round trip, but may miss
-    /// one that commits during the claim. If there is one, the outcome has [`StoredAs::Unknown`].
+    /// one that commits during the claim. If there is one, the outcome has `StoredAs::Unknown`.
     AnyDeadLetter,
     /// The attempts and the open dead letter, for a message that was leased from its consumer's own row.
     Failures,

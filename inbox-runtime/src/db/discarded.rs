@@ -32,7 +32,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// Returns `true` if an operator has discarded the message of `letter`, so that this copy need not be kept.
     ///
     /// Any payload counts as a copy if the message was erased, or if its source's `retries_vary`.
-    pub(crate) async fn is_discarded(
+    pub(crate) async fn was_discarded(
         self,
         letter: &DeadLetter<'_>,
         retries_vary: bool,

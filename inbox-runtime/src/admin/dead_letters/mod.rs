@@ -186,7 +186,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 
     /// Returns a dead letter without its message, even if it was discarded.
-    #[cfg(any(feature = "cli", feature = "dashboard"))]
+    #[cfg(feature = "dashboard")]
     pub(crate) async fn entry(&self, id: i64) -> Result<DeadLetterEntry, AdminError> {
         let reading = self.admin.read(|conn, statements| {
             Box::pin(DeadLetterRows::<Db>::new(conn, statements).find(id))

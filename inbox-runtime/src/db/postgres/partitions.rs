@@ -155,7 +155,7 @@ impl Partitioning for Postgres {
         );
         let (started, mut earlier) = (Instant::now(), None::<Vec<String>>);
         while started.elapsed() < READER_WAIT {
-            let rows = all_rows::<Postgres>(conn, &select).await?;
+            let rows = all_rows::<Self>(conn, &select).await?;
             let mut readers = rows
                 .iter()
                 .map(|row| row.text(0))

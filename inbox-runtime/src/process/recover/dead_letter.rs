@@ -416,7 +416,7 @@ async fn drop_if_discarded<Db: InboxDatabase>(
         return Ok(false);
     }
     let retries_vary = cx.varying_sources.contains(message.source);
-    let reading = session.dead_letters().is_discarded(letter, retries_vary);
+    let reading = session.dead_letters().was_discarded(letter, retries_vary);
     let is_discarded = storing(cx, message, STORING, reading).await?;
     if is_discarded && let Some(row) = message.stored_row() {
         let (consumer, ordering_key) = (&row.consumer, row.ordering_key.as_ref());
