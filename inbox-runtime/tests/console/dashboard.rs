@@ -211,7 +211,10 @@ mod slow {
         browser.click("Dead letters", "").await;
         browser.click("Discard all", "").await;
         browser
-            .sees("permanently delete 2 dead letters (no filter). The audit log will show ada as the operator")
+            .sees("permanently delete 2 dead letters (no filter), affecting all consumers (")
+            .await;
+        browser
+            .sees("The audit log will show ada as the operator")
             .await;
         let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
         Postgres::run(&scene.sandbox.pool, fails_again).await;
