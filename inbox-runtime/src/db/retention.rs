@@ -282,13 +282,14 @@ pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
             "AND waiting.status <> 'done'",
         ),
     };
+    // No row has an empty consumer. With `=` in place of that list, PostgreSQL 18 reads all messages to hash them.
     format!(
         "(EXISTS (SELECT 1 FROM {dead_letters} AS letter \
              WHERE letter.message_id = old.message_id {is_open} \
              AND COALESCE(letter.consumer_name, old.consumer_name) = old.consumer_name) \
          OR EXISTS (SELECT 1 FROM {messages} AS waiting \
              WHERE waiting.message_id = old.message_id {is_unfinished} \
-             AND waiting.consumer_name = old.consumer_name))",
+             AND waiting.consumer_name IN (old.consumer_name, '')))",
         dead_letters = tables.dead_letters,
         messages = tables.messages,
     )
