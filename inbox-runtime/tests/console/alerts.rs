@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use inbox_guarantees::redis::TestStream;
-use inbox_guarantees::{OrderPlaced, Running, TestDatabase, eventually, on_each_database, order};
+use inbox_guarantees::{
+    OrderPlaced, Running, TestDatabase, eventually, on_each_database_tiered, order,
+};
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
 use inbox_runtime::{
@@ -55,47 +57,94 @@ async fn audit(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), Handle
     Ok(())
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     async fn update(pool: &Pool<Db>, sql: String) {
-        sqlx::query(sqlx::AssertSqlSafe(format!("UPDATE {sql}"))).execute(pool).await.unwrap();
+        sqlx::query(sqlx::AssertSqlSafe(format!("UPDATE {sql}")))
+            .execute(pool)
+            .await
+            .unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn each_long_wait_raises_an_alert_that_names_its_message() {
         let scene = Scene::<Db>::new().await;
         let pool = &scene.sandbox.pool;
-        scene.broker.publish("bills", order("ok-4").key("eve").header("due", "2062-01-01T00:00:00Z"));
+        scene.broker.publish(
+            "bills",
+            order("ok-4")
+                .key("eve")
+                .header("due", "2062-01-01T00:00:00Z"),
+        );
         scene.broker.publish("bills", order("slow-2").key("joe"));
-        scene.until(1, "inbox_messages WHERE message_id = 'slow-2' AND delayed_since IS NOT NULL").await;
-        update(pool, format!("inbox_messages SET stored_at = {LONG_AGO} WHERE message_id = 'ok-4'")).await;
+        scene
+            .until(
+                1,
+                "inbox_messages WHERE message_id = 'slow-2' AND delayed_since IS NOT NULL",
+            )
+            .await;
+        update(
+            pool,
+            format!("inbox_messages SET stored_at = {LONG_AGO} WHERE message_id = 'ok-4'"),
+        )
+        .await;
         until_alerts(pool, 0, "inbox waiting show").await;
 
         scene.broker.publish("bills", order("ok-5").key("eve"));
-        update(pool, format!("inbox_messages SET delayed_since = {LONG_AGO} WHERE message_id = 'slow-2'")).await;
+        update(
+            pool,
+            format!("inbox_messages SET delayed_since = {LONG_AGO} WHERE message_id = 'slow-2'"),
+        )
+        .await;
         let removed = format!("consumer_name = 'removed', next_attempt_at = {LONG_AGO}");
-        update(pool, format!("inbox_messages SET {removed} WHERE message_id = 'slow-1'")).await;
+        update(
+            pool,
+            format!("inbox_messages SET {removed} WHERE message_id = 'slow-1'"),
+        )
+        .await;
         for (message, alert) in [
-            ("ok-4", "`invoices` will block its ordering key for more than 1 hour"),
-            ("slow-2", "`invoices` has been failing or postponed for more than 1 hour"),
+            (
+                "ok-4",
+                "`invoices` will block its ordering key for more than 1 hour",
+            ),
+            (
+                "slow-2",
+                "`invoices` has been failing or postponed for more than 1 hour",
+            ),
             ("slow-1", "`removed` has been due for more than 5 minutes"),
         ] {
-            let id = scene.id(&format!("inbox_messages WHERE message_id = '{message}'")).await;
+            let id = scene
+                .id(&format!("inbox_messages WHERE message_id = '{message}'"))
+                .await;
             until_alerts(pool, 1, &format!("{alert}; run `inbox waiting show {id}`")).await;
         }
 
         // A replayed message starts over.
-        let (url, id) = (&url_of(&scene.sandbox), scene.id("inbox_messages WHERE message_id = 'slow-2'").await);
+        let (url, id) = (
+            &url_of(&scene.sandbox),
+            scene.id("inbox_messages WHERE message_id = 'slow-2'").await,
+        );
         inbox(url, &format!("waiting dead-letter {id} --yes"), 0).await;
-        inbox(url, "dead-letters replay --all --all-consumers --message-id slow-2 --yes", 0).await;
-        scene.until(1, "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'").await;
+        inbox(
+            url,
+            "dead-letters replay --all --all-consumers --message-id slow-2 --yes",
+            0,
+        )
+        .await;
+        scene
+            .until(
+                1,
+                "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'",
+            )
+            .await;
         scene.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_operator_closes_the_breaker_in_every_process() {
-        let (sandbox, brokers) = (Db::fresh(10).await, [MemoryBroker::new(), MemoryBroker::new()]);
+        let (sandbox, brokers) = (
+            Db::fresh(10).await,
+            [MemoryBroker::new(), MemoryBroker::new()],
+        );
         let breaker = CircuitBreaker::default().failure_threshold(1);
         let mut processes = Vec::new();
         for broker in &brokers {
@@ -105,10 +154,18 @@ on_each_database! {
         // The second round shows that a command takes effect only once.
         for round in 0..2 {
             for (n, broker) in brokers.iter().enumerate() {
-                broker.publish("orders", Envelope::new("not JSON").id(format!("m-{round}-{n}")));
+                broker.publish(
+                    "orders",
+                    Envelope::new("not JSON").id(format!("m-{round}-{n}")),
+                );
             }
             until_alerts(&sandbox.pool, 2, "open circuit breaker").await;
-            asked(&url_of(&sandbox), "consumers close-breaker billing --yes", 0).await;
+            asked(
+                &url_of(&sandbox),
+                "consumers close-breaker billing --yes",
+                0,
+            )
+            .await;
             until_alerts(&sandbox.pool, 0, "open circuit breaker").await;
         }
         for process in processes {
@@ -125,25 +182,35 @@ on_each_database! {
     async fn a_tick_that_was_skipped_during_downtime_raises_an_alert() {
         let sandbox = Db::fresh(10).await;
         let pool = &sandbox.pool;
-        let hourly = |name: &'static str, hours: u32| Cron::new(name, "@hourly").catch_up(hours * HOUR);
+        let hourly =
+            |name: &'static str, hours: u32| Cron::new(name, "@hourly").catch_up(hours * HOUR);
         let settlement = |hours| {
-            let inbox = builder(pool).register(settle::handler()).shared_id_space(["late", "on-time"]);
+            let inbox = builder(pool)
+                .register(settle::handler())
+                .shared_id_space(["late", "on-time"]);
             inbox.source("on-time", hourly("a", hours))
         };
         let first = start(settlement(4).source("late", hourly("b", 1))).await;
         let claims = "SELECT count(*) FROM inbox_processed_messages";
-        eventually("the ticks ran", || async { Db::number(pool, claims).await >= 5 }).await;
+        eventually("the ticks ran", || async {
+            Db::number(pool, claims).await >= 5
+        })
+        .await;
         until_alerts(pool, 0, "no inbox is running").await;
         until_alerts(pool, 0, "has missed").await;
         first.stop().await;
 
-        update(pool, format!("inbox_processed_messages SET received_at = {LONG_AGO}")).await;
+        update(
+            pool,
+            format!("inbox_processed_messages SET received_at = {LONG_AGO}"),
+        )
+        .await;
         let second = start(settlement(2).source("late", hourly("b", 2))).await;
         until_alerts(pool, 1, "`late` has missed messages: the tick at").await;
         until_alerts(pool, 0, "`on-time`").await;
         second.stop().await;
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {

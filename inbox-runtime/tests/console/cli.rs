@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, Running, Sandbox, TestDatabase, eventually, on_each_database,
+    DROP_INBOX_TABLES, Running, Sandbox, TestDatabase, eventually, on_each_database_tiered,
 };
 use inbox_runtime::{Inbox, Retention, SourceConfig};
 use serde_json::{Value, json};
@@ -53,9 +53,7 @@ pub(crate) async fn asked(url: &str, arguments: &str, status: i32) -> Value {
     serde_json::from_str(&inbox(url, &format!("{arguments} --json"), status).await).unwrap()
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_incident_is_diagnosed_and_resolved() {
         let scene = Scene::<Db>::new().await;
@@ -63,60 +61,149 @@ on_each_database! {
         let billing = json!({ "processed": 2, "duplicates": 1, "dead_letters": 2, "failures": 1, "processes": 1 });
         eventually("the figures of billing", || async {
             let found = &asked(url, "status", 1).await["consumers"][0];
-            billing.as_object().unwrap().iter().all(|(name, count)| found[name] == *count)
+            billing
+                .as_object()
+                .unwrap()
+                .iter()
+                .all(|(name, count)| found[name] == *count)
         })
         .await;
         let status = asked(url, "status", 1).await;
-        for (name, count) in [("dead_letters", 4), ("waiting", 3), ("blocked_keys", 2), ("outbox_dead", 1)] {
+        for (name, count) in [
+            ("dead_letters", 4),
+            ("waiting", 3),
+            ("blocked_keys", 2),
+            ("outbox_dead", 1),
+        ] {
             assert_eq!(status["unfinished"][name], count, "{name}: {status}");
         }
         assert_eq!(status["processes"][0]["sources_up"], "bills, orders");
         assert_eq!(status["unused_subscriptions"], json!([]));
 
-        let hostile = scene.id("inbox_dead_letters WHERE length(message_id) > 9").await;
-        for arguments in ["dead-letters list".to_owned(), format!("dead-letters show {hostile}")] {
-            assert!(inbox(url, &arguments, 0).await.contains(r"the account \u{1b}[2J\u{9b}\u{202e}<img"));
-            assert!(asked(url, &arguments, 0).await.to_string().contains("\u{9b}\u{202e}<img"));
+        let hostile = scene
+            .id("inbox_dead_letters WHERE length(message_id) > 9")
+            .await;
+        for arguments in [
+            "dead-letters list".to_owned(),
+            format!("dead-letters show {hostile}"),
+        ] {
+            assert!(
+                inbox(url, &arguments, 0)
+                    .await
+                    .contains(r"the account \u{1b}[2J\u{9b}\u{202e}<img")
+            );
+            assert!(
+                asked(url, &arguments, 0)
+                    .await
+                    .to_string()
+                    .contains("\u{9b}\u{202e}<img")
+            );
         }
         let waiting = asked(url, "waiting list", 0).await;
         assert_eq!(waiting["waiting"][0]["failure"], "the bank is down");
         for list in ["dead-letters", "waiting", "blocked"] {
-            assert!(!inbox(url, &format!("{list} list"), 0).await.contains("TENANT"));
+            assert!(
+                !inbox(url, &format!("{list} list"), 0)
+                    .await
+                    .contains("TENANT")
+            );
         }
-        assert_eq!(asked(url, "blocked list", 0).await["blocked"][1]["waiting"], 1);
-        assert_eq!(asked(url, "outbox list", 0).await["outbox"][0]["state"], "dead");
+        assert_eq!(
+            asked(url, "blocked list", 0).await["blocked"][1]["waiting"],
+            1
+        );
+        assert_eq!(
+            asked(url, "outbox list", 0).await["outbox"][0]["state"],
+            "dead"
+        );
 
-        assert_eq!(asked(url, "outbox redirect receipts letters --yes", 0).await["changed"], 1);
-        scene.until(1, "inbox_outbox WHERE status = 'dead' AND failure LIKE '%letters%'").await;
+        assert_eq!(
+            asked(url, "outbox redirect receipts letters --yes", 0).await["changed"],
+            1
+        );
+        scene
+            .until(
+                1,
+                "inbox_outbox WHERE status = 'dead' AND failure LIKE '%letters%'",
+            )
+            .await;
 
         scene.world.fix();
         let question = inbox(url, "dead-letters discard --all --consumer billing", 1).await;
-        assert!(question.contains("2 dead letters") && question.contains("--yes"), "{question}");
+        assert!(
+            question.contains("2 dead letters") && question.contains("--yes"),
+            "{question}"
+        );
         inbox(url, &format!("dead-letters discard {hostile} --yes"), 0).await;
-        assert_eq!(asked(url, "dead-letters replay --all --consumer billing --yes", 0).await["changed"], 1);
-        assert_eq!(asked(url, "waiting retry --all --consumer invoices --yes", 0).await["changed"], 0);
-        assert_eq!(asked(url, "waiting retry --all --all-consumers --yes", 0).await["changed"], 1);
+        assert_eq!(
+            asked(url, "dead-letters replay --all --consumer billing --yes", 0).await["changed"],
+            1
+        );
+        assert_eq!(
+            asked(url, "waiting retry --all --consumer invoices --yes", 0).await["changed"],
+            0
+        );
+        assert_eq!(
+            asked(url, "waiting retry --all --all-consumers --yes", 0).await["changed"],
+            1
+        );
         for (act, id) in [("resume", "bad-2"), ("skip", "bad-3")] {
-            let head = scene.id(&format!("inbox_messages WHERE message_id = '{id}'")).await;
+            let head = scene
+                .id(&format!("inbox_messages WHERE message_id = '{id}'"))
+                .await;
             inbox(url, &format!("blocked {act} {head} --yes"), 0).await;
         }
-        assert_eq!(asked(url, "dead-letters discard --all --all-consumers --yes", 0).await["changed"], 1);
+        assert_eq!(
+            asked(url, "dead-letters discard --all --all-consumers --yes", 0).await["changed"],
+            1
+        );
         assert!(inbox(url, "find bad-3", 0).await.contains("discarded"));
-        inbox(url, &format!("dead-letters discard {hostile} --forget --yes"), 0).await;
-        assert_eq!(asked(url, "dead-letters discard --all --all-consumers --yes --forget --discarded", 0).await["changed"], 1);
+        inbox(
+            url,
+            &format!("dead-letters discard {hostile} --forget --yes"),
+            0,
+        )
+        .await;
+        assert_eq!(
+            asked(
+                url,
+                "dead-letters discard --all --all-consumers --yes --forget --discarded",
+                0
+            )
+            .await["changed"],
+            1
+        );
         inbox(url, "outbox retry --all --yes", 0).await;
         scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
         scene.until(7, "ledger").await;
-        let replayed = scene.id("inbox_dead_letters WHERE message_id = 'bad-1'").await;
-        assert_eq!(asked(url, &format!("dead-letters replay {replayed}"), 0).await["changed"], 0);
+        let replayed = scene
+            .id("inbox_dead_letters WHERE message_id = 'bad-1'")
+            .await;
+        assert_eq!(
+            asked(url, &format!("dead-letters replay {replayed}"), 0).await["changed"],
+            0
+        );
         let booked = ["ok-1", "bad-1", "slow-1", "loud-1", "bad-2", "ok-2", "ok-3"];
-        scene.sandbox.assert_stored_exactly(booked.map(str::to_owned)).await;
+        scene
+            .sandbox
+            .assert_stored_exactly(booked.map(str::to_owned))
+            .await;
 
         scene.until(3, "inbox_messages WHERE status = 'done'").await;
-        assert_eq!(asked(url, "stored list --limit 1 --message-id ok-2", 0).await["stored"][0]["consumer"], "invoices");
+        assert_eq!(
+            asked(url, "stored list --limit 1 --message-id ok-2", 0).await["stored"][0]["consumer"],
+            "invoices"
+        );
         let unscoped = "stored replay --since 2020-01-01T00:00Z --replay-id t-6 --reason vat";
-        assert!(inbox(url, &format!("{unscoped} --yes"), 2).await.contains("--all-consumers"));
-        for (flag, named) in [("--consumer invoices", "consumer `invoices`"), ("--all-consumers", "`billing`, `invoices`")] {
+        assert!(
+            inbox(url, &format!("{unscoped} --yes"), 2)
+                .await
+                .contains("--all-consumers")
+        );
+        for (flag, named) in [
+            ("--consumer invoices", "consumer `invoices`"),
+            ("--all-consumers", "`billing`, `invoices`"),
+        ] {
             let question = inbox(url, &format!("{unscoped} {flag}"), 1).await;
             assert!(question.contains(named), "{question}");
         }
@@ -125,13 +212,33 @@ on_each_database! {
             assert_eq!(asked(url, replay, 0).await["changed"], changed);
         }
         scene.until(2, "ledger WHERE msg_id = 'ok-2'").await;
-        eventually("all is well", || async { command(url, "status").output().await.unwrap().status.success() }).await;
+        eventually("all is well", || async {
+            command(url, "status")
+                .output()
+                .await
+                .unwrap()
+                .status
+                .success()
+        })
+        .await;
         let changes = asked(url, "status", 0).await["audit_log"].take();
-        assert!(changes.as_array().unwrap().iter().all(|change| change["who"] == "ada") && changes[9].is_object());
+        assert!(
+            changes
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|change| change["who"] == "ada")
+                && changes[9].is_object()
+        );
 
         scene.running.stop().await;
         let status = asked(url, "status", 1).await;
-        assert!(status["alerts"].to_string().contains("no process is running the consumer `billing`"), "{status}");
+        assert!(
+            status["alerts"]
+                .to_string()
+                .contains("no process is running the consumer `billing`"),
+            "{status}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -139,11 +246,22 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
         scene.world.fix();
-        let replay = format!("dead-letters replay {}", scene.id("inbox_dead_letters WHERE message_id = 'bad-1'").await);
+        let replay = format!(
+            "dead-letters replay {}",
+            scene
+                .id("inbox_dead_letters WHERE message_id = 'bad-1'")
+                .await
+        );
         inbox(url, &replay, 0).await;
         scene.until(1, "ledger WHERE msg_id = 'bad-1'").await;
-        scene.until(0, "inbox_messages WHERE message_id = 'bad-1'").await;
-        Db::run(pool, "DELETE FROM inbox_processed_messages WHERE message_id = 'bad-1'").await;
+        scene
+            .until(0, "inbox_messages WHERE message_id = 'bad-1'")
+            .await;
+        Db::run(
+            pool,
+            "DELETE FROM inbox_processed_messages WHERE message_id = 'bad-1'",
+        )
+        .await;
         assert!(inbox(url, &replay, 2).await.contains("--force"));
         inbox(url, &format!("{replay} --force --yes"), 0).await;
         scene.until(2, "ledger WHERE msg_id = 'bad-1'").await;
@@ -152,12 +270,23 @@ on_each_database! {
         let scoped = || {
             let [charge, _] = Db::handlers();
             let orders = SourceConfig::new(scene.broker.queue("orders")).id_scope("eu");
-            Inbox::builder(pool.clone()).source("orders", orders).register(charge).state(scene.world.clone()).build()
+            Inbox::builder(pool.clone())
+                .source("orders", orders)
+                .register(charge)
+                .state(scene.world.clone())
+                .build()
         };
         let refused = scoped().await.unwrap_err().to_string();
         let (_, suggested) = refused.rsplit_once(" inbox ").unwrap();
-        assert!(inbox(url, "consumers accept-ids billing 123 --yes", 2).await.contains("not a valid fingerprint"));
-        assert_eq!(asked(url, &format!("{suggested} --yes"), 0).await["changed"], 1);
+        assert!(
+            inbox(url, "consumers accept-ids billing 123 --yes", 2)
+                .await
+                .contains("not a valid fingerprint")
+        );
+        assert_eq!(
+            asked(url, &format!("{suggested} --yes"), 0).await["changed"],
+            1
+        );
         scoped().await.unwrap();
     }
 
@@ -174,31 +303,74 @@ on_each_database! {
         Db::run(pool, "DELETE FROM inbox_reports").await;
         let claims = &asked(url, "size", 0).await["tables"][0];
         let number = |name: &str| claims[name].as_f64().unwrap();
-        assert_eq!((number("rows"), number("retention")), (2.0, 15.0 * 86_400.0), "{claims}");
+        assert_eq!(
+            (number("rows"), number("retention")),
+            (2.0, 15.0 * 86_400.0),
+            "{claims}"
+        );
         assert_eq!((number("purge_lag") / 86_400.0).round(), 5.0);
-        assert!(number("size") > 0.0 && (number("steady_state") / number("size") - 0.75).abs() < 0.01, "{claims}");
+        assert!(
+            number("size") > 0.0 && (number("steady_state") / number("size") - 0.75).abs() < 0.01,
+            "{claims}"
+        );
 
-        assert!(inbox(url, "purge --all-consumers", 1).await.contains("purge 1 expired row"));
-        assert_eq!(asked(url, "purge --all-consumers --yes", 0).await["changed"], 1);
+        assert!(
+            inbox(url, "purge --all-consumers", 1)
+                .await
+                .contains("purge 1 expired row")
+        );
+        assert_eq!(
+            asked(url, "purge --all-consumers --yes", 0).await["changed"],
+            1
+        );
         assert_eq!(scene.sandbox.claims("loud-1").await, 1);
-        assert_eq!(asked(url, "consumers reset-durability billing --yes", 0).await["changed"], 1);
-        assert_eq!(asked(url, "consumers reset-retention billing --yes", 0).await["changed"], 1);
+        assert_eq!(
+            asked(url, "consumers reset-durability billing --yes", 0).await["changed"],
+            1
+        );
+        assert_eq!(
+            asked(url, "consumers reset-retention billing --yes", 0).await["changed"],
+            1
+        );
         Db::run(pool, "DELETE FROM inbox_consumers").await;
-        assert!(inbox(url, "purge --all-consumers --yes", 2).await.contains("no inbox has recorded its retention"));
+        assert!(
+            inbox(url, "purge --all-consumers --yes", 2)
+                .await
+                .contains("no inbox has recorded its retention")
+        );
 
         let [charge, _] = Db::handlers();
-        let keeper = Inbox::builder(pool.clone()).source("orders", scene.broker.queue("orders")).register(charge);
-        let keeper = keeper.state(scene.world).retention(Retention::forever()).report_interval(Duration::from_millis(200));
+        let keeper = Inbox::builder(pool.clone())
+            .source("orders", scene.broker.queue("orders"))
+            .register(charge);
+        let keeper = keeper
+            .state(scene.world)
+            .retention(Retention::forever())
+            .report_interval(Duration::from_millis(200));
         let running = Running::start(keeper.build().await.unwrap());
-        assert_eq!(asked(url, "purge --all-consumers --yes", 0).await["changed"], 0);
+        assert_eq!(
+            asked(url, "purge --all-consumers --yes", 0).await["changed"],
+            0
+        );
         // Messages that the previous inbox handled do not count.
         let unused = json!([{ "consumer": "billing", "source": "orders", "type": "*" }]);
-        eventually("its report", || async { asked(url, "status", 1).await["unused_subscriptions"] == unused }).await;
+        eventually("its report", || async {
+            asked(url, "status", 1).await["unused_subscriptions"] == unused
+        })
+        .await;
         assert_eq!(asked(url, "consumers pause billing", 0).await["changed"], 1);
-        assert_eq!(asked(url, "consumers list", 0).await["consumers"][0]["paused_by"], "ada");
-        assert_eq!(asked(url, "consumers resume billing", 0).await["changed"], 1);
+        assert_eq!(
+            asked(url, "consumers list", 0).await["consumers"][0]["paused_by"],
+            "ada"
+        );
+        assert_eq!(
+            asked(url, "consumers resume billing", 0).await["changed"],
+            1
+        );
         running.stop().await;
-        let retention = asked(url, "size", 0).await["tables"][0]["retention"].as_f64().unwrap();
+        let retention = asked(url, "size", 0).await["tables"][0]["retention"]
+            .as_f64()
+            .unwrap();
         assert_eq!((retention / 86_400.0 / 365.0).round(), 100.0);
     }
 
@@ -212,12 +384,22 @@ on_each_database! {
         inbox(url, "migrate", 0).await;
         inbox(url, "check", 0).await;
 
-        let (kind, names) = (url.split(':').next().unwrap(), "--prefix mine --processed-table claims");
-        Db::run(&sandbox.pool, &inbox(&format!("{kind}:"), &format!("migrate --print {names}"), 0).await).await;
+        let (kind, names) = (
+            url.split(':').next().unwrap(),
+            "--prefix mine --processed-table claims",
+        );
+        Db::run(
+            &sandbox.pool,
+            &inbox(&format!("{kind}:"), &format!("migrate --print {names}"), 0).await,
+        )
+        .await;
         inbox(url, &format!("migrate {names}"), 0).await;
-        assert_eq!(asked(url, &format!("size {names}"), 0).await["tables"][0]["table"], "claims");
+        assert_eq!(
+            asked(url, &format!("size {names}"), 0).await["tables"][0]["table"],
+            "claims"
+        );
     }
-}
+);
 
 #[tokio::test]
 async fn the_printed_migration_can_colocate_the_claims() {

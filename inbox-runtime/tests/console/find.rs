@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, eventually, on_each_database, order,
+    OrderPlaced, Running, TestDatabase, all_acked, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
@@ -69,12 +69,14 @@ async fn found(url: &str, arguments: &str) -> Vec<String> {
     summary(&asked(url, &format!("find {arguments}"), 0).await["records"])
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "cards", from = "cards", mode = "stored")]
     async fn charge(
-        order: OrderPlaced, steps: Steps<Db>, id: MessageId, world: State<World>, calls: State<Arc<AtomicU32>>,
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        world: State<World>,
+        calls: State<Arc<AtomicU32>>,
     ) -> Result<(), HandlerError> {
         let call = |_| {
             calls.0.fetch_add(1, SeqCst);
@@ -98,28 +100,49 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_senders_id_selects_a_scoped_message_but_never_two() {
         let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
-        let mut builder = Inbox::builder(sandbox.pool.clone()).source("plain", broker.queue("plain"));
+        let mut builder =
+            Inbox::builder(sandbox.pool.clone()).source("plain", broker.queue("plain"));
         for name in ["bank", "shop"] {
             builder = builder.source(name, SourceConfig::new(broker.queue(name)).id_scope(name));
         }
-        for (queue, id) in [("bank", "1"), ("bank", "2"), ("shop", "2"), ("bank", "3"), ("plain", "3")] {
+        for (queue, id) in [
+            ("bank", "1"),
+            ("bank", "2"),
+            ("shop", "2"),
+            ("bank", "3"),
+            ("plain", "3"),
+        ] {
             broker.publish(queue, order(id));
         }
         let running = Running::start(builder.register(scoped::handler()).build().await.unwrap());
-        eventually("all are booked", || async { sandbox.ledger_total().await == 5 }).await;
+        eventually("all are booked", || async {
+            sandbox.ledger_total().await == 5
+        })
+        .await;
         let url = &url_of(&sandbox);
 
         assert_eq!(found(url, "1").await, ["scoped/processed", "scoped/stored"]);
         assert_eq!(found(url, "2").await.len(), 4);
-        assert!(inbox(url, "erase --all-consumers 2 --yes", 2).await.contains("shop/2"));
-        assert!(inbox(url, "erase --all-consumers 4 --yes", 1).await.contains("Not found"));
+        assert!(
+            inbox(url, "erase --all-consumers 2 --yes", 2)
+                .await
+                .contains("shop/2")
+        );
+        assert!(
+            inbox(url, "erase --all-consumers 4 --yes", 1)
+                .await
+                .contains("Not found")
+        );
         for id in ["1", "3"] {
             inbox(url, &format!("erase --all-consumers {id} --yes"), 0).await;
         }
         running.stop().await;
         let erased = "SELECT count(*) FROM inbox_messages WHERE length(payload) = 0";
         for condition in ["TRUE", "message_id IN ('bank/1', '3')"] {
-            assert_eq!(Db::number(&sandbox.pool, &format!("{erased} AND {condition}")).await, 2);
+            assert_eq!(
+                Db::number(&sandbox.pool, &format!("{erased} AND {condition}")).await,
+                2
+            );
         }
     }
 
@@ -144,13 +167,34 @@ on_each_database! {
             .poll_interval(Duration::from_millis(50));
         let service = service.build().await.unwrap();
         let admin = service.admin();
-        let scene = Scene { sandbox, broker, world, running: Running::start(service) };
+        let scene = Scene {
+            sandbox,
+            broker,
+            world,
+            running: Running::start(service),
+        };
         let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
         let request = async || {
-            let headers = [("idempotency-key", "k"), ("tenant", "acme"), ("content-type", "application/json")];
-            Client::default().post(&address, &headers, r#"{"account":"acme-secret","amount":1}"#).await.status
+            let headers = [
+                ("idempotency-key", "k"),
+                ("tenant", "acme"),
+                ("content-type", "application/json"),
+            ];
+            Client::default()
+                .post(
+                    &address,
+                    &headers,
+                    r#"{"account":"acme-secret","amount":1}"#,
+                )
+                .await
+                .status
         };
-        for (tenant, id) in [("acme", "loud-1"), ("acme", "bad-1"), ("acme", "bad-10"), ("zeta", "loud-1")] {
+        for (tenant, id) in [
+            ("acme", "loud-1"),
+            ("acme", "bad-1"),
+            ("acme", "bad-10"),
+            ("zeta", "loud-1"),
+        ] {
             scene.broker.publish("cards", secret(tenant, id));
         }
         scene.until(2, "inbox_dead_letters").await;
@@ -158,16 +202,31 @@ on_each_database! {
         assert_eq!(request().await, 201);
 
         assert_eq!(found(url, "loud-1").await.len(), 8);
-        assert_eq!(asked(url, "find loud", 1).await["retention"][0]["claims_kept_for"], 15.0 * 86_400.0);
-        assert_eq!(summary(&asked(url, "erase --all-consumers --tenant acme --yes", 1).await["unfinished"]), [
-            "acme/cards/dead-lettered/rejected",
-            "acme/cards/dead-lettered/rejected",
-            "acme/published, unsent/receipts",
-        ]);
-        assert!(matches!(admin.erase(&Filter::new().all_consumers(), "ada").await, Err(AdminError::EmptyFilter)));
+        assert_eq!(
+            asked(url, "find loud", 1).await["retention"][0]["claims_kept_for"],
+            15.0 * 86_400.0
+        );
+        assert_eq!(
+            summary(
+                &asked(url, "erase --all-consumers --tenant acme --yes", 1).await["unfinished"]
+            ),
+            [
+                "acme/cards/dead-lettered/rejected",
+                "acme/cards/dead-lettered/rejected",
+                "acme/published, unsent/receipts",
+            ]
+        );
+        assert!(matches!(
+            admin.erase(&Filter::new().all_consumers(), "ada").await,
+            Err(AdminError::EmptyFilter)
+        ));
 
         scene.world.fix();
-        for command in ["dead-letters replay --message-id bad-1", "dead-letters discard --forget", "outbox retry"] {
+        for command in [
+            "dead-letters replay --message-id bad-1",
+            "dead-letters discard --forget",
+            "outbox retry",
+        ] {
             inbox(url, &format!("{command} --all --all-consumers --yes"), 0).await;
         }
         scene.until(3, "inbox_messages WHERE status = 'done'").await;
@@ -175,41 +234,89 @@ on_each_database! {
         let failed = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
                       VALUES ('lost\x1Facme\x1F', 'cards', 1, 'acme-secret')";
         Db::run(pool, failed).await;
-        assert_eq!(asked(url, "erase --all-consumers loud-1 --tenant acme --yes", 0).await["changed"], 3);
-        assert_eq!(found(url, "loud-1 --tenant acme").await, [
-            "acme/cards/processed",
-            "acme/cards/step completed/charge/erased",
-            "acme/cards/stored/erased",
-            "acme/published/receipts/erased",
-        ]);
+        assert_eq!(
+            asked(url, "erase --all-consumers loud-1 --tenant acme --yes", 0).await["changed"],
+            3
+        );
+        assert_eq!(
+            found(url, "loud-1 --tenant acme").await,
+            [
+                "acme/cards/processed",
+                "acme/cards/step completed/charge/erased",
+                "acme/cards/stored/erased",
+                "acme/published/receipts/erased",
+            ]
+        );
         assert_eq!(leaks(&scene, "acme").await.len(), 5);
         inbox(url, "erase --all-consumers --tenant acme --yes", 0).await;
         assert_eq!(leaks(&scene, "acme").await, [""; 0]);
         assert_eq!(leaks(&scene, "zeta").await, ["messages", "outbox", "steps"]);
 
-        let replay = admin.dead_letters().force_replay(scene.id("inbox_dead_letters").await, "ada").await;
-        assert!(matches!(replay, Err(AdminError::Erased { .. })), "{replay:?}");
-        assert_eq!(asked(url, "stored replay --all-consumers --tenant acme --replay-id 1 --reason vat --yes", 0).await["changed"], 0);
+        let replay = admin
+            .dead_letters()
+            .force_replay(scene.id("inbox_dead_letters").await, "ada")
+            .await;
+        assert!(
+            matches!(replay, Err(AdminError::Erased { .. })),
+            "{replay:?}"
+        );
+        assert_eq!(
+            asked(
+                url,
+                "stored replay --all-consumers --tenant acme --replay-id 1 --reason vat --yes",
+                0
+            )
+            .await["changed"],
+            0
+        );
         assert_eq!(request().await, 410);
         // After its claim has expired, only the erased row identifies a copy.
-        Db::run(pool, "DELETE FROM inbox_processed_messages WHERE message_id LIKE 'loud%'").await;
+        Db::run(
+            pool,
+            "DELETE FROM inbox_processed_messages WHERE message_id LIKE 'loud%'",
+        )
+        .await;
         for id in ["loud-1", "bad-1", "bad-10"] {
             scene.broker.publish("cards", secret("acme", id));
         }
         all_acked(&scene.broker).await;
-        scene.until(1, "inbox_attempts WHERE last_failure LIKE '%operator erased%'").await;
-        scene.until(0, "inbox_dead_letters WHERE reason = 'collision'").await;
+        scene
+            .until(
+                1,
+                "inbox_attempts WHERE last_failure LIKE '%operator erased%'",
+            )
+            .await;
+        scene
+            .until(0, "inbox_dead_letters WHERE reason = 'collision'")
+            .await;
         scene.until(4, "ledger").await;
         assert_eq!(calls.load(SeqCst), 4);
 
-        assert!(inbox(url, "erase --all-consumers loud-1", 1).await.contains("in any tenant"));
+        assert!(
+            inbox(url, "erase --all-consumers loud-1", 1)
+                .await
+                .contains("in any tenant")
+        );
         scene.broker.publish("cards", order("stray"));
         all_acked(&scene.broker).await;
-        assert_eq!(found(url, "stray").await, ["cards/dead-lettered/invalid_tenant"]);
-        assert_eq!(asked(url, "erase --all-consumers stray --yes", 1).await["unfinished"][0]["message_id"], "stray");
+        assert_eq!(
+            found(url, "stray").await,
+            ["cards/dead-lettered/invalid_tenant"]
+        );
+        assert_eq!(
+            asked(url, "erase --all-consumers stray --yes", 1).await["unfinished"][0]["message_id"],
+            "stray"
+        );
         // A replay must not run it under the placeholder for its tenant.
-        inbox(url, "dead-letters replay --all --all-consumers --message-id stray --yes", 0).await;
-        scene.until(2, "inbox_dead_letters WHERE reason = 'invalid_tenant'").await;
+        inbox(
+            url,
+            "dead-letters replay --all --all-consumers --message-id stray --yes",
+            0,
+        )
+        .await;
+        scene
+            .until(2, "inbox_dead_letters WHERE reason = 'invalid_tenant'")
+            .await;
         scene.running.stop().await;
     }
 
@@ -217,28 +324,46 @@ on_each_database! {
     async fn a_replayed_dead_letter_expires_and_gets_its_payload_back_if_it_fails_again() {
         let scene = Scene::<Db>::new().await;
         let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
-        assert_eq!(found(url, "ok-2").await, ["invoices/waiting/behind a message with its ordering key"]);
+        assert_eq!(
+            found(url, "ok-2").await,
+            ["invoices/waiting/behind a message with its ordering key"]
+        );
         for (id, days) in [("bad-1", 8), ("bad-2", 6)] {
             let time = Db::in_seconds(-days * 86_400);
-            let update = format!("UPDATE inbox_dead_letters SET replayed_at = {time} WHERE message_id = '{id}'");
+            let update = format!(
+                "UPDATE inbox_dead_letters SET replayed_at = {time} WHERE message_id = '{id}'"
+            );
             Db::run(pool, &update).await;
         }
         inbox(url, "purge --all-consumers --yes", 0).await;
-        scene.until(1, "inbox_dead_letters WHERE length(payload) = 0").await;
-        let id = scene.id("inbox_dead_letters WHERE length(payload) = 0").await;
+        scene
+            .until(1, "inbox_dead_letters WHERE length(payload) = 0")
+            .await;
+        let id = scene
+            .id("inbox_dead_letters WHERE length(payload) = 0")
+            .await;
         scene.broker.publish("orders", order("bad-1"));
-        scene.until(3, "inbox_dead_letters WHERE replayed_at IS NULL").await;
+        scene
+            .until(3, "inbox_dead_letters WHERE replayed_at IS NULL")
+            .await;
         scene.world.fix();
         inbox(url, &format!("dead-letters replay {id}"), 0).await;
         scene.until(1, "ledger WHERE msg_id = 'bad-1'").await;
         scene.running.stop().await;
 
         // Without a consumer, the replay waits under another id.
-        Db::run(pool, "UPDATE inbox_dead_letters SET recipients = consumer_name, consumer_name = NULL").await;
+        Db::run(
+            pool,
+            "UPDATE inbox_dead_letters SET recipients = consumer_name, consumer_name = NULL",
+        )
+        .await;
         inbox(url, &format!("dead-letters replay {id} --force --yes"), 0).await;
-        assert_eq!(asked(url, "erase --all-consumers bad-1 --yes", 1).await["unfinished"][0]["state"], "waiting");
+        assert_eq!(
+            asked(url, "erase --all-consumers bad-1 --yes", 1).await["unfinished"][0]["state"],
+            "waiting"
+        );
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {

@@ -64,7 +64,7 @@ pub(crate) async fn book<Db: TestDatabase>(
     Ok(Db::bill(tx, &order, id.as_str()).await?)
 }
 
-inbox_guarantees::on_each_database! {
+inbox_guarantees::on_each_database!(
     #[inbox_runtime::inbox_handler(consumer = "billing", from = "orders")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, world: State<World>) -> Result<(), HandlerError> {
         book(order, tx, id, world).await
@@ -82,7 +82,7 @@ inbox_guarantees::on_each_database! {
             [charge::handler(), invoice::handler()]
         }
     }
-}
+);
 
 pub(crate) trait Served: TestDatabase {
     fn handlers() -> [HandlerFn<Self>; 2];

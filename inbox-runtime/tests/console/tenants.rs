@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::{Running, TestDatabase as _, all_acked, on_each_database, order};
+use inbox_guarantees::{Running, TestDatabase as _, all_acked, on_each_database_tiered, order};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
@@ -98,40 +98,76 @@ async fn booked<Db: Served>(scene: &Scene<Db>, tenant: &str, ids: &[&str]) {
     assert_eq!(Db::texts(&scene.sandbox.pool, &select).await, ids);
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn one_tenant_is_repaired_without_touching_the_other() {
         let scene = incident::<Db>().await;
-        let (url, columns) = (&url_of(&scene.sandbox), ["tenant", "message_id", "ordering_key"]);
+        let (url, columns) = (
+            &url_of(&scene.sandbox),
+            ["tenant", "message_id", "ordering_key"],
+        );
         // This id begins like the stored form of another.
-        scene.broker.publish("orders", order_of("é_acme", "bad-1\x1Facme"));
-        scene.broker.publish("orders", Envelope::new("{}").header("tenant", "acme"));
+        scene
+            .broker
+            .publish("orders", order_of("é_acme", "bad-1\x1Facme"));
+        scene
+            .broker
+            .publish("orders", Envelope::new("{}").header("tenant", "acme"));
         scene.until(6, "inbox_dead_letters").await;
         for (list, rows) in [
-            ("dead-letters list --message-id bad-1", &["acme bad-1 null", "é_acme bad-1 null"][..]),
-            ("dead-letters list --tenant acme", &["acme bad-1 null", "acme bad-2 null", "acme null null"]),
-            ("waiting list --tenant é_acme --message-id far --message-id ok-2", &["é_acme far bob", "é_acme ok-2 ada"]),
+            (
+                "dead-letters list --message-id bad-1",
+                &["acme bad-1 null", "é_acme bad-1 null"][..],
+            ),
+            (
+                "dead-letters list --tenant acme",
+                &["acme bad-1 null", "acme bad-2 null", "acme null null"],
+            ),
+            (
+                "waiting list --tenant é_acme --message-id far --message-id ok-2",
+                &["é_acme far bob", "é_acme ok-2 ada"],
+            ),
             ("blocked list --tenant acme", &["acme bad-2 ada"]),
         ] {
             assert_eq!(listed(url, list, &columns).await, rows, "{list}");
         }
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap();
         for count in [500, 2000] {
             let ids = Filter::new().message_ids((0..count).map(|n| format!("bad-{n}")));
             assert_eq!(admin.dead_letters().count(&ids).await.unwrap(), 4);
         }
 
         scene.world.fix();
-        assert_eq!(changed(url, "dead-letters replay --all --all-consumers --tenant acme --reason rejected").await, 2);
-        assert_eq!(changed(url, "waiting retry --all --all-consumers --tenant acme").await, 1);
+        assert_eq!(
+            changed(
+                url,
+                "dead-letters replay --all --all-consumers --tenant acme --reason rejected"
+            )
+            .await,
+            2
+        );
+        assert_eq!(
+            changed(url, "waiting retry --all --all-consumers --tenant acme").await,
+            1
+        );
         booked(&scene, "acme", &["bad-1", "bad-2", "ok-2", "slow-1"]).await;
         let head = listed(url, "blocked list", &["head"]).await.join(" ");
         changed(url, &format!("blocked skip {head}")).await;
-        assert_eq!(changed(url, "dead-letters discard --all --all-consumers --tenant é_acme").await, 3);
+        assert_eq!(
+            changed(
+                url,
+                "dead-letters discard --all --all-consumers --tenant é_acme"
+            )
+            .await,
+            3
+        );
         scene.until(3, "inbox_messages WHERE status = 'done'").await;
-        assert_eq!(listed(url, "stored list --tenant é_acme", &columns).await, ["é_acme ok-2 null"]);
+        assert_eq!(
+            listed(url, "stored list --tenant é_acme", &columns).await,
+            ["é_acme ok-2 null"]
+        );
         assert_eq!(changed(url, "stored replay --all-consumers --tenant é_acme --message-id ok-2 --replay-id 7 --reason vat").await, 1);
         booked(&scene, "é_acme", &["ok-2", "ok-2"]).await;
         scene.running.stop().await;
@@ -141,25 +177,61 @@ on_each_database! {
     async fn dead_letters_are_replayed_by_cause_and_discarded_by_time() {
         let scene = incident::<Db>().await;
         let url = &url_of(&scene.sandbox);
-        scene.broker.publish("orders", order_of("acme", "bad-3").with_body(r#"{"account":"main","amount":1}"#));
+        scene.broker.publish(
+            "orders",
+            order_of("acme", "bad-3").with_body(r#"{"account":"main","amount":1}"#),
+        );
         scene.until(5, "inbox_dead_letters").await;
-        assert_eq!(listed(url, "dead-letters causes", &["count", "consumer", "failure"]).await, [
-            "1 billing the account main is closed",
-            "2 billing the account * is closed",
-            "2 invoices the account * is closed",
-        ]);
+        assert_eq!(
+            listed(
+                url,
+                "dead-letters causes",
+                &["count", "consumer", "failure"]
+            )
+            .await,
+            [
+                "1 billing the account main is closed",
+                "2 billing the account * is closed",
+                "2 invoices the account * is closed",
+            ]
+        );
         scene.world.fix();
-        let largest = listed(url, "dead-letters causes --consumer billing --limit 1", &["cause"]).await.join(" ");
-        assert_eq!(changed(url, &format!("dead-letters replay --all --all-consumers --cause {largest}")).await, 2);
+        let largest = listed(
+            url,
+            "dead-letters causes --consumer billing --limit 1",
+            &["cause"],
+        )
+        .await
+        .join(" ");
+        assert_eq!(
+            changed(
+                url,
+                &format!("dead-letters replay --all --all-consumers --cause {largest}")
+            )
+            .await,
+            2
+        );
         booked(&scene, "acme", &["bad-1"]).await;
 
-        let set = format!("first_failed_at = {0}, last_failed_at = {0}", Db::in_seconds(-3600));
-        Db::run(&scene.sandbox.pool, &format!("UPDATE inbox_dead_letters SET {set} WHERE tenant <> 'acme'")).await;
+        let set = format!(
+            "first_failed_at = {0}, last_failed_at = {0}",
+            Db::in_seconds(-3600)
+        );
+        Db::run(
+            &scene.sandbox.pool,
+            &format!("UPDATE inbox_dead_letters SET {set} WHERE tenant <> 'acme'"),
+        )
+        .await;
         let cause = &asked(url, "dead-letters causes", 0).await["causes"][0];
-        let [first, last] = ["first_failed", "last_failed"].map(|name| cause[name].as_str().unwrap());
+        let [first, last] =
+            ["first_failed", "last_failed"].map(|name| cause[name].as_str().unwrap());
         let discard = "dead-letters discard --all --consumer invoices";
         assert_eq!(changed(url, &format!("{discard} --until {first}")).await, 0);
-        assert!(inbox(url, &format!("{discard} --since {last}"), 1).await.contains(last));
+        assert!(
+            inbox(url, &format!("{discard} --since {last}"), 1)
+                .await
+                .contains(last)
+        );
         assert_eq!(changed(url, &format!("{discard} --since {last}")).await, 1);
         booked(&scene, "acme", &["bad-1", "ok-2"]).await;
         scene.running.stop().await;
@@ -171,18 +243,42 @@ on_each_database! {
         let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
         let far = waiting_id(url, "é_acme", "far").await;
         let behind = waiting_id(url, "é_acme", "ok-3").await;
-        assert!(inbox(url, &format!("waiting retry {behind}"), 1).await.contains("after the earlier messages"));
-        assert!(inbox(url, &format!("waiting retry {far}"), 1).await.contains("scheduled for 2062"));
+        assert!(
+            inbox(url, &format!("waiting retry {behind}"), 1)
+                .await
+                .contains("after the earlier messages")
+        );
+        assert!(
+            inbox(url, &format!("waiting retry {far}"), 1)
+                .await
+                .contains("scheduled for 2062")
+        );
         changed(url, &format!("waiting retry {far}")).await;
         booked(&scene, "é_acme", &["far", "ok-3"]).await;
-        assert!(inbox(url, &format!("waiting dead-letter {far} --yes"), 2).await.contains("is not waiting"));
+        assert!(
+            inbox(url, &format!("waiting dead-letter {far} --yes"), 2)
+                .await
+                .contains("is not waiting")
+        );
 
         let removed = waiting_id(url, "é_acme", "slow-1").await;
-        let orphan = format!("consumer_name = 'removed', next_attempt_at = {}", Db::in_seconds(-3600));
-        Db::run(pool, &format!("UPDATE inbox_messages SET {orphan} WHERE id = {removed}")).await;
+        let orphan = format!(
+            "consumer_name = 'removed', next_attempt_at = {}",
+            Db::in_seconds(-3600)
+        );
+        Db::run(
+            pool,
+            &format!("UPDATE inbox_messages SET {orphan} WHERE id = {removed}"),
+        )
+        .await;
         scene.broker.publish("orders", order_of("acme", "sealed"));
         all_acked(&scene.broker).await;
-        let unrouted = async || scene.id("inbox_messages WHERE recipients IS NOT NULL").await.to_string();
+        let unrouted = async || {
+            scene
+                .id("inbox_messages WHERE recipients IS NOT NULL")
+                .await
+                .to_string()
+        };
         for (id, state) in [
             (unrouted().await, "delayed"),
             (waiting_id(url, "acme", "slow-1").await, "delayed"),
@@ -191,32 +287,66 @@ on_each_database! {
             (removed, "due"),
         ] {
             let shown = asked(url, &format!("waiting show {id}"), 0).await;
-            assert!(shown["message"]["state"] == state && shown["payload"].to_string().contains("acme-1"), "{shown}");
+            assert!(
+                shown["message"]["state"] == state
+                    && shown["payload"].to_string().contains("acme-1"),
+                "{shown}"
+            );
             changed(url, &format!("waiting dead-letter {id}")).await;
         }
         scene.world.fix();
-        scene.broker.publish_redelivered("orders", order_of("acme", "slow-1"));
+        scene
+            .broker
+            .publish_redelivered("orders", order_of("acme", "slow-1"));
         all_acked(&scene.broker).await;
         booked(&scene, "acme", &["ok-3"]).await;
-        assert_eq!(changed(url, "dead-letters discard --all --consumer removed").await, 1);
-        scene.until(0, "inbox_messages WHERE consumer_name = 'removed' OR recipients IS NOT NULL").await;
+        assert_eq!(
+            changed(url, "dead-letters discard --all --consumer removed").await,
+            1
+        );
+        scene
+            .until(
+                0,
+                "inbox_messages WHERE consumer_name = 'removed' OR recipients IS NOT NULL",
+            )
+            .await;
 
         // A replay that no process takes returns to its own dead letter.
-        let set_recipients = |recipients| format!("UPDATE inbox_dead_letters SET recipients = {recipients} WHERE tenant IS NULL");
-        let letter = scene.id("inbox_dead_letters WHERE recipients = 'billing'").await;
+        let set_recipients = |recipients| {
+            format!("UPDATE inbox_dead_letters SET recipients = {recipients} WHERE tenant IS NULL")
+        };
+        let letter = scene
+            .id("inbox_dead_letters WHERE recipients = 'billing'")
+            .await;
         Db::run(pool, &set_recipients("'removed'")).await;
         changed(url, &format!("dead-letters replay {letter}")).await;
         changed(url, &format!("waiting dead-letter {}", unrouted().await)).await;
-        assert_eq!(scene.id("inbox_dead_letters WHERE tenant IS NULL AND replayed_at IS NULL").await, letter);
+        assert_eq!(
+            scene
+                .id("inbox_dead_letters WHERE tenant IS NULL AND replayed_at IS NULL")
+                .await,
+            letter
+        );
         Db::run(pool, &set_recipients("'billing'")).await;
 
-        assert_eq!(changed(url, "dead-letters replay --all --all-consumers --reason canceled --type OrderPlaced").await, 4);
+        assert_eq!(
+            changed(
+                url,
+                "dead-letters replay --all --all-consumers --reason canceled --type OrderPlaced"
+            )
+            .await,
+            4
+        );
         booked(&scene, "acme", &["far", "ok-3", "sealed", "slow-1"]).await;
-        changed(url, "dead-letters discard --all --all-consumers --tenant acme").await;
+        changed(
+            url,
+            "dead-letters discard --all --all-consumers --tenant acme",
+        )
+        .await;
         booked(&scene, "acme", &["far", "ok-2", "ok-3", "sealed", "slow-1"]).await;
         scene.running.stop().await;
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_is_leased_at_the_same_time_is_not_dead_lettered() {

@@ -191,7 +191,7 @@ impl Process {
     }
 }
 
-on_each_database! {
+on_each_database!(
     async fn perform(
         consumer: &str,
         task: &Task,
@@ -199,7 +199,9 @@ on_each_database! {
         attempt: Option<u32>,
         tx: &mut Tx<Db>,
     ) -> Result<(), HandlerError> {
-        let account = sqlx::query("SELECT * FROM accounts WHERE id = 'acc-1'").fetch_one(&mut *tx).await?;
+        let account = sqlx::query("SELECT * FROM accounts WHERE id = 'acc-1'")
+            .fetch_one(&mut *tx)
+            .await?;
         let _: i64 = account.try_get("balance")?;
         if account.len() > 2 {
             tally::WIDER_ROWS.fetch_add(1, Ordering::Relaxed);
@@ -214,78 +216,179 @@ on_each_database! {
         bill!(Db, booking, id, tx);
         if task.act == Act::NeedsReplay {
             let sql = "SELECT 1 FROM inbox_dead_letters WHERE message_id = $1 AND consumer_name = $2 AND replays > 0";
-            let replay = sqlx::query(with_placeholders::<Db>(sql)).bind(id.as_str()).bind(consumer);
-            replay.fetch_optional(&mut *tx).await?.ok_or_else(|| HandlerError::reject(NEEDS_REPLAY))?;
+            let replay = sqlx::query(with_placeholders::<Db>(sql))
+                .bind(id.as_str())
+                .bind(consumer);
+            replay
+                .fetch_optional(&mut *tx)
+                .await?
+                .ok_or_else(|| HandlerError::reject(NEEDS_REPLAY))?;
         }
         task.act.end(attempt)
     }
 
     #[inbox_handler(consumer = "billing", max_attempts = 8, on = "Task", from = "orders")]
-    async fn billing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn billing(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("billing", &task, &id, Some(attempt.0), tx).await
     }
 
     #[inbox_handler(consumer = "audit", max_attempts = 8, on = "Task", from = "orders")]
-    async fn audit(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn audit(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("audit", &task, &id, Some(attempt.0), tx).await
     }
 
-    #[inbox_handler(consumer = "refunding", max_attempts = 8, on = "Task", from = "refunds", own_transaction = true)]
-    async fn refunding(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "refunding",
+        max_attempts = 8,
+        on = "Task",
+        from = "refunds",
+        own_transaction = true
+    )]
+    async fn refunding(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("refunding", &task, &id, Some(attempt.0), tx).await
     }
 
-    #[inbox_handler(consumer = "bookkeeping", max_attempts = 8, on = "Task", from = "payments", order_by = "payload:/account")]
-    async fn bookkeeping(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "bookkeeping",
+        max_attempts = 8,
+        on = "Task",
+        from = "payments",
+        order_by = "payload:/account"
+    )]
+    async fn bookkeeping(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("bookkeeping", &task, &id, Some(attempt.0), tx).await
     }
 
-    #[inbox_handler(consumer = "metering", max_attempts = 8, on = "Task", from = "readings")]
-    async fn metering(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "metering",
+        max_attempts = 8,
+        on = "Task",
+        from = "readings"
+    )]
+    async fn metering(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("metering", &task, &id, Some(attempt.0), tx).await
     }
 
-    #[inbox_handler(consumer = "statistics", max_attempts = 8, on = "Task", from = "events", batch(max = 10, linger = "5ms"))]
+    #[inbox_handler(
+        consumer = "statistics",
+        max_attempts = 8,
+        on = "Task",
+        from = "events",
+        batch(max = 10, linger = "5ms")
+    )]
     async fn statistics(mut tasks: Batch<Task>, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         // Lock rows in a consistent order, so that batches do not deadlock.
-        tasks.as_mut_slice().sort_by(|one, other| one.order.account.cmp(&other.order.account));
+        tasks
+            .as_mut_slice()
+            .sort_by(|one, other| one.order.account.cmp(&other.order.account));
         for task in &tasks {
             perform("statistics", task, task.id(), None, tx).await?;
         }
         Ok(())
     }
 
-    #[inbox_handler(consumer = "clearing", max_attempts = 8, on = "Task", from = "transfers")]
-    async fn clearing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "clearing",
+        max_attempts = 8,
+        on = "Task",
+        from = "transfers"
+    )]
+    async fn clearing(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("clearing", &task, &id, Some(attempt.0), tx).await
     }
 
-    #[inbox_handler(consumer = "printing", max_attempts = 8, on = "Task", from = "invoices", mode = "stored")]
-    async fn printing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "printing",
+        max_attempts = 8,
+        on = "Task",
+        from = "invoices",
+        mode = "stored"
+    )]
+    async fn printing(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("printing", &task, &id, Some(attempt.0), tx).await
     }
 
     #[inbox_handler(consumer = "filing", max_attempts = 8, on = "Task", from = "invoices")]
-    async fn filing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn filing(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("filing", &task, &id, Some(attempt.0), tx).await
     }
 
     #[inbox_handler(
-        consumer = "posting", max_attempts = 8, on = "Task", from = "postings",
-        mode = "stored", order_by = "payload:/account", on_dead_letter = "continue",
+        consumer = "posting",
+        max_attempts = 8,
+        on = "Task",
+        from = "postings",
+        mode = "stored",
+        order_by = "payload:/account",
+        on_dead_letter = "continue"
     )]
-    async fn posting(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn posting(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("posting", &task, &id, Some(attempt.0), tx).await
     }
 
     /// Some of this handler's messages crash the process.
     #[inbox_handler(consumer = "peril", max_attempts = 3, on = "Task", from = "perils")]
-    async fn peril(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn peril(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("peril", &task, &id, Some(attempt.0), tx).await
     }
 
     #[inbox_handler(consumer = "shipping")]
-    async fn shipping(task: Task, tx: &mut Tx<Db>, id: MessageId, State(away): State<PathBuf>) -> Result<(), HandlerError> {
+    async fn shipping(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(away): State<PathBuf>,
+    ) -> Result<(), HandlerError> {
         perform("shipping", &task, &id, None, tx).await?;
         if away.exists() {
             tally::OUTAGE_CALLS.fetch_add(1, Ordering::Relaxed);
@@ -295,12 +398,22 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "archiving", max_attempts = 8, mode = "stored")]
-    async fn archiving(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn archiving(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("archiving", &task, &id, Some(attempt.0), tx).await
     }
 
     #[inbox_handler(consumer = "indexing", max_attempts = 8)]
-    async fn indexing(task: Task, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn indexing(
+        task: Task,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         perform("indexing", &task, &id, Some(attempt.0), tx).await
     }
 
@@ -320,7 +433,12 @@ on_each_database! {
             .register(indexing::handler())
             .concurrency(1)
             .prefetch(8)
-            .retention(process.retention().processed(Duration::from_hours(30 * 24)).stored(Duration::ZERO));
+            .retention(
+                process
+                    .retention()
+                    .processed(Duration::from_hours(30 * 24))
+                    .stored(Duration::ZERO),
+            );
         run_until([inbox], stop.map(drop)).await;
     }
 
@@ -329,8 +447,12 @@ on_each_database! {
         let is_separate = |place: &usize| ["transfers", PARCELS].contains(&PLACES[*place].name);
         let (separate, shared): (Vec<_>, Vec<_>) = places.partition(is_separate);
         let inbox = |places: &[usize]| {
-            let inbox = process.inbox(&pool, places.iter().copied()).concurrency(workers::<Db>(3));
-            places.iter().fold(inbox, |inbox, place| register(inbox, PLACES[*place].name))
+            let inbox = process
+                .inbox(&pool, places.iter().copied())
+                .concurrency(workers::<Db>(3));
+            places
+                .iter()
+                .fold(inbox, |inbox, place| register(inbox, PLACES[*place].name))
         };
         let shared = process
             .configure(inbox(&shared))
@@ -339,7 +461,9 @@ on_each_database! {
             .prefetch(24)
             .retention(process.retention());
         let separate = separate.into_iter().map(|place| match PLACES[place].name {
-            PARCELS => inbox(&[place]).state(process.config.outage_file.clone()).concurrency(1),
+            PARCELS => inbox(&[place])
+                .state(process.config.outage_file.clone())
+                .concurrency(1),
             _ => process.configure(inbox(&[place])),
         });
         run_until(separate.chain([shared]), stop.map(drop)).await;
@@ -347,7 +471,9 @@ on_each_database! {
 
     fn register(inbox: InboxBuilder<Db>, source: &str) -> InboxBuilder<Db> {
         match source {
-            "orders" => inbox.register(billing::handler()).register(audit::handler()),
+            "orders" => inbox
+                .register(billing::handler())
+                .register(audit::handler()),
             "refunds" => inbox.register(refunding::handler()),
             "payments" => inbox.register(bookkeeping::handler()),
             "readings" => inbox.register(metering::handler()),
@@ -355,12 +481,14 @@ on_each_database! {
             "transfers" => inbox.register(clearing::handler()),
             "perils" => inbox.register(peril::handler()),
             PARCELS => inbox.register(shipping::handler()),
-            "invoices" => inbox.register(printing::handler()).register(filing::handler()),
+            "invoices" => inbox
+                .register(printing::handler())
+                .register(filing::handler()),
             "postings" => inbox.register(posting::handler()),
             _ => unreachable!("`{source}` has no handler"),
         }
     }
-}
+);
 
 /// Runs inboxes until `stop`. Returns early if one of them cannot be built.
 async fn run_until<Db: InboxDatabase>(

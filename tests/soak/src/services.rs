@@ -43,7 +43,7 @@ pub(crate) trait Services: InboxDatabase {
     async fn place_orders(pool: &sqlx::Pool<Self>, queue: &str);
 }
 
-on_each_database! {
+on_each_database!(
     /// Publishes an order and records its message id.
     async fn place_order(pool: &sqlx::Pool<Db>, queue: &str) -> sqlx::Result<()> {
         let account = ACCOUNTS[fastrand::usize(..ACCOUNTS.len())];
@@ -106,4 +106,4 @@ on_each_database! {
             }
         }
     }
-}
+);

@@ -26,7 +26,7 @@ const PREFETCH: usize = 8;
 /// The prefetch when there is a backlog.
 const PREFETCH_UNDER_LOAD: usize = 24;
 
-on_each_database! {
+on_each_database!(
     /// Bills the order, and injects the faults that [`Orders`] specifies.
     #[inbox_handler(consumer = "billing")]
     async fn charge(
@@ -44,10 +44,17 @@ on_each_database! {
         }
         if orders.long_statement {
             say(format_args!("in a statement {id}"));
-            sqlx::query::<Db>(long_statement(<Db as sqlx::Database>::NAME)).execute(&mut *tx).await?;
+            sqlx::query::<Db>(long_statement(<Db as sqlx::Database>::NAME))
+                .execute(&mut *tx)
+                .await?;
         }
         // Long enough for the other copies to block on the claim.
-        tokio::time::sleep(Duration::from_millis(if orders.under_load { 2 } else { 200 })).await;
+        tokio::time::sleep(Duration::from_millis(if orders.under_load {
+            2
+        } else {
+            200
+        }))
+        .await;
         if let Some(file) = &orders.first_fails
             && std::fs::File::create_new(file).is_ok()
         {
@@ -57,7 +64,12 @@ on_each_database! {
     }
 
     /// Like `charge`, in stored mode.
-    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account", max_attempts = 3)]
+    #[inbox_handler(
+        consumer = "billing",
+        mode = "stored",
+        order_by = "payload:/account",
+        max_attempts = 3
+    )]
     async fn charge_later(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -75,7 +87,10 @@ on_each_database! {
         id: MessageId,
     ) -> Result<(), HandlerError> {
         say(format_args!("entered {id}"));
-        let order = OrderPlaced { account: "acc-2".to_owned(), ..order };
+        let order = OrderPlaced {
+            account: "acc-2".to_owned(),
+            ..order
+        };
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -102,16 +117,27 @@ on_each_database! {
         };
         let inbox = inbox
             .state(Arc::clone(&orders))
-            .prefetch(if orders.under_load { PREFETCH_UNDER_LOAD } else { PREFETCH })
+            .prefetch(if orders.under_load {
+                PREFETCH_UNDER_LOAD
+            } else {
+                PREFETCH
+            })
             .claim_timeout(Duration::from_secs(5))
             // With `first_fails`, the failed message must not be parked, because another copy retries it.
-            .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(if orders.first_fails.is_some() { 60 } else { 1 })))
+            .retry(
+                RetryPolicy::default().max_delay_in_memory(Duration::from_secs(
+                    if orders.first_fails.is_some() { 60 } else { 1 },
+                )),
+            )
             .shutdown_timeout(Duration::from_secs(if orders.no_grace { 0 } else { 25 }))
             .on_fail_point(hook);
         let inbox = if orders.notifications {
             inbox.serve(notify::handler())
         } else if orders.stored {
-            inbox.serve(charge_later::handler()).lease(Duration::from_secs(1)).poll_interval(Duration::from_millis(50))
+            inbox
+                .serve(charge_later::handler())
+                .lease(Duration::from_secs(1))
+                .poll_interval(Duration::from_millis(50))
         } else {
             inbox.serve(charge::handler())
         };
@@ -125,7 +151,7 @@ on_each_database! {
         say(format_args!("stopped, {} nacked", stopped.nacked));
         Ok(())
     }
-}
+);
 
 /// Returns a statement that runs for at least a minute.
 fn long_statement(database: &str) -> &'static str {

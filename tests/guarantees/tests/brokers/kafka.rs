@@ -14,8 +14,8 @@ use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::round_trips::RoundTrips;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
-    order, unique,
+    OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
+    on_each_database_tiered, order, unique,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
@@ -65,9 +65,7 @@ fn window(time: &str) -> InboxSettings {
     serde_json::from_value(settings).unwrap()
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "3m")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -88,7 +86,11 @@ on_each_database! {
         Ok(())
     }
 
-    pub(super) fn consuming(sandbox: &Sandbox<Db>, scene: &Scene, source: KafkaSource) -> (InboxBuilder<Db>, Record) {
+    pub(super) fn consuming(
+        sandbox: &Sandbox<Db>,
+        scene: &Scene,
+        source: KafkaSource,
+    ) -> (InboxBuilder<Db>, Record) {
         let (source, record) = Recorded::new(source);
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", source)
@@ -97,7 +99,11 @@ on_each_database! {
         (inbox, record)
     }
 
-    pub(super) fn inbox(sandbox: &Sandbox<Db>, scene: &Scene, source: KafkaSource) -> (InboxBuilder<Db>, Record) {
+    pub(super) fn inbox(
+        sandbox: &Sandbox<Db>,
+        scene: &Scene,
+        source: KafkaSource,
+    ) -> (InboxBuilder<Db>, Record) {
         let (inbox, record) = consuming(sandbox, scene, source);
         (inbox.serve(charge::handler()), record)
     }
@@ -131,7 +137,11 @@ on_each_database! {
         assert_eq!(sandbox.dead_letters().await.len(), 4);
         for (id, payload) in &records[1..4] {
             let kept = format!("SELECT payload FROM inbox_dead_letters WHERE message_id = '{id}'");
-            assert_eq!(Db::bytes(&sandbox.pool, &kept).await, [payload.unwrap_or_default()], "{id}");
+            assert_eq!(
+                Db::bytes(&sandbox.pool, &kept).await,
+                [payload.unwrap_or_default()],
+                "{id}"
+            );
         }
 
         // After a restart, only new records are delivered.
@@ -164,7 +174,13 @@ on_each_database! {
             let mut second = Consumer::start(PROGRAM, &orders);
             topic.until_members(2).await;
             for n in 0..MESSAGES {
-                topic.publish_to((n % 4) as i32, &order(&format!("m-{n}")), Some(br#"{"account":"acc-1","amount":100}"#)).await;
+                topic
+                    .publish_to(
+                        (n % 4) as i32,
+                        &order(&format!("m-{n}")),
+                        Some(br#"{"account":"acc-1","amount":100}"#),
+                    )
+                    .await;
             }
             // Both processes have partitions.
             first.until_many("step 5", 3).await;
@@ -182,7 +198,7 @@ on_each_database! {
             third.stop().await;
         }
     }
-}
+);
 
 use postgres::inbox;
 

@@ -11,8 +11,8 @@ use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
-    order, unique, workers,
+    OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
+    on_each_database_tiered, order, unique, workers,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
@@ -33,10 +33,13 @@ fn ack_wait(wait: Duration) -> serde_json::Value {
     json!({ "ack_wait": nanoseconds(wait) })
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
-    #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 4, timeout = "3m")]
+on_each_database_tiered!(
+    #[inbox_handler(
+        consumer = "billing",
+        on = "OrderPlaced",
+        max_attempts = 4,
+        timeout = "3m"
+    )]
     pub(super) async fn charge(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -53,26 +56,38 @@ on_each_database! {
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
             thrice if thrice.starts_with("fails-thrice") && attempt <= 3 => Err("not yet".into()),
-            later if later.starts_with("later") && attempt == 1 => {
-                Err(HandlerError::retry_after(Duration::from_secs(60 * 60), "not today"))
-            }
+            later if later.starts_with("later") && attempt == 1 => Err(HandlerError::retry_after(
+                Duration::from_secs(60 * 60),
+                "not today",
+            )),
             _ => Ok(()),
         }
     }
 
     /// Takes most of a two-second `ack_wait`.
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "2s")]
-    async fn charge_slowly(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(scene): State<Scene>)
-        -> Result<(), HandlerError>
-    {
+    async fn charge_slowly(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(scene): State<Scene>,
+    ) -> Result<(), HandlerError> {
         scene.enter(id.as_str());
         bill!(Db, order, id, tx);
         tokio::time::sleep(SECOND).await;
         Ok(())
     }
 
-    pub(super) fn inbox(sandbox: &Sandbox<Db>, scene: &Scene, source: JetStreamSource) -> (InboxBuilder<Db>, Record) {
-        recorded(Inbox::builder(sandbox.pool.clone()).serve(charge::handler()), scene, source)
+    pub(super) fn inbox(
+        sandbox: &Sandbox<Db>,
+        scene: &Scene,
+        source: JetStreamSource,
+    ) -> (InboxBuilder<Db>, Record) {
+        recorded(
+            Inbox::builder(sandbox.pool.clone()).serve(charge::handler()),
+            scene,
+            source,
+        )
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -83,14 +98,23 @@ on_each_database! {
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         let seen = Arc::new(Mutex::new(Vec::new()));
         let inbox = inbox.on_fail_point({
-            let (seen, pool, stream) = (Arc::clone(&seen), sandbox.pool.clone(), Arc::clone(&stream));
+            let (seen, pool, stream) =
+                (Arc::clone(&seen), sandbox.pool.clone(), Arc::clone(&stream));
             move |point, _| {
                 if matches!(point, FailPoint::BeforeCommit | FailPoint::BeforeAck) {
                     let look = async {
-                        let rows = <Db as TestDatabase>::number(&pool, "SELECT count(*) FROM ledger").await;
-                        (point == FailPoint::BeforeAck, rows, stream.seen().await.unacked)
+                        let rows =
+                            <Db as TestDatabase>::number(&pool, "SELECT count(*) FROM ledger")
+                                .await;
+                        (
+                            point == FailPoint::BeforeAck,
+                            rows,
+                            stream.seen().await.unacked,
+                        )
                     };
-                    let looked = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(look));
+                    let looked = tokio::task::block_in_place(|| {
+                        tokio::runtime::Handle::current().block_on(look)
+                    });
                     seen.lock().unwrap().push(looked);
                 }
             }
@@ -101,8 +125,14 @@ on_each_database! {
         running.stop().await;
         let seen = seen.lock().unwrap().clone();
         let before_acks: Vec<_> = seen.iter().filter(|(is_ack, ..)| *is_ack).collect();
-        assert_eq!(before_acks, [&(true, 1, 1)], "durable, and not acked yet: {seen:?}");
-        let early = seen.iter().filter(|(is_ack, rows, unacked)| !is_ack && (*rows, *unacked) != (0, 1));
+        assert_eq!(
+            before_acks,
+            [&(true, 1, 1)],
+            "durable, and not acked yet: {seen:?}"
+        );
+        let early = seen
+            .iter()
+            .filter(|(is_ack, rows, unacked)| !is_ack && (*rows, *unacked) != (0, 1));
         assert_eq!(early.count(), 0, "neither durable nor acked: {seen:?}");
         sandbox.assert_stored_once("m-1").await;
         stream.until_all_acked().await;
@@ -154,12 +184,19 @@ on_each_database! {
         .await;
 
         proxy.cut();
-        eventually("the source is open again", || async { record.opened().1 == 2 }).await;
+        eventually("the source is open again", || async {
+            record.opened().1 == 2
+        })
+        .await;
         scene.pass(2);
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
         let void = record.failed_settles();
         assert!(in_one_transaction().contains(&void.len()), "{void:?}");
-        assert_eq!(void, ids[..void.len()], "only running messages may try to settle");
+        assert_eq!(
+            void,
+            ids[..void.len()],
+            "only running messages may try to settle"
+        );
         for id in ids {
             assert!(record.deliveries(id) >= 2, "{id}");
             assert_eq!(scene.entries(id).len(), 1, "{id}");
@@ -183,8 +220,18 @@ on_each_database! {
         }
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         let workers = workers::<Db>(4);
-        let running = Running::start(inbox.concurrency(workers).prefetch(8).build().await.unwrap());
-        eventually("all are here", || async { record.deliveries("slow-7") == 1 }).await;
+        let running = Running::start(
+            inbox
+                .concurrency(workers)
+                .prefetch(8)
+                .build()
+                .await
+                .unwrap(),
+        );
+        eventually("all are here", || async {
+            record.deliveries("slow-7") == 1
+        })
+        .await;
         // Several times the `ack_wait`, both for running and for queued messages.
         tokio::time::sleep(4 * SECOND).await;
         scene.pass(8);
@@ -211,10 +258,16 @@ on_each_database! {
         let (inbox, record) = recorded(builder, &scene, stream.source().without_extension());
         let running = Running::start(inbox.concurrency(1).prefetch(8).build().await.unwrap());
         // Processing them in sequence takes five seconds.
-        eventually("all are processed", || async { sandbox.ledger_total().await == 5 }).await;
+        eventually("all are processed", || async {
+            sandbox.ledger_total().await == 5
+        })
+        .await;
         stream.until_all_acked().await;
         running.stop().await;
-        assert!(record.redelivered() > 0, "the last ones waited for too long");
+        assert!(
+            record.redelivered() > 0,
+            "the last ones waited for too long"
+        );
         for n in 0..5 {
             sandbox.assert_stored_once(&format!("m-{n}")).await;
         }
@@ -234,7 +287,10 @@ on_each_database! {
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         // The last delay is longer than the `ack_wait`.
         let first = Duration::from_millis(500);
-        let inbox = inbox.concurrency(1).prefetch(4).retry(RetryPolicy::default().first_delay(first));
+        let inbox = inbox
+            .concurrency(1)
+            .prefetch(4)
+            .retry(RetryPolicy::default().first_delay(first));
         let running = Running::start(inbox.build().await.unwrap());
         eventually("all is acked", || async { record.acks().len() == 21 }).await;
         running.stop().await;
@@ -245,12 +301,20 @@ on_each_database! {
             let waited = pair[1] - pair[0];
             assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
         }
-        assert_eq!(record.acks().last().unwrap().0, "fails-thrice-1", "the others continue");
+        assert_eq!(
+            record.acks().last().unwrap().0,
+            "fails-thrice-1",
+            "the others continue"
+        );
         assert_eq!(record.nacks(), 3);
         assert_eq!(record.deliveries("fails-thrice-1"), 4);
         sandbox.assert_stored_once("fails-thrice-1").await;
         assert_eq!(sandbox.ledger_total().await, 21);
-        assert_eq!(sandbox.attempts("fails-thrice-1").await, 0, "a success deletes the attempts");
+        assert_eq!(
+            sandbox.attempts("fails-thrice-1").await,
+            0,
+            "a success deletes the attempts"
+        );
         stream.until_all_acked().await;
     }
 
@@ -289,7 +353,10 @@ on_each_database! {
                 let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
                 move |point, id| {
                     if point == FailPoint::BeforeAck && id == "poison-1" {
-                        let count = <Db as TestDatabase>::number(&pool, "SELECT count(*) FROM inbox_dead_letters");
+                        let count = <Db as TestDatabase>::number(
+                            &pool,
+                            "SELECT count(*) FROM inbox_dead_letters",
+                        );
                         *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
                             tokio::runtime::Handle::current().block_on(count)
                         }));
@@ -299,7 +366,11 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         eventually("all are acked", || async { record.acks().len() == 5 }).await;
         running.stop().await;
-        assert_eq!(*letters_at_ack.lock().unwrap(), Some(1), "dead letter first, ack second");
+        assert_eq!(
+            *letters_at_ack.lock().unwrap(),
+            Some(1),
+            "dead letter first, ack second"
+        );
         assert_runs(scene.entries("poison-1").len(), 4, "max_attempts is 4");
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(sandbox.claims("poison-1").await, 0);
@@ -320,10 +391,24 @@ on_each_database! {
         }
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         let workers = workers::<Db>(4);
-        let running = Running::start(inbox.concurrency(workers).prefetch(6).build().await.unwrap());
-        eventually("six are taken", || async { record.deliveries("slow-5") == 1 }).await;
+        let running = Running::start(
+            inbox
+                .concurrency(workers)
+                .prefetch(6)
+                .build()
+                .await
+                .unwrap(),
+        );
+        eventually("six are taken", || async {
+            record.deliveries("slow-5") == 1
+        })
+        .await;
         let seen = stream.seen().await;
-        assert_eq!((seen.unacked, seen.pending), (6, 34), "the others stay with the broker");
+        assert_eq!(
+            (seen.unacked, seen.pending),
+            (6, 34),
+            "the others stay with the broker"
+        );
         let mut most = 0;
         while record.acks().len() < 40 {
             scene.pass(1);
@@ -350,7 +435,14 @@ on_each_database! {
         }
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         // The prefetch is not full, so a pull is still open at shutdown.
-        let running = Running::start(inbox.concurrency(workers).prefetch(all + 10).build().await.unwrap());
+        let running = Running::start(
+            inbox
+                .concurrency(workers)
+                .prefetch(all + 10)
+                .build()
+                .await
+                .unwrap(),
+        );
         eventually("all are taken, each worker runs one", || async {
             let taken = record.deliveries(&ids[all - 1]) == 1;
             taken && ids.iter().filter(|id| scene.entries(id).len() == 1).count() == workers
@@ -359,14 +451,22 @@ on_each_database! {
         let stopping = tokio::spawn(running.stop());
         let most = all.min(workers * in_one_transaction().end());
         // Queued messages are nacked before the running ones finish. Another client receives them, and nacks them too.
-        let mut other = stream.source().open(NonZeroUsize::new(all).unwrap()).await.unwrap();
+        let mut other = stream
+            .source()
+            .open(NonZeroUsize::new(all).unwrap())
+            .await
+            .unwrap();
         let mut tokens = Vec::new();
         while tokens.len() < all - most {
-            let next = TimeLimit::new(60 * SECOND).wait_for(other.deliveries.next()).await;
+            let next = TimeLimit::new(60 * SECOND)
+                .wait_for(other.deliveries.next())
+                .await;
             tokens.push(next.expect("not nacked").unwrap().unwrap().token);
         }
         other.deliveries.stop().await;
-        let back = tokens.into_iter().map(|token| (token, Disposition::Nack { delay: None }));
+        let back = tokens
+            .into_iter()
+            .map(|token| (token, Disposition::Nack { delay: None }));
         let answers = other.settle.settle(back.collect()).await;
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
         drop(other);
@@ -375,13 +475,22 @@ on_each_database! {
         let finished = record.acks().len();
         assert!((workers..=most).contains(&finished), "{finished}");
         assert_eq!((stopped.nacked, stopped.aborted), (all - finished, 0));
-        assert_eq!(sandbox.ledger_total().await, i64::try_from(finished).unwrap());
-        assert_eq!(sandbox.claims_total().await, i64::try_from(finished).unwrap());
+        assert_eq!(
+            sandbox.ledger_total().await,
+            i64::try_from(finished).unwrap()
+        );
+        assert_eq!(
+            sandbox.claims_total().await,
+            i64::try_from(finished).unwrap()
+        );
 
         scene.pass(all);
         let (inbox, record) = self::inbox(&sandbox, &scene, stream.source());
         let running = Running::start(inbox.concurrency(workers).build().await.unwrap());
-        eventually("another one has the rest", || async { record.acks().len() == all - finished }).await;
+        eventually("another one has the rest", || async {
+            record.acks().len() == all - finished
+        })
+        .await;
         running.stop().await;
         assert_eq!(sandbox.ledger_total().await, i64::try_from(all).unwrap());
         stream.until_all_acked().await;
@@ -395,15 +504,38 @@ on_each_database! {
         let id = "Nats-Msg-Id";
         let typed = ("type", "OrderPlaced");
         let body = br#"{"account":"acc-1","amount":1}"#;
-        stream.publish_raw(&[(id, "undecodable-1"), typed], b"\xff\xfe\x00 no JSON").await;
-        stream.publish_raw(&[(id, "incomplete-1"), typed], br#"{"account":"acc-1"}"#).await;
+        stream
+            .publish_raw(&[(id, "undecodable-1"), typed], b"\xff\xfe\x00 no JSON")
+            .await;
+        stream
+            .publish_raw(&[(id, "incomplete-1"), typed], br#"{"account":"acc-1"}"#)
+            .await;
         stream.publish_raw(&[typed], body).await;
         let ambiguous = br#"{"account":"acc-1","amount":2}"#;
-        stream.publish_raw(&[(id, "one"), (id, "two"), typed, ("ce-id", "three")], ambiguous).await;
-        stream.publish_raw(&[(id, "unknown-1"), ("type", "OrderPlaced.v2")], b"v2").await;
+        stream
+            .publish_raw(
+                &[(id, "one"), (id, "two"), typed, ("ce-id", "three")],
+                ambiguous,
+            )
+            .await;
+        stream
+            .publish_raw(&[(id, "unknown-1"), ("type", "OrderPlaced.v2")], b"v2")
+            .await;
         stream.publish_raw(&[(id, "untyped-1")], b"").await;
-        stream.publish_raw(&[(id, "1"), ("ce-source", "/shop"), ("ce-id", "1"), ("ce-type", "OrderPlaced")], body).await;
-        stream.publish_raw(&[(id, "same"), (id, "same"), typed], body).await;
+        stream
+            .publish_raw(
+                &[
+                    (id, "1"),
+                    ("ce-source", "/shop"),
+                    ("ce-id", "1"),
+                    ("ce-type", "OrderPlaced"),
+                ],
+                body,
+            )
+            .await;
+        stream
+            .publish_raw(&[(id, "same"), (id, "same"), typed], body)
+            .await;
         stream.publish(order("m-2")).await;
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
         let running = Running::start(inbox.concurrency(1).build().await.unwrap());
@@ -415,15 +547,37 @@ on_each_database! {
         reasons.sort();
         assert_eq!(
             reasons,
-            ["invalid_id", "invalid_id", "undecodable", "undecodable", "unknown_type", "unknown_type"]
+            [
+                "invalid_id",
+                "invalid_id",
+                "undecodable",
+                "undecodable",
+                "unknown_type",
+                "unknown_type"
+            ]
         );
         let texts = sandbox.dead_letter_texts().await.join("\n");
-        for says in ["`Nats-Msg-Id` has several different values", "missing", "\"OrderPlaced.v2\"", ".placed\""] {
+        for says in [
+            "`Nats-Msg-Id` has several different values",
+            "missing",
+            "\"OrderPlaced.v2\"",
+            ".placed\"",
+        ] {
             assert!(texts.contains(says), "{says}: {texts}");
         }
         let kept = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await;
-        for body in [&b"\xff\xfe\x00 no JSON"[..], br#"{"account":"acc-1"}"#, body, ambiguous, b"v2", b""] {
-            assert!(kept.iter().any(|payload| payload == body), "{body:?} is not kept");
+        for body in [
+            &b"\xff\xfe\x00 no JSON"[..],
+            br#"{"account":"acc-1"}"#,
+            body,
+            ambiguous,
+            b"v2",
+            b"",
+        ] {
+            assert!(
+                kept.iter().any(|payload| payload == body),
+                "{body:?} is not kept"
+            );
         }
         for id in ["5:/shop:1", "same", "m-2"] {
             sandbox.assert_stored_once(id).await;
@@ -435,7 +589,8 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn retries_do_not_count_toward_a_delivery_limit() {
         let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(json!({ "max_deliver": 5, "ack_wait": nanoseconds(SECOND) })).await;
+        let stream =
+            TestStream::new(json!({ "max_deliver": 5, "ack_wait": nanoseconds(SECOND) })).await;
         let scene = Scene::new();
         stream.publish(order("fails-thrice-1")).await;
         let (inbox, record) = inbox(&sandbox, &scene, stream.source());
@@ -444,11 +599,15 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
-        assert_eq!((record.deliveries("fails-thrice-1"), record.nacks()), (1, 0), "it is delayed in memory");
+        assert_eq!(
+            (record.deliveries("fails-thrice-1"), record.nacks()),
+            (1, 0),
+            "it is delayed in memory"
+        );
         sandbox.assert_stored_once("fails-thrice-1").await;
         stream.until_all_acked().await;
     }
-}
+);
 
 fn of(sandbox: &Sandbox<Postgres>, scene: &Scene) -> InboxBuilder<Postgres> {
     Inbox::builder(sandbox.pool.clone())

@@ -9,7 +9,8 @@ use inbox_guarantees::rabbitmq::{TestQueue, close_connections};
 use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database, order, workers,
+    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered, order,
+    workers,
 };
 use inbox_runtime::brokers::{QueueKind, RabbitMqSource};
 use inbox_runtime::handler::Handler;
@@ -26,11 +27,14 @@ use super::scene::{Scene, recorded};
 /// Longer than any delay here, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     // A broker can take 30 seconds to stop, and slow messages must outlast that.
-    #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 4, timeout = "3m")]
+    #[inbox_handler(
+        consumer = "billing",
+        on = "OrderPlaced",
+        max_attempts = 4,
+        timeout = "3m"
+    )]
     pub(super) async fn charge(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -46,20 +50,25 @@ on_each_database! {
                 Ok(())
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
-            thrice if thrice.starts_with("fails-thrice") && attempt <= 3 => {
-                Err("not yet".into())
-            }
-            later if later.starts_with("later") && attempt == 1 => {
-                Err(HandlerError::retry_after(Duration::from_secs(120), "not today"))
-            }
+            thrice if thrice.starts_with("fails-thrice") && attempt <= 3 => Err("not yet".into()),
+            later if later.starts_with("later") && attempt == 1 => Err(HandlerError::retry_after(
+                Duration::from_secs(120),
+                "not today",
+            )),
             _ => Ok(()),
         }
     }
 
-    fn inbox(sandbox: &Sandbox<Db>, scene: &Scene, source: RabbitMqSource)
-        -> (InboxBuilder<Db>, Record)
-    {
-        recorded(Inbox::builder(sandbox.pool.clone()).serve(charge::handler()), scene, source)
+    fn inbox(
+        sandbox: &Sandbox<Db>,
+        scene: &Scene,
+        source: RabbitMqSource,
+    ) -> (InboxBuilder<Db>, Record) {
+        recorded(
+            Inbox::builder(sandbox.pool.clone()).serve(charge::handler()),
+            scene,
+            source,
+        )
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -78,7 +87,10 @@ on_each_database! {
         .await;
 
         close_connections(&queue.name).await;
-        eventually("the source is open again", || async { record.opened().1 == 2 }).await;
+        eventually("the source is open again", || async {
+            record.opened().1 == 2
+        })
+        .await;
         scene.pass(2);
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
         let ids = ["slow-1", "m-2", "m-3", "m-4"];
@@ -111,7 +123,15 @@ on_each_database! {
             queue.publish(order(&format!("later-{n}"))).await;
         }
         let (inbox, record) = inbox(&sandbox, &scene, queue.named_source());
-        let running = Running::start(inbox.concurrency(1).prefetch(4).retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED)).build().await.unwrap());
+        let running = Running::start(
+            inbox
+                .concurrency(1)
+                .prefetch(4)
+                .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED))
+                .build()
+                .await
+                .unwrap(),
+        );
         eventually("all have failed", || async {
             let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
             Db::number(&sandbox.pool, failed).await == 4
@@ -131,7 +151,8 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn failed_messages_stay_unacked_and_are_retried_after_their_delays_while_others_continue() {
+    async fn failed_messages_stay_unacked_and_are_retried_after_their_delays_while_others_continue()
+    {
         for kind in [QueueKind::Quorum, QueueKind::Classic] {
             let sandbox = Db::fresh(5).await;
             let queue = TestQueue::new(kind).await;
@@ -142,10 +163,11 @@ on_each_database! {
             }
             let (inbox, record) = inbox(&sandbox, &scene, queue.source());
             let first = Duration::from_millis(300);
-            let inbox = inbox
-                .concurrency(1)
-                .prefetch(4)
-                .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED).first_delay(first));
+            let inbox = inbox.concurrency(1).prefetch(4).retry(
+                RetryPolicy::default()
+                    .max_delay_in_memory(NEVER_PARKED)
+                    .first_delay(first),
+            );
             let running = Running::start(inbox.build().await.unwrap());
             eventually("all is acked", || async { record.acks().len() == 21 }).await;
             running.stop().await;
@@ -158,12 +180,19 @@ on_each_database! {
                 assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
             }
             let last = record.acks().last().cloned().unwrap();
-            assert_eq!(last.0, "fails-thrice-1", "the others continue while it is delayed in memory");
+            assert_eq!(
+                last.0, "fails-thrice-1",
+                "the others continue while it is delayed in memory"
+            );
             assert_eq!(record.nacks(), 0, "it is delayed in memory, not nacked");
             assert_eq!(record.deliveries("fails-thrice-1"), 1);
             sandbox.assert_stored_once("fails-thrice-1").await;
             assert_eq!(sandbox.ledger_total().await, 21);
-            assert_eq!(sandbox.attempts("fails-thrice-1").await, 0, "a success deletes the attempts");
+            assert_eq!(
+                sandbox.attempts("fails-thrice-1").await,
+                0,
+                "a success deletes the attempts"
+            );
             assert_eq!(queue.left().await, 0);
         }
     }
@@ -196,7 +225,11 @@ on_each_database! {
         let running = Running::start(inbox.build().await.unwrap());
         eventually("both are acked", || async { record.acks().len() == 2 }).await;
         running.stop().await;
-        assert_eq!(*letters_at_ack.lock().unwrap(), Some(1), "dead letter first, ack second");
+        assert_eq!(
+            *letters_at_ack.lock().unwrap(),
+            Some(1),
+            "dead letter first, ack second"
+        );
         assert_runs(scene.entries("poison-1").len(), 4, "max_attempts is 4");
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(sandbox.claims("poison-1").await, 0);
@@ -215,8 +248,15 @@ on_each_database! {
         }
         let (inbox, record) = inbox(&sandbox, &scene, queue.source());
         let running = Running::start(inbox.concurrency(1).prefetch(4).build().await.unwrap());
-        eventually("four are taken", || async { record.deliveries("slow-3") == 1 }).await;
-        assert_eq!(queue.seen().await.ready, 6, "the others stay with the broker");
+        eventually("four are taken", || async {
+            record.deliveries("slow-3") == 1
+        })
+        .await;
+        assert_eq!(
+            queue.seen().await.ready,
+            6,
+            "the others stay with the broker"
+        );
         scene.pass(10);
         eventually("all are acked", || async { record.acks().len() == 10 }).await;
         assert_eq!(record.max_outstanding(), 4);
@@ -247,10 +287,13 @@ on_each_database! {
             .await;
             let stopping = tokio::spawn(running.stop());
             let most = all.min(workers * in_one_transaction().end());
-            eventually("the others are back before the running ones end", || async {
-                let ready = queue.seen().await.ready as usize;
-                (all - most..=all - workers).contains(&ready)
-            })
+            eventually(
+                "the others are back before the running ones end",
+                || async {
+                    let ready = queue.seen().await.ready as usize;
+                    (all - most..=all - workers).contains(&ready)
+                },
+            )
             .await;
             scene.pass(most);
             let stopped = stopping.await.unwrap();
@@ -258,8 +301,14 @@ on_each_database! {
             assert!((workers..=most).contains(&finished), "{finished}");
             assert_eq!((stopped.nacked, stopped.aborted), (all - finished, 0));
             assert_eq!(queue.left().await as usize, all - finished);
-            assert_eq!(sandbox.ledger_total().await, i64::try_from(finished).unwrap());
-            assert_eq!(sandbox.claims_total().await, i64::try_from(finished).unwrap());
+            assert_eq!(
+                sandbox.ledger_total().await,
+                i64::try_from(finished).unwrap()
+            );
+            assert_eq!(
+                sandbox.claims_total().await,
+                i64::try_from(finished).unwrap()
+            );
         }
     }
 
@@ -269,11 +318,25 @@ on_each_database! {
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let scene = Scene::new();
         let typed = |body: &'static [u8]| Envelope::new(body).message_type("OrderPlaced");
-        queue.publish(typed(b"\xff\xfe\x00 no JSON").id("undecodable-1")).await;
-        queue.publish(typed(br#"{"account":"acc-1"}"#).id("incomplete-1")).await;
-        queue.publish(typed(br#"{"account":"acc-1","amount":1}"#)).await;
-        queue.publish(typed(br#"{"account":"acc-1","amount":2}"#).id("   ")).await;
-        queue.publish(Envelope::new("v2").id("unknown-1").message_type("OrderPlaced.v2")).await;
+        queue
+            .publish(typed(b"\xff\xfe\x00 no JSON").id("undecodable-1"))
+            .await;
+        queue
+            .publish(typed(br#"{"account":"acc-1"}"#).id("incomplete-1"))
+            .await;
+        queue
+            .publish(typed(br#"{"account":"acc-1","amount":1}"#))
+            .await;
+        queue
+            .publish(typed(br#"{"account":"acc-1","amount":2}"#).id("   "))
+            .await;
+        queue
+            .publish(
+                Envelope::new("v2")
+                    .id("unknown-1")
+                    .message_type("OrderPlaced.v2"),
+            )
+            .await;
         queue.publish(order("m-2")).await;
         let (inbox, record) = inbox(&sandbox, &scene, queue.source());
         let running = Running::start(inbox.concurrency(1).build().await.unwrap());
@@ -285,7 +348,13 @@ on_each_database! {
         reasons.sort();
         assert_eq!(
             reasons,
-            ["invalid_id", "invalid_id", "undecodable", "undecodable", "unknown_type"]
+            [
+                "invalid_id",
+                "invalid_id",
+                "undecodable",
+                "undecodable",
+                "unknown_type"
+            ]
         );
         let kept = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await;
         for body in [
@@ -295,7 +364,10 @@ on_each_database! {
             br#"{"account":"acc-1","amount":2}"#,
             b"v2",
         ] {
-            assert!(kept.iter().any(|payload| payload == body), "{body:?} is not kept");
+            assert!(
+                kept.iter().any(|payload| payload == body),
+                "{body:?} is not kept"
+            );
         }
         sandbox.assert_stored_once("m-2").await;
         assert_eq!(sandbox.claims_total().await, 1);
@@ -388,7 +460,14 @@ on_each_database! {
         let scene = Scene::new();
         let builder = Inbox::builder(sandbox.pool.clone()).serve(charge::handler());
         let (builder, record) = recorded(builder, &scene, queue.source());
-        let running = Running::start(builder.concurrency(workers::<Db>(2)).prefetch(4).build().await.unwrap());
+        let running = Running::start(
+            builder
+                .concurrency(workers::<Db>(2))
+                .prefetch(4)
+                .build()
+                .await
+                .unwrap(),
+        );
         queue.publish(order("m-1")).await;
         // All messages bill the same account, so this one must finish before a slow one locks the row.
         eventually("the first is billed", || async {
@@ -446,7 +525,7 @@ on_each_database! {
         }
         assert_eq!(scene.entries("slow-2").len(), 1);
     }
-}
+);
 
 /// Creates a quorum queue that moves a message to a dead letter queue on its third delivery.
 async fn limited_queue() -> (TestQueue, TestQueue) {

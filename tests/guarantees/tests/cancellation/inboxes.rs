@@ -44,7 +44,7 @@ fn message(id: &str) -> Envelope {
     }
 }
 
-on_each_database! {
+on_each_database!(
     // Allows one spare attempt, because a count from a dropped COMMIT may take effect late.
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
     async fn charge(
@@ -68,17 +68,27 @@ on_each_database! {
     /// Raises a handler's `max_attempts`, because these tests interrupt the same messages many times.
     fn register_patient(builder: InboxBuilder<Db>, way: Way) -> InboxBuilder<Db> {
         match way {
-            Way::Alone => builder.register(charge::handler().max_attempts(1000)).messages_per_transaction(1),
+            Way::Alone => builder
+                .register(charge::handler().max_attempts(1000))
+                .messages_per_transaction(1),
             Way::Batches => builder.register(charge_many::handler().max_attempts(1000)),
-            _ => builder.register(charge::handler().max_attempts(1000)).messages_per_transaction(4).skip_slow_start(),
+            _ => builder
+                .register(charge::handler().max_attempts(1000))
+                .messages_per_transaction(4)
+                .skip_slow_start(),
         }
     }
 
     #[allow(dead_code, reason = "no packets go to SQLite")]
     pub(super) fn register(builder: InboxBuilder<Db>, way: Way) -> InboxBuilder<Db> {
         match way {
-            Way::Alone => builder.register(charge::handler()).messages_per_transaction(1),
-            Way::Shared => builder.register(charge::handler()).messages_per_transaction(4).skip_slow_start(),
+            Way::Alone => builder
+                .register(charge::handler())
+                .messages_per_transaction(1),
+            Way::Shared => builder
+                .register(charge::handler())
+                .messages_per_transaction(4)
+                .skip_slow_start(),
             Way::Batches => builder.register(charge_many::handler()),
         }
     }
@@ -97,9 +107,18 @@ on_each_database! {
             for round in 0..ROUNDS {
                 let way = ways[random.usize(..ways.len())];
                 warm_up(&sandbox.pool).await;
-                let building = inbox(&sandbox.pool, &broker, "orders", workers::<Db>(3), |builder| register_patient(builder, way));
+                let building = inbox(
+                    &sandbox.pool,
+                    &broker,
+                    "orders",
+                    workers::<Db>(3),
+                    |builder| register_patient(builder, way),
+                );
                 let inbox = building.await;
-                for (number, kind) in ["m", "m", "m", "retry", "m", "deadly", "m", "broken"].iter().enumerate() {
+                for (number, kind) in ["m", "m", "m", "retry", "m", "deadly", "m", "broken"]
+                    .iter()
+                    .enumerate()
+                {
                     let id = format!("{kind}-{round}-{number}");
                     broker.publish_copies("orders", message(&id), random.u32(1..3));
                     all.push(id);
@@ -108,7 +127,11 @@ on_each_database! {
                 let in_background = random.bool();
                 // A runtime cannot be dropped inside another runtime, so this needs a blocking thread.
                 tokio::task::spawn_blocking(move || {
-                    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+                    let runtime = tokio::runtime::Builder::new_multi_thread()
+                        .worker_threads(2)
+                        .enable_all()
+                        .build()
+                        .unwrap();
                     runtime.spawn(inbox.run_until(pending()));
                     std::thread::sleep(lives);
                     if in_background {
@@ -128,7 +151,13 @@ on_each_database! {
                     Db::assert_clean(&sandbox.pool).await;
                 }
             }
-            let building = inbox(&sandbox.pool, &broker, "orders", workers::<Db>(3), |builder| register_patient(builder, Way::Shared));
+            let building = inbox(
+                &sandbox.pool,
+                &broker,
+                "orders",
+                workers::<Db>(3),
+                |builder| register_patient(builder, Way::Shared),
+            );
             let running = Running::start(building.await);
             all_acked(&broker).await;
             running.stop().await;
@@ -143,7 +172,7 @@ on_each_database! {
             Db::assert_clean(&sandbox.pool).await;
         }
     }
-}
+);
 
 /// How messages are dispatched.
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,6 @@
 //! Drops the futures of the public API partway, as a timeout or a closed HTTP request would.
 
-use inbox_guarantees::{OrderPlaced, TestDatabase, on_each_database};
+use inbox_guarantees::{OrderPlaced, TestDatabase, on_each_database_tiered};
 use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, Tables, Tx, inbox_handler};
@@ -21,9 +21,7 @@ async fn drop_at_each_poll<Db: TestDatabase, T>(pool: &Pool<Db>, work: impl Asyn
     }
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
     async fn charge(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         Ok(())
@@ -48,7 +46,10 @@ on_each_database! {
         async fn a_dropped_dead_letter_query_leaves_the_pool_clean() {
             let sandbox = Db::fresh(3).await;
             let (pool, _tap) = Db::unhurried(&sandbox).await;
-            let letters = Admin::open(pool.clone(), &Tables::default()).await.unwrap().dead_letters();
+            let letters = Admin::open(pool.clone(), &Tables::default())
+                .await
+                .unwrap()
+                .dead_letters();
             let all = Filter::new();
             drop_at_each_poll(&pool, async || letters.list(&all).await.unwrap()).await;
             drop_at_each_poll(&pool, async || letters.count(&all).await.unwrap()).await;
@@ -61,9 +62,14 @@ on_each_database! {
             let (pool, _tap) = Db::unhurried(&sandbox).await;
             drop_at_each_poll(&pool, async || {
                 let builder = Inbox::builder(pool.clone()).source("orders", broker.queue("orders"));
-                builder.register(charge::handler()).concurrency(1).build().await.unwrap()
+                builder
+                    .register(charge::handler())
+                    .concurrency(1)
+                    .build()
+                    .await
+                    .unwrap()
             })
             .await;
         }
     }
-}
+);

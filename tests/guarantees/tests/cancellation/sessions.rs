@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use inbox_guarantees::tap::{From, Listener, Tap};
-use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_database, order};
+use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_database_tiered, order};
 use inbox_runtime::admin::DeadLetterReason;
 use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::storage::{
@@ -157,20 +157,29 @@ fn committed(outcome: &CommitOutcome) {
     assert!(matches!(outcome, CommitOutcome::Committed), "{outcome:?}");
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     async fn book(session: &mut Session<Db>, id: &str) -> Result<(), sqlx::Error> {
         let (id, tx) = (MessageId::new(id).unwrap(), session.tx());
-        bill!(Db, OrderPlaced { account: "acc-1".to_owned(), amount: 100 }, id, tx);
+        bill!(
+            Db,
+            OrderPlaced {
+                account: "acc-1".to_owned(),
+                amount: 100
+            },
+            id,
+            tx
+        );
         Ok(())
     }
 
     /// Does a worker's job for these messages, from acquiring a connection to releasing it.
     async fn work(bench: &Bench<Db>, work: Work, ids: &[String; 3]) -> Result<(), sqlx::Error> {
         let envelopes = ids.each_ref().map(|id| order(id));
-        let claims: Vec<Claim<'_>> =
-            ids.iter().zip(&envelopes).map(|(id, envelope)| Claim::new(key(id), envelope)).collect();
+        let claims: Vec<Claim<'_>> = ids
+            .iter()
+            .zip(&envelopes)
+            .map(|(id, envelope)| Claim::new(key(id), envelope))
+            .collect();
         let [a, b, c] = ids.each_ref().map(|id| key(id));
         let mut session = bench.session().await?;
         match work {
@@ -213,11 +222,24 @@ on_each_database! {
                 session.roll_back().await?;
                 session.find_claim(a, None).await?;
                 session.begin(&bench.begin).await?;
-                session.record_failure(a, &FailureText::new("it fails"), false).await?;
+                session
+                    .record_failure(a, &FailureText::new("it fails"), false)
+                    .await?;
                 session.commit().await?;
                 session.claim(&bench.claims(&claims[..1])).await?;
                 book(&mut session, &ids[0]).await?;
-                committed(&session.fence_and_commit(&CommitRequest { have_failures: true, ..done(&[a]) }, None).await.0);
+                committed(
+                    &session
+                        .fence_and_commit(
+                            &CommitRequest {
+                                have_failures: true,
+                                ..done(&[a])
+                            },
+                            None,
+                        )
+                        .await
+                        .0,
+                );
             }
             Work::Dead => dead(bench, &mut session, &claims[..1], &envelopes[0]).await?,
         }
@@ -240,7 +262,9 @@ on_each_database! {
         letter.consumer = Some(CONSUMER);
         letter.id = Some(key.message_id);
         letter.attempts = attempts;
-        session.store_dead_letter(&letter, ExistingEntry::Reopen).await?;
+        session
+            .store_dead_letter(&letter, ExistingEntry::Reopen)
+            .await?;
         session.withdraw_claim(key).await?;
         session.commit().await
     }
@@ -257,7 +281,10 @@ on_each_database! {
                 [ClaimOutcome::Won { .. }] => {
                     book(&mut session, id).await?;
                     let keys = [key(id)];
-                    let done = CommitRequest { have_failures: true, ..done(&keys) };
+                    let done = CommitRequest {
+                        have_failures: true,
+                        ..done(&keys)
+                    };
                     committed(&session.fence_and_commit(&done, None).await.0);
                 }
                 _ => drop(session.skip(&[key(id)], None).await?),
@@ -275,7 +302,11 @@ on_each_database! {
             for polls in 1.. {
                 let mut is_done = false;
                 for at_once in [true, false] {
-                    let prefix = if matches!(which, Work::Dead) { "dead" } else { "m" };
+                    let prefix = if matches!(which, Work::Dead) {
+                        "dead"
+                    } else {
+                        "m"
+                    };
                     let ids = ["a", "b", "c"]
                         .map(|letter| format!("{prefix}-{which:?}-{polls}-{at_once}-{letter}"));
                     if matches!(which, Work::Duplicate) {
@@ -289,7 +320,11 @@ on_each_database! {
                     drops += usize::from(!is_done);
                     Db::assert_clean(&bench.pool).await;
                     assert_consistent(&bench.sandbox).await;
-                    let ids = if matches!(which, Work::Dead) { &ids[..1] } else { &ids[..] };
+                    let ids = if matches!(which, Work::Dead) {
+                        &ids[..1]
+                    } else {
+                        &ids[..]
+                    };
                     for id in ids {
                         again(&bench, id).await.unwrap();
                     }
@@ -304,4 +339,4 @@ on_each_database! {
         assert_consistent(&bench.sandbox).await;
         assert!(drops > 40, "only {drops} drop points");
     }
-}
+);

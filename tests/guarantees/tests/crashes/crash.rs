@@ -61,7 +61,7 @@ async fn a_crash_at<Db: TestDatabase>(point: FailPoint) {
     }
 }
 
-on_each_database! {
+on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_crash_before_the_claim_leaves_the_effect_stored_once() {
         a_crash_at::<Db>(FailPoint::BeforeClaim).await;
@@ -98,7 +98,10 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         queue.publish(order("m-1")).await;
-        let slow = Orders { long_statement: true, ..orders(&sandbox, &queue) };
+        let slow = Orders {
+            long_statement: true,
+            ..orders(&sandbox, &queue)
+        };
         let mut consumer = Consumer::start(PROGRAM, &slow);
         consumer.until("in a statement m-1").await;
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -107,4 +110,4 @@ on_each_database! {
         assert_eq!(sandbox.claims_total().await, 0);
         another_process_finishes(&sandbox, &queue).await;
     }
-}
+);

@@ -2,7 +2,9 @@
 
 use inbox_guarantees::child::{Consumer, Orders, number};
 use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_guarantees::{Sandbox, TestDatabase, environment, on_each_database, order, unique};
+use inbox_guarantees::{
+    Sandbox, TestDatabase, environment, on_each_database_tiered, order, unique,
+};
 use inbox_runtime::brokers::QueueKind;
 use inbox_runtime::testing::FailPoint;
 
@@ -52,9 +54,7 @@ async fn two_processes_with_eight_copies(orders: &Orders, queue: &TestQueue) -> 
     said
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn one_of_eight_copies_in_two_processes_is_processed_and_all_are_acked() {
         let sandbox = Db::fresh(5).await;
@@ -68,11 +68,15 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn when_the_first_of_eight_copies_in_two_processes_fails_exactly_one_other_is_processed() {
+    async fn when_the_first_of_eight_copies_in_two_processes_fails_exactly_one_other_is_processed()
+    {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let first = std::env::temp_dir().join(unique("first"));
-        let failing = Orders { first_fails: Some(first.clone()), ..orders(&sandbox, &queue) };
+        let failing = Orders {
+            first_fails: Some(first.clone()),
+            ..orders(&sandbox, &queue)
+        };
         let said = two_processes_with_eight_copies(&failing, &queue).await;
         let _ = std::fs::remove_file(first);
         assert_eq!(count(&said, "entered m-1"), 2, "{said:?}");
@@ -88,7 +92,10 @@ on_each_database! {
         let billing_queue = TestQueue::new(QueueKind::Quorum).await;
         let notifications_queue = TestQueue::new(QueueKind::Classic).await;
         let mut billing = Consumer::start(PROGRAM, &orders(&sandbox, &billing_queue));
-        let notifying = Orders { notifications: true, ..orders(&sandbox, &notifications_queue) };
+        let notifying = Orders {
+            notifications: true,
+            ..orders(&sandbox, &notifications_queue)
+        };
         let mut notifications = Consumer::start(PROGRAM, &notifying);
         for _ in 0..2 {
             billing_queue.publish(order("m-1")).await;
@@ -108,4 +115,4 @@ on_each_database! {
         assert_eq!(sandbox.balance("acc-1").await, 100);
         assert_eq!(sandbox.balance("acc-2").await, 100);
     }
-}
+);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
-    on_each_database, order,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
@@ -19,11 +19,14 @@ struct Entered(Arc<AtomicU32>);
 #[derive(Clone)]
 struct Destination(String);
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(entered): State<Entered>) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(entered): State<Entered>,
+    ) -> Result<(), HandlerError> {
         entered.0.fetch_add(1, Ordering::SeqCst);
         bill!(Db, order, id, tx);
         Ok(())
@@ -60,7 +63,11 @@ on_each_database! {
             sandbox.assert_stored_once(id).await;
         }
         assert_eq!(sandbox.ledger_total().await, 2);
-        assert_eq!(entered.0.load(Ordering::SeqCst), 3, "m-0 once, m-1 before and after the restore");
+        assert_eq!(
+            entered.0.load(Ordering::SeqCst),
+            3,
+            "m-0 once, m-1 before and after the restore"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -94,12 +101,17 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "orders")]
-    pub(super) async fn forward(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(to): State<Destination>) -> Result<(), HandlerError> {
+    pub(super) async fn forward(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(to): State<Destination>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         tx.publish(to.0, &order).await?;
         Ok(())
     }
-}
+);
 
 async fn until_sent<Db: TestDatabase>(sandbox: &Sandbox<Db>, count: i64) {
     let sent = "SELECT count(*) FROM inbox_outbox WHERE status = 'sent'";

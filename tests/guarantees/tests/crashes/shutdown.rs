@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use inbox_guarantees::dispatch::{Serve as _, in_one_transaction, is_shared};
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
-    workers,
+    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
+    order, workers,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
@@ -36,11 +36,14 @@ impl Slowness {
 
 const PREFETCHED: usize = 20;
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "5m")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(slowness): State<Slowness>) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(slowness): State<Slowness>,
+    ) -> Result<(), HandlerError> {
         // Counts before billing, because the other handlers block on the first one's row lock and are aborted there.
         slowness.started.fetch_add(1, Ordering::SeqCst);
         bill!(Db, order, id, tx);
@@ -51,7 +54,16 @@ on_each_database! {
     }
 
     /// Starts an inbox, waits until its workers and prefetch are full, and stops it.
-    async fn stopped_with(takes: Duration, grace: Duration) -> (inbox_guarantees::Sandbox<Db>, MemoryBroker, inbox_runtime::ShutdownReport, Slowness, Duration) {
+    async fn stopped_with(
+        takes: Duration,
+        grace: Duration,
+    ) -> (
+        inbox_guarantees::Sandbox<Db>,
+        MemoryBroker,
+        inbox_runtime::ShutdownReport,
+        Slowness,
+        Duration,
+    ) {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let slowness = Slowness::of(takes);
@@ -83,19 +95,27 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn running_handlers_finish_within_the_shutdown_timeout_and_prefetched_messages_are_nacked() {
+    async fn running_handlers_finish_within_the_shutdown_timeout_and_prefetched_messages_are_nacked()
+     {
         // Messages that share a transaction run in sequence.
         let takes = Duration::from_millis(if is_shared() { 150 } else { 700 });
-        let (sandbox, broker, stopped, slowness, _) = stopped_with(takes, Duration::from_secs(30)).await;
+        let (sandbox, broker, stopped, slowness, _) =
+            stopped_with(takes, Duration::from_secs(30)).await;
         let running_at_once = workers::<Db>(3);
         let all = running_at_once + PREFETCHED;
         let finished = slowness.started();
         let may = running_at_once..=running_at_once * in_one_transaction().end();
-        assert!(may.contains(&finished), "{finished}, not {may:?}: no new transaction starts");
+        assert!(
+            may.contains(&finished),
+            "{finished}, not {may:?}: no new transaction starts"
+        );
         assert_eq!(stopped.aborted, 0);
         assert_eq!(stopped.nacked, all - finished);
         let settled = broker.settled();
-        let acked = settled.iter().filter(|s| s.disposition == Disposition::Ack).count();
+        let acked = settled
+            .iter()
+            .filter(|s| s.disposition == Disposition::Ack)
+            .count();
         assert_eq!((acked, settled.len()), (finished, all));
         assert_eq!(sandbox.ledger_total().await, acked as i64);
         assert_eq!(sandbox.claims_total().await, acked as i64);
@@ -105,20 +125,37 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn handlers_that_exceed_the_shutdown_timeout_are_rolled_back() {
         let grace = Duration::from_secs(1);
-        let (sandbox, broker, stopped, slowness, took) = stopped_with(Duration::from_secs(60), grace).await;
+        let (sandbox, broker, stopped, slowness, took) =
+            stopped_with(Duration::from_secs(60), grace).await;
         let running_at_once = workers::<Db>(3);
         assert_eq!(slowness.started(), running_at_once, "no new handler starts");
         assert_eq!(stopped.aborted, running_at_once);
         // Messages that never started, and those that shared a transaction with an aborted one.
         let most = PREFETCHED + if is_shared() { running_at_once } else { 0 };
         assert!((PREFETCHED..=most).contains(&stopped.nacked), "{stopped:?}");
-        assert!(took >= grace && took < grace + Duration::from_secs(5), "{took:?}");
-        assert!(broker.settled().iter().all(|s| s.disposition != Disposition::Ack));
+        assert!(
+            took >= grace && took < grace + Duration::from_secs(5),
+            "{took:?}"
+        );
+        assert!(
+            broker
+                .settled()
+                .iter()
+                .all(|s| s.disposition != Disposition::Ack)
+        );
         assert_eq!(sandbox.ledger_total().await, 0);
         assert_eq!(sandbox.claims_total().await, 0);
         assert_eq!(sandbox.balance("acc-1").await, 0);
-        assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await, 0, "it counts nothing");
-        assert_eq!(broker.queue_state("orders").ready, running_at_once + PREFETCHED + 1, "all messages are redelivered");
+        assert_eq!(
+            Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await,
+            0,
+            "it counts nothing"
+        );
+        assert_eq!(
+            broker.queue_state("orders").ready,
+            running_at_once + PREFETCHED + 1,
+            "all messages are redelivered"
+        );
     }
 
     mod slow {
@@ -148,16 +185,26 @@ on_each_database! {
                 let _ = running.await;
                 if round % 3 == 0 {
                     // Only some rounds wait, so that in the others the new workers overlap with the old.
-                    eventually("the workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
+                    eventually("the workers gone", || async {
+                        broker.queue_state("orders").outstanding == 0
+                    })
+                    .await;
                 }
             }
-            eventually("the last workers gone", || async { broker.queue_state("orders").outstanding == 0 }).await;
+            eventually("the last workers gone", || async {
+                broker.queue_state("orders").outstanding == 0
+            })
+            .await;
             // A dropped inbox takes no new messages.
             broker.publish("orders", order("late"));
             tokio::time::sleep(Duration::from_millis(500)).await;
             assert_eq!(sandbox.ledger_rows("late").await, 0);
             // Every ack follows a commit, and the broker keeps all unacknowledged messages.
-            let acked = broker.settled().iter().filter(|s| s.disposition == Disposition::Ack).count();
+            let acked = broker
+                .settled()
+                .iter()
+                .filter(|s| s.disposition == Disposition::Ack)
+                .count();
             assert!(sandbox.ledger_total().await >= acked as i64);
             assert_eq!(sandbox.claims_total().await, sandbox.ledger_total().await);
             Db::assert_clean(&sandbox.pool).await;
@@ -177,11 +224,14 @@ on_each_database! {
             assert_eq!(sandbox.claims_total().await, all);
             assert_eq!(sandbox.balance("acc-1").await, 100 * all);
             assert!(sandbox.dead_letters().await.is_empty());
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await, 0);
+            assert_eq!(
+                Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await,
+                0
+            );
             Db::assert_clean(&sandbox.pool).await;
         }
     }
-}
+);
 
 mod statements_on_mysql {
     use super::*;

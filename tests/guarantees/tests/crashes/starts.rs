@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use inbox_guarantees::child::{Consumer, Orders};
 use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_guarantees::{Sandbox, TestDatabase, environment, eventually, on_each_database, order};
+use inbox_guarantees::{
+    Sandbox, TestDatabase, environment, eventually, on_each_database_tiered, order,
+};
 use inbox_runtime::brokers::QueueKind;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
@@ -27,9 +29,7 @@ async fn rows<Db: TestDatabase>(sandbox: &Sandbox<Db>, sql: &str) -> i64 {
     Db::number(&sandbox.pool, sql).await
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_kills_its_process_becomes_a_dead_letter_and_its_neighbors_do_not() {
         for kind in [QueueKind::Classic, QueueKind::Quorum] {
@@ -54,8 +54,15 @@ on_each_database! {
             assert_eq!(kills, 5, "the first crash counts too");
             assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
             let text = sandbox.dead_letter_texts().await.remove(0);
-            assert!(text.contains("5 attempts ended because the process died"), "{text}");
-            let killer = rows(&sandbox, "SELECT count(*) FROM inbox_dead_letters WHERE message_id = 'killer'").await;
+            assert!(
+                text.contains("5 attempts ended because the process died"),
+                "{text}"
+            );
+            let killer = rows(
+                &sandbox,
+                "SELECT count(*) FROM inbox_dead_letters WHERE message_id = 'killer'",
+            )
+            .await;
             assert_eq!(killer, 1);
             let consumer = Consumer::start(PROGRAM, &orders(&sandbox, &queue));
             eventually("the others are done", || async {
@@ -68,7 +75,11 @@ on_each_database! {
                 sandbox.assert_stored_once(&format!("m-{number}")).await;
             }
             assert_eq!(sandbox.ledger_total().await, INNOCENTS as i64);
-            let counted = rows(&sandbox, "SELECT count(*) FROM inbox_attempts WHERE message_id <> 'killer'").await;
+            let counted = rows(
+                &sandbox,
+                "SELECT count(*) FROM inbox_attempts WHERE message_id <> 'killer'",
+            )
+            .await;
             assert_eq!(counted, 0, "a finished run is not counted");
         }
     }
@@ -79,7 +90,12 @@ on_each_database! {
         let sandbox = Db::fresh(8).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         queue.publish(order("m-1")).await;
-        let slow = Orders { killer: None, long_statement: true, under_load: false, ..orders(&sandbox, &queue) };
+        let slow = Orders {
+            killer: None,
+            long_statement: true,
+            under_load: false,
+            ..orders(&sandbox, &queue)
+        };
         for _ in 0..2 {
             let mut consumer = Consumer::start(PROGRAM, &slow);
             consumer.until("in a statement m-1").await;
@@ -89,21 +105,42 @@ on_each_database! {
         let starts = rows(&sandbox, "SELECT sum(starts) FROM inbox_attempts").await;
         assert_eq!(starts, 1, "the second one was a redelivery");
         for _ in 0..4 {
-            let mut consumer = Consumer::start(PROGRAM, &Orders { no_grace: true, ..slow.clone() });
+            let mut consumer = Consumer::start(
+                PROGRAM,
+                &Orders {
+                    no_grace: true,
+                    ..slow.clone()
+                },
+            );
             consumer.until("in a statement m-1").await;
             consumer.stop().await;
             queue.until_consumed_by(0).await;
         }
-        assert_eq!(rows(&sandbox, "SELECT sum(starts) FROM inbox_attempts").await, 1);
-        let consumer = Consumer::start(PROGRAM, &Orders { long_statement: false, ..slow });
-        eventually("the message is done", || async { sandbox.ledger_rows("m-1").await == 1 }).await;
+        assert_eq!(
+            rows(&sandbox, "SELECT sum(starts) FROM inbox_attempts").await,
+            1
+        );
+        let consumer = Consumer::start(
+            PROGRAM,
+            &Orders {
+                long_statement: false,
+                ..slow
+            },
+        );
+        eventually("the message is done", || async {
+            sandbox.ledger_rows("m-1").await == 1
+        })
+        .await;
         consumer.stop().await;
         assert_eq!(queue.left().await, 0);
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(rows(&sandbox, "SELECT count(*) FROM inbox_attempts").await, 0);
+        assert_eq!(
+            rows(&sandbox, "SELECT count(*) FROM inbox_attempts").await,
+            0
+        );
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
-}
+);
 
 trait UntilDeath {
     /// Returns `true` if a dead letter appeared before the consumer died.

@@ -84,7 +84,7 @@ fn assert_acked_immediately(broker: &MemoryBroker, monitor: &Monitor) {
     assert_eq!(monitor.total().duplicates, 0);
 }
 
-on_each_server! {
+on_each_server!(
     #[inbox_handler(consumer = "billing", timeout = "5s")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -105,7 +105,11 @@ on_each_server! {
         Ok(())
     }
 
-    pub(super) fn builder(pool: Pool<Db>, broker: &MemoryBroker, entered: &Entered) -> InboxBuilder<Db> {
+    pub(super) fn builder(
+        pool: Pool<Db>,
+        broker: &MemoryBroker,
+        entered: &Entered,
+    ) -> InboxBuilder<Db> {
         Inbox::builder(pool)
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
@@ -116,7 +120,8 @@ on_each_server! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_connection_cut_before_commit_is_executed_is_not_acked_and_the_effect_is_stored_once() {
+    async fn a_connection_cut_before_commit_is_executed_is_not_acked_and_the_effect_is_stored_once()
+    {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
         let (broker, entered) = (MemoryBroker::new(), Entered::default());
@@ -245,7 +250,7 @@ on_each_server! {
             running.stop().await;
         }
     }
-}
+);
 
 /// Applies only to MySQL. PostgreSQL sends the commit and the next claim in one round trip.
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
-    order, workers,
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order, workers,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
@@ -200,11 +200,13 @@ fn many() -> impl Iterator<Item = Envelope> {
     (0..MANY).map(|number| order(&id(number)))
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "ledger", batch(max = 32), timeout = "1s", max_attempts = 2)]
-    pub(super) async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Db>, State(calls): State<Calls>) -> Result<(), HandlerError> {
+    pub(super) async fn post(
+        orders: Batch<OrderPlaced>,
+        tx: &mut Tx<Db>,
+        State(calls): State<Calls>,
+    ) -> Result<(), HandlerError> {
         for order in &orders {
             bill!(Db, **order, order.id(), tx);
         }
@@ -212,7 +214,11 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "ledger", batch(max = 8, linger = "2s"))]
-    async fn post_slowly(orders: Batch<OrderPlaced>, tx: &mut Tx<Db>, State(calls): State<Calls>) -> Result<(), HandlerError> {
+    async fn post_slowly(
+        orders: Batch<OrderPlaced>,
+        tx: &mut Tx<Db>,
+        State(calls): State<Calls>,
+    ) -> Result<(), HandlerError> {
         for order in &orders {
             bill!(Db, **order, order.id(), tx);
         }
@@ -245,7 +251,10 @@ on_each_database! {
         let mut seen = ledger.calls.all().concat();
         seen.sort_by_key(|id| id[2..].parse::<usize>().unwrap());
         assert_eq!(seen, (0..2 * MANY).map(id).collect::<Vec<_>>());
-        assert_eq!(ledger.sandbox.ledger_total().await, i64::try_from(2 * MANY).unwrap());
+        assert_eq!(
+            ledger.sandbox.ledger_total().await,
+            i64::try_from(2 * MANY).unwrap()
+        );
         ledger.running.stop().await;
     }
 
@@ -253,40 +262,72 @@ on_each_database! {
     async fn an_undecodable_message_is_removed_from_the_batch_without_affecting_others() {
         let broken = [3_usize, 4, 40];
         let messages = (0..MANY).map(|number| match broken.contains(&number) {
-            true => Envelope::new("{").id(id(number)).message_type("OrderPlaced"),
+            true => Envelope::new("{")
+                .id(id(number))
+                .message_type("OrderPlaced"),
             false => order(&id(number)),
         });
         let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), messages, |b| b).await;
         all_acked(&ledger.broker).await;
         ledger.harmed_nobody_but(&broken).await;
         assert_eq!(ledger.sandbox.dead_letters().await, ["undecodable"; 3]);
-        let expected: Vec<_> = (0..MANY).filter(|number| !broken.contains(number)).map(id).collect();
-        assert_eq!(ledger.calls.all().concat(), expected, "each good one is seen once");
+        let expected: Vec<_> = (0..MANY)
+            .filter(|number| !broken.contains(number))
+            .map(id)
+            .collect();
+        assert_eq!(
+            ledger.calls.all().concat(),
+            expected,
+            "each good one is seen once"
+        );
         ledger.running.stop().await;
     }
 
     #[inbox_handler(consumer = "ledger", batch(max = 32), order_by = "key")]
-    async fn post_in_order(orders: Batch<OrderPlaced>, tx: &mut Tx<Db>, State(calls): State<Calls>) -> Result<(), HandlerError> {
+    async fn post_in_order(
+        orders: Batch<OrderPlaced>,
+        tx: &mut Tx<Db>,
+        State(calls): State<Calls>,
+    ) -> Result<(), HandlerError> {
         post(orders, tx, State(calls)).await
     }
 
     #[tokio::test]
     async fn the_halves_of_a_failed_batch_keep_the_order_of_each_key() {
         const KEYS: usize = 3;
-        let messages = many().enumerate().map(|(number, message)| message.key((number % KEYS).to_string()));
-        let ledger = Ledger::<Db>::with(post_in_order::handler(), Calls::with("m-10", Does::Reject), messages, |b| b).await;
+        let messages = many()
+            .enumerate()
+            .map(|(number, message)| message.key((number % KEYS).to_string()));
+        let ledger = Ledger::<Db>::with(
+            post_in_order::handler(),
+            Calls::with("m-10", Does::Reject),
+            messages,
+            |b| b,
+        )
+        .await;
         all_acked(&ledger.broker).await;
         ledger.harmed_nobody_but(&[10]).await;
-        let booked = Db::texts(&ledger.sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
+        let booked = Db::texts(
+            &ledger.sandbox.pool,
+            "SELECT msg_id FROM ledger ORDER BY id",
+        )
+        .await;
         let numbers = booked.iter().map(|id| id[2..].parse::<usize>().unwrap());
         for key in 0..KEYS {
-            assert!(numbers.clone().filter(|number| number % KEYS == key).is_sorted(), "{booked:?}");
+            assert!(
+                numbers
+                    .clone()
+                    .filter(|number| number % KEYS == key)
+                    .is_sorted(),
+                "{booked:?}"
+            );
         }
         ledger.running.stop().await;
     }
 
     async fn is_found(does: Does, reason: &str) {
-        let ledger = Ledger::<Db>::with(post::handler(), Calls::with("m-40", does), many(), |b| b).await;
+        let ledger =
+            Ledger::<Db>::with(post::handler(), Calls::with("m-40", does), many(), |b| b).await;
         all_acked(&ledger.broker).await;
         ledger.harmed_nobody_but(&[40]).await;
         assert_eq!(ledger.sandbox.dead_letters().await, [reason]);
@@ -319,10 +360,12 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_rolls_back_the_batch_is_isolated_by_bisection_without_affecting_others() {
+    async fn a_message_that_rolls_back_the_batch_is_isolated_by_bisection_without_affecting_others()
+    {
         if Db::REFUSES_ROLLBACK {
             let calls = Calls::with("m-40", Does::RollBack);
-            let ledger = Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
+            let ledger =
+                Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
             all_acked(&ledger.broker).await;
             ledger.harmed_nobody_but(&[]).await;
             ledger.running.stop().await;
@@ -337,16 +380,19 @@ on_each_database! {
             Commit::Refused => is_found(Does::Commit, "attempts_exhausted").await,
             Commit::Ignored => {
                 let calls = Calls::with("m-40", Does::Commit);
-                let ledger = Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
+                let ledger =
+                    Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
                 all_acked(&ledger.broker).await;
                 ledger.harmed_nobody_but(&[]).await;
                 ledger.running.stop().await;
             }
             Commit::Done => {
                 let calls = Calls::with("m-40", Does::Commit);
-                let ledger = Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
+                let ledger =
+                    Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
                 all_acked(&ledger.broker).await;
-                let told = "SELECT message_id FROM inbox_dead_letters WHERE reason = 'handler_committed'";
+                let told =
+                    "SELECT message_id FROM inbox_dead_letters WHERE reason = 'handler_committed'";
                 let told = Db::texts(&ledger.sandbox.pool, told).await;
                 assert!(told.contains(&id(40)), "{told:?}");
                 for number in 0..MANY {
@@ -377,7 +423,13 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn shutdown_nacks_a_lingering_batch() {
-        let ledger = Ledger::<Db>::with(post_slowly::handler(), Calls::default(), [order("m-1")], |b| b).await;
+        let ledger = Ledger::<Db>::with(
+            post_slowly::handler(),
+            Calls::default(),
+            [order("m-1")],
+            |b| b,
+        )
+        .await;
         eventually("it is taken", || async {
             ledger.broker.queue_state("orders").outstanding == 1
         })
@@ -386,7 +438,7 @@ on_each_database! {
         assert_eq!((stopped.nacked, ledger.calls.all().len()), (1, 0));
         assert_eq!(ledger.sandbox.claims_total().await, 0);
     }
-}
+);
 
 /// The set-based form that the documentation shows.
 #[inbox_handler(consumer = "ledger", batch(max = 100))]

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::InBatches;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
-    order,
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::admin::{Admin, Filter, ReplayOutcome};
@@ -89,22 +89,34 @@ async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
     );
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     /// Returns `id:amount` for each dead-lettered collision.
     async fn kept(sandbox: &Sandbox<Db>) -> Vec<String> {
-        let letters = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap().dead_letters();
+        let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap()
+            .dead_letters();
         let mut kept = Vec::new();
         for entry in letters.list(&Filter::new()).await.unwrap().entries {
-            assert_eq!((entry.reason.as_str(), entry.consumer.as_deref()), ("collision", Some("billing")));
-            assert!(entry.failure.contains("different payload"), "{}", entry.failure);
+            assert_eq!(
+                (entry.reason.as_str(), entry.consumer.as_deref()),
+                ("collision", Some("billing"))
+            );
+            assert!(
+                entry.failure.contains("different payload"),
+                "{}",
+                entry.failure
+            );
             let shown = letters.get(entry.id).await.unwrap();
             let order: OrderPlaced = serde_json::from_slice(&shown.payload).unwrap();
             kept.push(format!("{}:{}", entry.message_id.unwrap(), order.amount));
@@ -118,16 +130,40 @@ on_each_database! {
         for dispatch in Dispatch::ALL {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
-            deliver(&sandbox, register(), true, (1..=4).map(|number| order(&format!("m-{number}")))).await;
+            deliver(
+                &sandbox,
+                register(),
+                true,
+                (1..=4).map(|number| order(&format!("m-{number}"))),
+            )
+            .await;
             // Mixed with new messages and true duplicates.
             let mixed = [
-                order("m-5"), other("m-1", 7), order("m-2"), other("m-3", 7), order("m-6"),
-                other("m-1", 8), other("m-1", 7), order("m-5"), order("m-7"),
+                order("m-5"),
+                other("m-1", 7),
+                order("m-2"),
+                other("m-3", 7),
+                order("m-6"),
+                other("m-1", 8),
+                other("m-1", 7),
+                order("m-5"),
+                order("m-7"),
             ];
             deliver(&sandbox, register(), true, mixed).await;
-            assert_eq!(kept(&sandbox).await, ["m-1:7", "m-1:8", "m-3:7"], "{dispatch:?}");
+            assert_eq!(
+                kept(&sandbox).await,
+                ["m-1:7", "m-1:8", "m-3:7"],
+                "{dispatch:?}"
+            );
             // Mixed with duplicates only.
-            let known = [order("m-1"), other("m-2", 7), order("m-3"), other("m-1", 7), other("m-4", 7), order("m-5")];
+            let known = [
+                order("m-1"),
+                other("m-2", 7),
+                order("m-3"),
+                other("m-1", 7),
+                other("m-4", 7),
+                order("m-5"),
+            ];
             deliver(&sandbox, register(), true, known).await;
             let all = ["m-1:7", "m-1:8", "m-2:7", "m-3:7", "m-4:7"];
             assert_eq!(kept(&sandbox).await, all, "{dispatch:?}");
@@ -146,7 +182,13 @@ on_each_database! {
             deliver(&sandbox, register(), false, [order("m-1"), order("m-2")]).await;
             let mixed = [other("m-1", 7), order("m-3"), other("m-2", 7), order("m-1")];
             deliver(&sandbox, register(), false, mixed).await;
-            deliver(&sandbox, register(), false, [other("m-1", 7), other("m-2", 8)]).await;
+            deliver(
+                &sandbox,
+                register(),
+                false,
+                [other("m-1", 7), other("m-2", 8)],
+            )
+            .await;
             assert!(sandbox.dead_letters().await.is_empty(), "{dispatch:?}");
             assert_eq!(sandbox.balance("acc-1").await, 300, "{dispatch:?}");
         }
@@ -157,8 +199,18 @@ on_each_database! {
         for dispatch in Dispatch::ALL {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
-            deliver(&sandbox, register(), true, [order("m-1"), order("m-2"), order("m-3")]).await;
-            let later = if <Db as sqlx::Database>::NAME == "PostgreSQL" { "'\\x0201'" } else { "x'0201'" };
+            deliver(
+                &sandbox,
+                register(),
+                true,
+                [order("m-1"), order("m-2"), order("m-3")],
+            )
+            .await;
+            let later = if <Db as sqlx::Database>::NAME == "PostgreSQL" {
+                "'\\x0201'"
+            } else {
+                "x'0201'"
+            };
             Db::run(
                 &sandbox.pool,
                 &format!(
@@ -167,7 +219,13 @@ on_each_database! {
                 ),
             )
             .await;
-            deliver(&sandbox, register(), true, [other("m-1", 7), other("m-2", 7), other("m-3", 7)]).await;
+            deliver(
+                &sandbox,
+                register(),
+                true,
+                [other("m-1", 7), other("m-2", 7), other("m-3", 7)],
+            )
+            .await;
             assert_eq!(kept(&sandbox).await, ["m-3:7"], "{dispatch:?}");
         }
     }
@@ -177,13 +235,34 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let register = || (Dispatch::Alone, charge::handler());
         deliver(&sandbox, register(), true, [order("m-1")]).await;
-        deliver(&sandbox, register(), true, [other("m-1", 7), other("m-1", 8)]).await;
-        let letters = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap().dead_letters();
-        let entry = letters.list(&Filter::new()).await.unwrap().entries.remove(1);
-        assert_eq!(letters.force_replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        deliver(
+            &sandbox,
+            register(),
+            true,
+            [other("m-1", 7), other("m-1", 8)],
+        )
+        .await;
+        let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap()
+            .dead_letters();
+        let entry = letters
+            .list(&Filter::new())
+            .await
+            .unwrap()
+            .entries
+            .remove(1);
+        assert_eq!(
+            letters.force_replay(entry.id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);
         deliver(&sandbox, register(), true, [other("m-1", 7)]).await;
-        assert_eq!(sandbox.ledger_rows("m-1").await, 2, "the other collision does not hold it back");
+        assert_eq!(
+            sandbox.ledger_rows("m-1").await,
+            2,
+            "the other collision does not hold it back"
+        );
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);
         // The id now belongs to the replayed payload.
         deliver(&sandbox, register(), true, [order("m-1"), other("m-1", 7)]).await;
@@ -202,9 +281,18 @@ on_each_database! {
         bill!(Db, order, id, tx);
         let mut session = elsewhere.0.acquire().await?;
         tokio::spawn(async move {
-            let hash = if <Db as sqlx::Database>::NAME == "PostgreSQL" { "'\\x01020304050607ff'" } else { "x'01020304050607ff'" };
-            let claim = format!("INSERT INTO inbox_processed_messages (message_id, consumer_name, payload_hash) VALUES ('m-1', 'billing', {hash})");
-            sqlx::raw_sql(sqlx::AssertSqlSafe(claim)).execute(&mut *session).await.unwrap();
+            let hash = if <Db as sqlx::Database>::NAME == "PostgreSQL" {
+                "'\\x01020304050607ff'"
+            } else {
+                "x'01020304050607ff'"
+            };
+            let claim = format!(
+                "INSERT INTO inbox_processed_messages (message_id, consumer_name, payload_hash) VALUES ('m-1', 'billing', {hash})"
+            );
+            sqlx::raw_sql(sqlx::AssertSqlSafe(claim))
+                .execute(&mut *session)
+                .await
+                .unwrap();
         });
         // Gives the other process time to block on the claim.
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -230,9 +318,12 @@ on_each_database! {
         all_acked(&broker).await;
         running.stop().await;
         assert_eq!(kept(&sandbox).await, ["m-1:100"]);
-        assert_eq!((sandbox.claims("m-1").await, sandbox.ledger_total().await), (1, 0));
+        assert_eq!(
+            (sandbox.claims("m-1").await, sandbox.ledger_total().await),
+            (1, 0)
+        );
     }
-}
+);
 
 /// A pool of another process.
 struct Elsewhere<Db: TestDatabase>(sqlx::Pool<Db>);

@@ -22,9 +22,14 @@ use sqlx::{Pool, Postgres, Sqlite};
 
 const HOUR: Duration = Duration::from_hours(1);
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 2)]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await?;
         match id.as_str() {
@@ -34,18 +39,32 @@ on_each_database! {
     }
 
     pub(super) fn builder(pool: &Pool<Db>, script: Script) -> InboxBuilder<Db> {
-        Inbox::builder(pool.clone()).register(charge::handler()).state(script)
+        Inbox::builder(pool.clone())
+            .register(charge::handler())
+            .state(script)
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn concurrent_copies_have_one_effect_even_if_they_outnumber_the_connections() {
         let sandbox = Db::fresh(5).await;
-        let inbox = builder(&sandbox.pool, Script::default()).build().await.unwrap();
+        let inbox = builder(&sandbox.pool, Script::default())
+            .build()
+            .await
+            .unwrap();
         let ids = ["m-1", "m-2", "m-3"];
-        let calls = (0..24).map(|n| inbox.process(ProcessRequest::new(order(ids[n % 3])).redelivered(true)));
-        let outcomes: Vec<_> = join_all(calls).await.into_iter().map(Result::unwrap).collect();
+        let calls = (0..24)
+            .map(|n| inbox.process(ProcessRequest::new(order(ids[n % 3])).redelivered(true)));
+        let outcomes: Vec<_> = join_all(calls)
+            .await
+            .into_iter()
+            .map(Result::unwrap)
+            .collect();
         let count = |outcome| outcomes.iter().filter(|it| **it == outcome).count();
-        assert_eq!((count(Outcome::Processed), count(Outcome::Duplicate)), (3, 21), "{outcomes:?}");
+        assert_eq!(
+            (count(Outcome::Processed), count(Outcome::Duplicate)),
+            (3, 21),
+            "{outcomes:?}"
+        );
         sandbox.assert_stored_exactly(ids.map(String::from)).await;
     }
 
@@ -58,13 +77,25 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn copies_in_two_processes_have_one_effect_while_both_purge() {
         let sandbox = Db::fresh(5).await;
-        let expired = (0..100).map(|n| format!("('old-{n}', 'billing', {})", Db::in_seconds(-100 * 24 * 3600)));
+        let expired = (0..100).map(|n| {
+            format!(
+                "('old-{n}', 'billing', {})",
+                Db::in_seconds(-100 * 24 * 3600)
+            )
+        });
         let expired = Vec::from_iter(expired).join(", ");
         Db::run(&sandbox.pool, &format!("INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) VALUES {expired}")).await;
-        let purge = PurgePolicy::default().rows(4).pause(Duration::from_millis(10)).interval(Duration::from_secs(1));
+        let purge = PurgePolicy::default()
+            .rows(4)
+            .pause(Duration::from_millis(10))
+            .interval(Duration::from_secs(1));
         let start = async || {
             let builder = Inbox::builder(sandbox.another_pool(6).await).register(book::handler());
-            let inbox = builder.retention(Retention::default().purge(purge)).build().await.unwrap();
+            let inbox = builder
+                .retention(Retention::default().purge(purge))
+                .build()
+                .await
+                .unwrap();
             (inbox.processor(), Running::start(inbox))
         };
         let ((one, first), (other, second)) = (start().await, start().await);
@@ -72,10 +103,12 @@ on_each_database! {
         // Both processes get each message. Returns the number of calls that report `Processed`.
         let deliver = async |n: usize| {
             let request = ProcessRequest::new(order(&format!("m-{n}"))).redelivered(n % 2 == 1);
-            let calls = [&one, &other].map(async |processor| loop {
-                match processor.process(request.clone()).await.unwrap() {
-                    Outcome::Retry(delay) => tokio::time::sleep(delay).await,
-                    outcome => break usize::from(outcome == Outcome::Processed),
+            let calls = [&one, &other].map(async |processor| {
+                loop {
+                    match processor.process(request.clone()).await.unwrap() {
+                        Outcome::Retry(delay) => tokio::time::sleep(delay).await,
+                        outcome => break usize::from(outcome == Outcome::Processed),
+                    }
                 }
             });
             join_all(calls).await.into_iter().sum::<usize>()
@@ -84,21 +117,32 @@ on_each_database! {
         eventually("the purge has finished", || async {
             let from = sent.replace(sent.get() + 4);
             assert_eq!(join_all((from..sent.get()).map(&deliver)).await, [1; 4]);
-            Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_processed_messages WHERE message_id LIKE 'old-%'").await == 0
+            Db::number(
+                &sandbox.pool,
+                "SELECT count(*) FROM inbox_processed_messages WHERE message_id LIKE 'old-%'",
+            )
+            .await
+                == 0
         })
         .await;
         for n in 0..sent.get() {
             assert_eq!(deliver(n).await, 0, "m-{n}");
         }
         tokio::join!(first.stop(), second.stop());
-        sandbox.assert_stored_exactly((0..sent.get()).map(|n| format!("m-{n}"))).await;
+        sandbox
+            .assert_stored_exactly((0..sent.get()).map(|n| format!("m-{n}")))
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failure_is_a_retry_and_then_a_dead_letter_but_is_never_parked() {
         let sandbox = Db::fresh(5).await;
         let script = Script::default().always("bad", [Step::Fail("no")]);
-        let inbox = builder(&sandbox.pool, script.clone()).ignore(["Noise"]).build().await.unwrap();
+        let inbox = builder(&sandbox.pool, script.clone())
+            .ignore(["Noise"])
+            .build()
+            .await
+            .unwrap();
         let process = async |envelope: Envelope| inbox.process(envelope).await.unwrap();
 
         assert_eq!(process(order("later")).await, Outcome::Retry(HOUR));
@@ -107,14 +151,32 @@ on_each_database! {
         assert_eq!(process(order("bad")).await, Outcome::DeadLettered);
         assert_eq!(script.runs("bad"), 2);
 
-        assert_eq!(process(order("other").message_type("Noise")).await, Outcome::Ignored);
-        assert_eq!(process(order("other").message_type("Unknown")).await, Outcome::DeadLettered);
-        assert_eq!(process(Envelope::new("{}").message_type("OrderPlaced")).await, Outcome::DeadLettered);
-        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted", "unknown_type", "invalid_id"]);
-        assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await, 0);
-        assert_eq!(sandbox.ledger_total().await + sandbox.claims_total().await, 0);
+        assert_eq!(
+            process(order("other").message_type("Noise")).await,
+            Outcome::Ignored
+        );
+        assert_eq!(
+            process(order("other").message_type("Unknown")).await,
+            Outcome::DeadLettered
+        );
+        assert_eq!(
+            process(Envelope::new("{}").message_type("OrderPlaced")).await,
+            Outcome::DeadLettered
+        );
+        assert_eq!(
+            sandbox.dead_letters().await,
+            ["attempts_exhausted", "unknown_type", "invalid_id"]
+        );
+        assert_eq!(
+            Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await,
+            0
+        );
+        assert_eq!(
+            sandbox.ledger_total().await + sandbox.claims_total().await,
+            0
+        );
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_is_dropped_before_its_commit_finishes_in_the_background() {

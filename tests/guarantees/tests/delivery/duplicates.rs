@@ -15,7 +15,7 @@ use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 #[derive(Clone, Default)]
 struct Entered(Arc<AtomicU32>);
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
     async fn charge(
         order: OrderPlaced,
@@ -60,7 +60,11 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let workers = if max_concurrency::<Db>().is_some() { 1 } else { 8 };
+        let workers = if max_concurrency::<Db>().is_some() {
+            1
+        } else {
+            8
+        };
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
@@ -78,4 +82,4 @@ on_each_database! {
         assert_eq!(broker.settled().len(), 8);
         running.stop().await;
     }
-}
+);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
@@ -47,49 +47,81 @@ fn retry() -> RetryPolicy {
         .max_delay(Duration::from_millis(40))
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(seen): State<Seen>,
+    ) -> Result<(), HandlerError> {
         seen.note("charge", &id);
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "notifications")]
-    async fn notify(_order: OrderPlaced, _tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
+    async fn notify(
+        _order: OrderPlaced,
+        _tx: &mut Tx<Db>,
+        id: MessageId,
+        State(seen): State<Seen>,
+    ) -> Result<(), HandlerError> {
         seen.note("notify", &id);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", from = "eu")]
-    async fn charge_eu(_order: OrderPlaced, _tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
+    async fn charge_eu(
+        _order: OrderPlaced,
+        _tx: &mut Tx<Db>,
+        id: MessageId,
+        State(seen): State<Seen>,
+    ) -> Result<(), HandlerError> {
         seen.note("charge_eu", &id);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = ["us", "asia"])]
-    async fn charge_others(_order: OrderPlaced, _tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
+    async fn charge_others(
+        _order: OrderPlaced,
+        _tx: &mut Tx<Db>,
+        id: MessageId,
+        State(seen): State<Seen>,
+    ) -> Result<(), HandlerError> {
         seen.note("charge_others", &id);
         Ok(())
     }
 
     /// Accepts any JSON payload.
     #[inbox_handler(consumer = "archive")]
-    async fn archive(_any: serde_json::Value, _tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
+    async fn archive(
+        _any: serde_json::Value,
+        _tx: &mut Tx<Db>,
+        id: MessageId,
+        State(seen): State<Seen>,
+    ) -> Result<(), HandlerError> {
         seen.note("archive", &id);
         Ok(())
     }
 
     #[inbox_handler(consumer = "strict")]
-    async fn reject(_order: OrderPlaced, _tx: &mut Tx<Db>, State(rejections): State<Rejections>) -> Result<(), HandlerError> {
+    async fn reject(
+        _order: OrderPlaced,
+        _tx: &mut Tx<Db>,
+        State(rejections): State<Rejections>,
+    ) -> Result<(), HandlerError> {
         rejections.0.fetch_add(1, Ordering::SeqCst);
         Err(HandlerError::reject("never"))
     }
 
     #[inbox_handler(consumer = "healing", max_attempts = 1000)]
-    async fn heal(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(healed): State<Healed>) -> Result<(), HandlerError> {
+    async fn heal(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(healed): State<Healed>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         if healed.0.load(Ordering::SeqCst) {
             Ok(())
@@ -109,8 +141,16 @@ on_each_database! {
                 .state(seen.clone())
         };
         // Two applications on one set of tables, each with a queue of its own.
-        let billing = build("billing").serve(charge::handler()).build().await.unwrap();
-        let notifications = build("notifications").serve(notify::handler()).build().await.unwrap();
+        let billing = build("billing")
+            .serve(charge::handler())
+            .build()
+            .await
+            .unwrap();
+        let notifications = build("notifications")
+            .serve(notify::handler())
+            .build()
+            .await
+            .unwrap();
         for queue in ["billing", "notifications", "billing", "notifications"] {
             broker.publish(queue, order("m-1"));
         }
@@ -184,7 +224,10 @@ on_each_database! {
             ids
         };
         assert_eq!(seen.by("charge_eu"), ["eu-placed"]);
-        assert_eq!(sorted(seen.by("charge_others")), ["asia-changed", "us-event", "us-placed"]);
+        assert_eq!(
+            sorted(seen.by("charge_others")),
+            ["asia-changed", "us-event", "us-placed"]
+        );
         assert_eq!(seen.by("archive").len(), 6);
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
@@ -203,7 +246,10 @@ on_each_database! {
             .await
             .unwrap();
         for number in 0..1000 {
-            broker.publish("eu", order(&format!("v-{number}")).message_type("OrderViewed"));
+            broker.publish(
+                "eu",
+                order(&format!("v-{number}")).message_type("OrderViewed"),
+            );
         }
         broker.publish("eu", order("m-1"));
         let running = Running::start(inbox);
@@ -234,7 +280,10 @@ on_each_database! {
             .unwrap();
         broker.publish("orders", order("m-1"));
         let running = Running::start(inbox);
-        eventually("three failures", || async { sandbox.attempts("m-1").await >= 3 }).await;
+        eventually("three failures", || async {
+            sandbox.attempts("m-1").await >= 3
+        })
+        .await;
         assert!(broker.settled().is_empty(), "{:?}", broker.settled());
         healed.0.store(true, Ordering::SeqCst);
         all_acked(&broker).await;
@@ -266,7 +315,10 @@ on_each_database! {
         let running = Running::start(inbox);
         for _ in 0..3 {
             let failures = sandbox.attempts("m-1").await;
-            eventually("another failure", || async { sandbox.attempts("m-1").await > failures }).await;
+            eventually("another failure", || async {
+                sandbox.attempts("m-1").await > failures
+            })
+            .await;
             // Revokes the delivery, so the broker sends a new one.
             broker.disconnect("orders");
         }
@@ -279,7 +331,11 @@ on_each_database! {
         assert_eq!(rejections.0.load(Ordering::SeqCst), 1);
         assert_eq!(sandbox.dead_letters().await, ["rejected"]);
         assert_eq!(
-            Db::texts(&sandbox.pool, "SELECT consumer_name FROM inbox_processed_messages").await,
+            Db::texts(
+                &sandbox.pool,
+                "SELECT consumer_name FROM inbox_processed_messages"
+            )
+            .await,
             ["healing"],
             "the dead letter has no claim"
         );
@@ -299,7 +355,10 @@ on_each_database! {
             .build()
             .await
             .unwrap();
-        broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":100,"id":"o-1"}"#));
+        broker.publish(
+            "orders",
+            Envelope::new(r#"{"account":"acc-1","amount":100,"id":"o-1"}"#),
+        );
         let running = Running::start(inbox);
         all_acked(&broker).await;
         running.stop().await;
@@ -307,13 +366,22 @@ on_each_database! {
         assert!(seen.by("notify").is_empty());
         assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
         assert_eq!(
-            Db::texts(&sandbox.pool, "SELECT consumer_name FROM inbox_dead_letters").await,
+            Db::texts(
+                &sandbox.pool,
+                "SELECT consumer_name FROM inbox_dead_letters"
+            )
+            .await,
             ["notifications"]
         );
     }
 
     #[inbox_handler(consumer = "by_payload", id = "payload:/id")]
-    async fn by_payload(_order: OrderPlaced, _tx: &mut Tx<Db>, id: MessageId, State(seen): State<Seen>) -> Result<(), HandlerError> {
+    async fn by_payload(
+        _order: OrderPlaced,
+        _tx: &mut Tx<Db>,
+        id: MessageId,
+        State(seen): State<Seen>,
+    ) -> Result<(), HandlerError> {
         seen.note("by_payload", &id);
         Ok(())
     }
@@ -361,7 +429,7 @@ on_each_database! {
         assert_eq!(sandbox.claims_total().await, 80 + 36);
         running.stop().await;
     }
-}
+);
 
 #[inbox_handler(consumer = "billing", on = "OrderPlaced")]
 async fn placed(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {

@@ -126,9 +126,13 @@ async fn ordered(
     inline(order, tx, id).await
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", mode = "stored")]
-    async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -142,27 +146,52 @@ on_each_database! {
         ledger_of(&sandbox, 1).await;
         running.stop().await;
         let rows = "SELECT payload FROM inbox_messages WHERE message_type = 'OrderPlaced' AND ordering_key = 'acc-1'";
-        assert_eq!(Db::bytes(&sandbox.pool, rows).await, [sealed("m-1").payload]);
+        assert_eq!(
+            Db::bytes(&sandbox.pool, rows).await,
+            [sealed("m-1").payload]
+        );
 
-        let worker = |source| builder(&sandbox).source("orders", source).register(stored::handler());
-        let without = worker(SourceConfig::without_broker()).build().await.unwrap();
+        let worker = |source| {
+            builder(&sandbox)
+                .source("orders", source)
+                .register(stored::handler())
+        };
+        let without = worker(SourceConfig::without_broker())
+            .build()
+            .await
+            .unwrap();
         let with = worker(vault.reading(SourceConfig::without_broker()));
-        let (with, filter) = (with.build().await.unwrap(), Filter::new().consumer("billing"));
+        let (with, filter) = (
+            with.build().await.unwrap(),
+            Filter::new().consumer("billing"),
+        );
         assert_eq!(with.dry_run(&filter, |_| {}).await.unwrap().succeeded, 1);
-        let request = inbox_runtime::admin::ReplayRequest { id: "again", by: "ada", reason: "a test" };
+        let request = inbox_runtime::admin::ReplayRequest {
+            id: "again",
+            by: "ada",
+            reason: "a test",
+        };
         let admin = with.admin();
-        admin.messages().replay(&filter, request, |_| {}).await.unwrap();
+        admin
+            .messages()
+            .replay(&filter, request, |_| {})
+            .await
+            .unwrap();
 
         let (monitor, running) = (without.monitor(), Running::start(without));
         alerted(&monitor, "this process lacks").await;
         running.stop().await;
-        admin.messages().retry_now(&filter, "ada", |_| {}).await.unwrap();
+        admin
+            .messages()
+            .retry_now(&filter, "ada", |_| {})
+            .await
+            .unwrap();
         let running = Running::start(with);
         ledger_of(&sandbox, 2).await;
         running.stop().await;
         assert!(sandbox.dead_letters().await.is_empty());
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {

@@ -50,27 +50,43 @@ fn inbox_of<H: Handler<Db: InboxDatabase>>(
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", id = "header:x-order")]
-    async fn charge_by_header(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_by_header(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", id = "payload:/meta/id")]
-    async fn charge_by_payload(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_by_payload(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", id = "cloudevents")]
-    async fn charge_by_event(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_by_event(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -127,19 +143,46 @@ on_each_database! {
             assert!(text.contains("bytes, at most 255"), "{text}");
         }
         let kept = Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await;
-        assert!(kept.contains(&long("1")) && kept.contains(&long("2")), "{kept:?}");
+        assert!(
+            kept.contains(&long("1")) && kept.contains(&long("2")),
+            "{kept:?}"
+        );
         assert_eq!(sandbox.ledger_total().await, 2);
         sandbox.assert_stored_once(&longest).await;
         sandbox.assert_stored_once(&wide).await;
-        let claimed = Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_processed_messages").await;
+        let claimed = Db::texts(
+            &sandbox.pool,
+            "SELECT message_id FROM inbox_processed_messages",
+        )
+        .await;
         assert!(claimed.iter().all(|id| id.len() == N), "{claimed:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_id_is_data_whatever_it_looks_like() {
         let odd = [
-            "'", "''", "\\'", "\\", "\\x41", "E'\\\\x", "'); DROP TABLE ledger; --", "$1", "?1", "%s", "{}", "/*", "--", "\"",
-            "a\r\n", "\t.", "é", "日本", "\u{202e}", "😀", "\u{feff}x", "a'::bytea",
+            "'",
+            "''",
+            "\\'",
+            "\\",
+            "\\x41",
+            "E'\\\\x",
+            "'); DROP TABLE ledger; --",
+            "$1",
+            "?1",
+            "%s",
+            "{}",
+            "/*",
+            "--",
+            "\"",
+            "a\r\n",
+            "\t.",
+            "é",
+            "日本",
+            "\u{202e}",
+            "😀",
+            "\u{feff}x",
+            "a'::bytea",
         ];
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
@@ -153,18 +196,27 @@ on_each_database! {
         // One worker takes them in a row, so every claim except the first follows a commit on the same session.
         for _ in 0..2 {
             for id in odd {
-                let order = order(id).message_type(format!("OrderPlaced{id}")).correlation_id(id);
+                let order = order(id)
+                    .message_type(format!("OrderPlaced{id}"))
+                    .correlation_id(id);
                 broker.publish("orders", order);
             }
         }
         let running = Running::start(inbox);
         all_acked(&broker).await;
         running.stop().await;
-        let mut stored = Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_processed_messages").await;
+        let mut stored = Db::texts(
+            &sandbox.pool,
+            "SELECT message_id FROM inbox_processed_messages",
+        )
+        .await;
         let mut effects = Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger").await;
         let correlated = "SELECT count(*) FROM inbox_processed_messages WHERE correlation_id = message_id \
                           AND message_type = 'OrderPlaced' || message_id";
-        assert_eq!(Db::number(&sandbox.pool, correlated).await, i64::try_from(odd.len()).unwrap());
+        assert_eq!(
+            Db::number(&sandbox.pool, correlated).await,
+            i64::try_from(odd.len()).unwrap()
+        );
         let mut expected = odd.map(str::to_owned);
         expected.sort();
         stored.sort();
@@ -180,7 +232,15 @@ on_each_database! {
         let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         // Ids that differ in case, whitespace or Unicode normalization are different messages.
-        let ids = ["m-1", "M-1", "m-1 ", " m-1", "caf\u{e9}", "cafe\u{301}", "m-1\n"];
+        let ids = [
+            "m-1",
+            "M-1",
+            "m-1 ",
+            " m-1",
+            "caf\u{e9}",
+            "cafe\u{301}",
+            "m-1\n",
+        ];
         for id in ids.iter().chain(&ids) {
             broker.publish("orders", order(id));
         }
@@ -196,12 +256,15 @@ on_each_database! {
     async fn missing_empty_blank_and_null_ids_are_kept_as_dead_letters_and_nothing_is_retried() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let source = SourceConfig::new(broker.queue("orders")).id([Place::IdProperty, Place::header("order-id")]);
+        let source = SourceConfig::new(broker.queue("orders"))
+            .id([Place::IdProperty, Place::header("order-id")]);
         let inbox = inbox_of(&sandbox.pool, source, charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let without_id = |note: &str| {
-            Envelope::new(format!(r#"{{"account":"acc-1","amount":100,"note":"{note}"}}"#))
-                .message_type("OrderPlaced")
+            Envelope::new(format!(
+                r#"{{"account":"acc-1","amount":100,"note":"{note}"}}"#
+            ))
+            .message_type("OrderPlaced")
         };
         let bad = [
             without_id("absent"),
@@ -245,7 +308,9 @@ on_each_database! {
             let sql = format!(
                 "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ({id}, 'billing')"
             );
-            let refused = sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&sandbox.pool).await;
+            let refused = sqlx::raw_sql(sqlx::AssertSqlSafe(sql))
+                .execute(&sandbox.pool)
+                .await;
             assert!(refused.is_err(), "{id}");
         }
         assert_eq!(sandbox.claims_total().await, 0);
@@ -255,14 +320,21 @@ on_each_database! {
     async fn a_key_from_a_header_decides_instead_of_the_message_id() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge_by_header::handler());
+        let inbox = inbox_of(
+            &sandbox.pool,
+            broker.queue("orders"),
+            charge_by_header::handler(),
+        );
         let running = Running::start(inbox.build().await.unwrap());
         // The producer sends the order again under another message id.
         broker.publish("orders", order("a").header("x-order", "o-1"));
         broker.publish("orders", order("b").header("x-order", "o-1"));
         broker.publish("orders", order("b").header("x-order", "o-2"));
         broker.publish("orders", order("c"));
-        broker.publish("orders", order("d").header("x-order", "o-3").header("x-order", "o-4"));
+        broker.publish(
+            "orders",
+            order("d").header("x-order", "o-3").header("x-order", "o-4"),
+        );
         all_acked(&broker).await;
         running.stop().await;
         sandbox.assert_stored_once("o-1").await;
@@ -270,17 +342,27 @@ on_each_database! {
         assert_eq!(sandbox.ledger_total().await, 2);
         assert_eq!(sandbox.dead_letters().await, ["invalid_id"; 2]);
         let texts = sandbox.dead_letter_texts().await;
-        assert!(texts.iter().all(|text| text.contains("x-order")), "{texts:?}");
+        assert!(
+            texts.iter().all(|text| text.contains("x-order")),
+            "{texts:?}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_from_the_payload_decides_instead_of_the_message_id() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge_by_payload::handler());
+        let inbox = inbox_of(
+            &sandbox.pool,
+            broker.queue("orders"),
+            charge_by_payload::handler(),
+        );
         let running = Running::start(inbox.build().await.unwrap());
         let with = |id: &str, meta: &str| {
-            Envelope::new(format!(r#"{{"account":"acc-1","amount":100,"meta":{{"id":{meta}}}}}"#)).id(id)
+            Envelope::new(format!(
+                r#"{{"account":"acc-1","amount":100,"meta":{{"id":{meta}}}}}"#
+            ))
+            .id(id)
         };
         broker.publish("orders", with("a", r#""o-1""#));
         broker.publish("orders", with("b", r#""o-1""#));
@@ -302,9 +384,17 @@ on_each_database! {
     async fn cloud_events_are_told_apart_by_source_and_id_in_both_modes() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge_by_event::handler());
+        let inbox = inbox_of(
+            &sandbox.pool,
+            broker.queue("orders"),
+            charge_by_event::handler(),
+        );
         let running = Running::start(inbox.build().await.unwrap());
-        let binary = |source: &str, id: &str| order("ignored").header("ce-source", source.to_owned()).header("ce-id", id.to_owned());
+        let binary = |source: &str, id: &str| {
+            order("ignored")
+                .header("ce-source", source.to_owned())
+                .header("ce-id", id.to_owned())
+        };
         let structured = |source: &str, id: &str| {
             Envelope::new(format!(
                 r#"{{"specversion":"1.0","type":"OrderPlaced","source":"{source}","id":"{id}","data":{{"account":"acc-1","amount":100}}}}"#
@@ -378,14 +468,19 @@ on_each_database! {
         broker.publish("orders", order("m-1"));
         // Each attempt runs in a new inbox, as after a restart.
         for attempt in 1..=3 {
-            let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), call_and_charge::handler())
-                .serve(call_and_notify::handler())
-                .retry(RetryPolicy::default().first_delay(Duration::from_millis(500)))
-                .state(calls.clone());
+            let inbox = inbox_of(
+                &sandbox.pool,
+                broker.queue("orders"),
+                call_and_charge::handler(),
+            )
+            .serve(call_and_notify::handler())
+            .retry(RetryPolicy::default().first_delay(Duration::from_millis(500)))
+            .state(calls.clone());
             let running = Running::start(inbox.build().await.unwrap());
             inbox_guarantees::eventually("the attempt", || async {
                 calls.of("billing").len() >= attempt
-            }).await;
+            })
+            .await;
             if attempt == 3 {
                 all_acked(&broker).await;
             }
@@ -412,18 +507,32 @@ on_each_database! {
         let told = || {
             log.text()
                 .lines()
-                .filter(|line| line.contains("ERROR") && line.contains(&id) && line.contains("different payload"))
+                .filter(|line| {
+                    line.contains("ERROR")
+                        && line.contains(&id)
+                        && line.contains("different payload")
+                })
                 .count()
         };
         broker.publish("orders", order(&id));
         broker.publish("orders", order(&id));
         all_acked(&broker).await;
         assert_eq!(told(), 0, "the same payload is no collision");
-        broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":999}"#).id(&id));
+        broker.publish(
+            "orders",
+            Envelope::new(r#"{"account":"acc-1","amount":999}"#).id(&id),
+        );
         all_acked(&broker).await;
         // A claim without a hash cannot be compared with the payload.
-        Db::run(&sandbox.pool, "UPDATE inbox_processed_messages SET payload_hash = NULL").await;
-        broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":998}"#).id(&id));
+        Db::run(
+            &sandbox.pool,
+            "UPDATE inbox_processed_messages SET payload_hash = NULL",
+        )
+        .await;
+        broker.publish(
+            "orders",
+            Envelope::new(r#"{"account":"acc-1","amount":998}"#).id(&id),
+        );
         all_acked(&broker).await;
         running.stop().await;
 
@@ -433,7 +542,7 @@ on_each_database! {
         assert!(sandbox.dead_letters().await.is_empty());
         assert_eq!(broker.settled().len(), 4);
     }
-}
+);
 
 /// Errors are classified by code, so the server's language does not matter. SQLite has only English messages.
 #[cfg(feature = "servers")]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
+    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database_tiered, order,
     with_placeholders, workers,
 };
 use inbox_runtime::adapter::Disposition;
@@ -20,9 +20,7 @@ fn retry() -> RetryPolicy {
     RetryPolicy::default().first_delay(Duration::from_millis(50))
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     /// The first run fails after 200 ms.
     #[inbox_handler(consumer = "billing")]
     async fn fail_first(
@@ -41,18 +39,28 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     /// A second consumer of the same messages, which does not change acc-1.
     #[inbox_handler(consumer = "notifications")]
-    async fn notify(_order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
-        sqlx::query::<Db>(with_placeholders::<Db>("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-2', 0, $1)"))
-            .bind(id.as_str())
-            .execute(&mut *tx)
-            .await?;
+    async fn notify(
+        _order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        sqlx::query::<Db>(with_placeholders::<Db>(
+            "INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-2', 0, $1)",
+        ))
+        .bind(id.as_str())
+        .execute(&mut *tx)
+        .await?;
         Ok(())
     }
 
@@ -77,16 +85,34 @@ on_each_database! {
         running.stop().await;
 
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(entered.0.load(Ordering::SeqCst), 2, "the failed one and one other");
+        assert_eq!(
+            entered.0.load(Ordering::SeqCst),
+            2,
+            "the failed one and one other"
+        );
         let settled = broker.settled();
-        let handed_back: Vec<_> = settled.iter().filter(|s| s.disposition != Disposition::Ack).collect();
+        let handed_back: Vec<_> = settled
+            .iter()
+            .filter(|s| s.disposition != Disposition::Ack)
+            .collect();
         assert_eq!(handed_back.len(), 1, "{settled:?}");
         assert!(
-            matches!(handed_back[0].disposition, Disposition::Nack { delay: Some(_) }),
+            matches!(
+                handed_back[0].disposition,
+                Disposition::Nack { delay: Some(_) }
+            ),
             "{handed_back:?}"
         );
-        assert_eq!(settled.len(), 9, "eight copies, one of them twice: {settled:?}");
-        assert_eq!(sandbox.attempts("m-1").await, 0, "success forgets the failure");
+        assert_eq!(
+            settled.len(),
+            9,
+            "eight copies, one of them twice: {settled:?}"
+        );
+        assert_eq!(
+            sandbox.attempts("m-1").await,
+            0,
+            "success forgets the failure"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -105,7 +131,12 @@ on_each_database! {
             .await
             .unwrap();
         for _ in 0..50 {
-            for (queue, id) in [("orders", "a"), ("again", "b"), ("orders", "b"), ("again", "a")] {
+            for (queue, id) in [
+                ("orders", "a"),
+                ("again", "b"),
+                ("orders", "b"),
+                ("again", "a"),
+            ] {
                 broker.publish(queue, order(id));
             }
         }
@@ -144,7 +175,11 @@ on_each_database! {
         }
         let settled = broker.settled();
         assert_eq!(settled.len(), 450);
-        assert!(settled.iter().all(|s| s.disposition == Disposition::Ack && s.delivery == 1));
+        assert!(
+            settled
+                .iter()
+                .all(|s| s.disposition == Disposition::Ack && s.delivery == 1)
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -176,4 +211,4 @@ on_each_database! {
         assert_eq!(sandbox.balance("acc-1").await, 3000);
         assert!(sandbox.dead_letters().await.is_empty());
     }
-}
+);

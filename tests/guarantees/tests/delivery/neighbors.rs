@@ -126,28 +126,40 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 }
 
-inbox_guarantees::on_each_server! {
-    slow: mysql;
-
+inbox_guarantees::on_each_server_tiered!(
     /// Returns a transaction that holds the claims of these messages.
     async fn in_work_elsewhere(sandbox: &Sandbox<Db>, ids: &str) -> sqlx::Transaction<'static, Db> {
         let mut elsewhere = sandbox.pool.begin().await.unwrap();
         for id in ids.split(", ") {
-            let claim = format!("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ({id}, 'billing')");
-            sqlx::query(sqlx::AssertSqlSafe(claim)).execute(&mut *elsewhere).await.unwrap();
+            let claim = format!(
+                "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ({id}, 'billing')"
+            );
+            sqlx::query(sqlx::AssertSqlSafe(claim))
+                .execute(&mut *elsewhere)
+                .await
+                .unwrap();
         }
         elsewhere
     }
 
     #[inbox_handler(consumer = "billing", on = "Slow", timeout = "2m")]
-    async fn charge_slowly(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(valve): State<Valve>) -> Result<(), HandlerError> {
+    async fn charge_slowly(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(valve): State<Valve>,
+    ) -> Result<(), HandlerError> {
         valve.pass().await;
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "2m")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -199,7 +211,9 @@ inbox_guarantees::on_each_server! {
         let ids = quick_ids(8);
         let messages = std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id)));
         let scene = Scene::<Db>::with(messages, |builder| {
-            builder.register(InBatches(charge_slowly::handler())).register(charge::handler())
+            builder
+                .register(InBatches(charge_slowly::handler()))
+                .register(charge::handler())
         })
         .await;
         scene.are_done(&ids).await;
@@ -210,15 +224,20 @@ inbox_guarantees::on_each_server! {
 
     /// If that message waited, all messages with its ordering key would wait too.
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_ordering_key_whose_first_message_does_not_fit_is_done_in_order_while_the_batch_runs() {
+    async fn an_ordering_key_whose_first_message_does_not_fit_is_done_in_order_while_the_batch_runs()
+     {
         let ids = quick_ids(12);
-        let messages = std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id).key("acc-1")));
+        let messages =
+            std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id).key("acc-1")));
         let scene = Scene::<Db>::with(messages, |builder| {
-            builder.register(InBatches(charge_slowly::handler())).register(charge::handler())
+            builder
+                .register(InBatches(charge_slowly::handler()))
+                .register(charge::handler())
         })
         .await;
         scene.are_done(&ids).await;
-        let in_order = Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
+        let in_order =
+            Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
         assert_eq!(in_order, ids);
         scene.end().await.assert_stored_once("slow").await;
     }
@@ -226,7 +245,9 @@ inbox_guarantees::on_each_server! {
     /// The message belongs to the same handler, but cannot join a batch.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_without_an_id_becomes_a_dead_letter_while_the_batch_runs() {
-        let without = |n| Envelope::new(format!(r#"{{"account":"acc-1","amount":{n}}}"#)).message_type("Slow");
+        let without = |n| {
+            Envelope::new(format!(r#"{{"account":"acc-1","amount":{n}}}"#)).message_type("Slow")
+        };
         let messages = std::iter::once(slow("slow")).chain((0..3).map(without));
         let scene = Scene::<Db>::with(messages, |builder| {
             builder.register(InBatches(charge_slowly::handler()))
@@ -247,7 +268,10 @@ inbox_guarantees::on_each_server! {
         let ids = quick_ids(11);
         let messages = std::iter::once(order("first")).chain(ids.iter().map(|id| order(id)));
         let scene = Scene::<Db>::with(messages, |builder| {
-            builder.register(fail_first::handler()).messages_per_transaction(16).skip_slow_start()
+            builder
+                .register(fail_first::handler())
+                .messages_per_transaction(16)
+                .skip_slow_start()
         })
         .await;
         scene.are_done(&ids).await;
@@ -275,7 +299,10 @@ inbox_guarantees::on_each_server! {
         scene.valve.is_reached().await;
         let ids = quick_ids(1);
         scene.broker.publish("orders", order(&ids[0]));
-        eventually("all are delivered", || async { scene.record.deliveries(&ids[0]) == 1 }).await;
+        eventually("all are delivered", || async {
+            scene.record.deliveries(&ids[0]) == 1
+        })
+        .await;
         go.0.add_permits(1);
         eventually("the next try waits too", || async {
             scene.valve.reached.load(Ordering::SeqCst) == 2
@@ -293,7 +320,9 @@ inbox_guarantees::on_each_server! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_of_a_message_in_flight_elsewhere_does_not_run_exclusively() {
         let scene = Scene::<Db>::with([slow("slow")], |builder| {
-            builder.register(charge_slowly::handler()).register(charge::handler())
+            builder
+                .register(charge_slowly::handler())
+                .register(charge::handler())
         })
         .await;
         scene.valve.is_reached().await;
@@ -303,7 +332,10 @@ inbox_guarantees::on_each_server! {
         Db::run(&scene.sandbox.pool, start).await;
         scene.broker.publish("orders", order("m-1"));
         // Each redelivery means that a claim found the row locked.
-        eventually("some redeliveries", || async { scene.record.deliveries("m-1") >= 4 }).await;
+        eventually("some redeliveries", || async {
+            scene.record.deliveries("m-1") >= 4
+        })
+        .await;
         let ids = quick_ids(4);
         for id in &ids {
             scene.broker.publish("orders", order(id));
@@ -322,7 +354,9 @@ inbox_guarantees::on_each_server! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_without_an_unfinished_start_does_not_run_exclusively() {
         let scene = Scene::<Db>::with([slow("slow")], |builder| {
-            builder.register(charge_slowly::handler()).register(charge::handler())
+            builder
+                .register(charge_slowly::handler())
+                .register(charge::handler())
         })
         .await;
         scene.valve.is_reached().await;
@@ -347,29 +381,57 @@ inbox_guarantees::on_each_server! {
     #[tokio::test(flavor = "multi_thread")]
     async fn shutdown_nacks_messages_that_wait_for_an_exclusive_run() {
         let scene = Scene::<Db>::with([], |builder| {
-            builder.register(charge_slowly::handler()).register(charge::handler()).shutdown_timeout(Duration::from_secs(50))
+            builder
+                .register(charge_slowly::handler())
+                .register(charge::handler())
+                .shutdown_timeout(Duration::from_secs(50))
         })
         .await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                      VALUES ('killer', 'billing', 0, 1, '')";
         Db::run(&scene.sandbox.pool, start).await;
-        let Scene { sandbox, broker, record, valve, running } = scene;
+        let Scene {
+            sandbox,
+            broker,
+            record,
+            valve,
+            running,
+        } = scene;
         let elsewhere = in_work_elsewhere(&sandbox, "'killer'").await;
         broker.publish("orders", slow("killer"));
-        eventually("a redelivery", || async { record.deliveries("killer") == 2 }).await;
+        eventually("a redelivery", || async {
+            record.deliveries("killer") == 2
+        })
+        .await;
         elsewhere.rollback().await.unwrap();
         valve.is_reached().await;
         broker.publish("orders", order("m-1"));
-        eventually("it is delivered", || async { record.deliveries("m-1") == 1 }).await;
+        eventually("it is delivered", || async {
+            record.deliveries("m-1") == 1
+        })
+        .await;
         let stopping = tokio::spawn(running.stop());
-        eventually("it is nacked", || async { broker.queue_state("orders").ready == 1 }).await;
-        assert_eq!(sandbox.ledger_total().await, 0, "the exclusive run continues");
+        eventually("it is nacked", || async {
+            broker.queue_state("orders").ready == 1
+        })
+        .await;
+        assert_eq!(
+            sandbox.ledger_total().await,
+            0,
+            "the exclusive run continues"
+        );
         valve.open();
         let stopped = stopping.await.unwrap();
         assert_eq!((stopped.nacked, stopped.aborted), (1, 0));
-        assert_eq!((sandbox.ledger_rows("killer").await, sandbox.ledger_total().await), (1, 1));
+        assert_eq!(
+            (
+                sandbox.ledger_rows("killer").await,
+                sandbox.ledger_total().await
+            ),
+            (1, 1)
+        );
     }
-}
+);
 
 /// Releases a handler.
 #[derive(Clone)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::{Serve as _, in_one_transaction, is_shared, runs};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
-    workers,
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, workers,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
@@ -154,9 +154,7 @@ impl Deadlocks for Sqlite {}
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     /// Bills slowly, and fails as the witness specifies.
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(
@@ -190,9 +188,9 @@ on_each_database! {
         shop.witness.seen(|seen| {
             assert_eq!(seen.overlapping, HashSet::new());
             assert!(
-            seen.most > 1 || workers::<Db>(4) == 1,
-            "different keys did not run concurrently"
-        );
+                seen.most > 1 || workers::<Db>(4) == 1,
+                "different keys did not run concurrently"
+            );
             for key in KEYS {
                 let in_order: Vec<_> = (0..40).map(|number| id(key, number)).collect();
                 assert_eq!(seen.begun[key], in_order);
@@ -203,7 +201,10 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn transactions_that_share_rows_by_key_alone_never_deadlock() {
-        let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| builder.messages_per_transaction(16)).await;
+        let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| {
+            builder.messages_per_transaction(16)
+        })
+        .await;
         shop.publish(&KEYS, 60);
         all_acked(&shop.broker).await;
         shop.every_effect_is_there_once(&KEYS, 60).await;
@@ -213,10 +214,15 @@ on_each_database! {
             assert_eq!(Db::number(&shop.sandbox.pool, deadlocks).await, 0);
         } else {
             // A second run would mean that a transaction failed.
-            shop.witness.seen(|seen| assert!(seen.begun.values().all(|begun| begun.len() == 60)));
+            shop.witness
+                .seen(|seen| assert!(seen.begun.values().all(|begun| begun.len() == 60)));
             // A deadlock during the claim runs no handler, so it shows only in the counters.
             let total = shop.monitor.total();
-            assert_eq!((total.conflicts, total.in_progress_elsewhere), (0, 0), "{total:?}");
+            assert_eq!(
+                (total.conflicts, total.in_progress_elsewhere),
+                (0, 0),
+                "{total:?}"
+            );
         }
         shop.running.stop().await;
     }
@@ -287,4 +293,4 @@ on_each_database! {
         let done = i64::try_from(begun).unwrap();
         assert_eq!(shop.sandbox.balance("slow").await, done);
     }
-}
+);

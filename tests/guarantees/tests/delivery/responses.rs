@@ -7,7 +7,7 @@ use inbox_guarantees::http::{Client, Response as HttpResponse};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::ScriptDatabase as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database,
+    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
@@ -110,9 +110,7 @@ async fn rows<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
     Db::number(&sandbox.pool, &format!("SELECT {}", counts.join(" + "))).await
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "payments", max_attempts = 1, timeout = "2m")]
     pub(super) async fn pay(
         order: OrderPlaced,
@@ -127,7 +125,12 @@ on_each_database! {
             "fail" => return Err("no".into()),
             "panic" => panic!("no"),
             "reject" => return Err(HandlerError::reject("no")),
-            "later" => return Err(HandlerError::retry_after(Duration::from_secs(600), "not yet")),
+            "later" => {
+                return Err(HandlerError::retry_after(
+                    Duration::from_secs(600),
+                    "not yet",
+                ));
+            }
             "bad status" => return Ok(Response::new(20)),
             "bad header" => return Ok(receipt().header("note", "a\n\nb")),
             "wait" => _ = (meeting.wait().await, meeting.wait().await),
@@ -141,15 +144,28 @@ on_each_database! {
         let sandbox = Db::fresh(20).await;
         let one = Api::start(&sandbox.pool, pay::handler()).await;
         let keys: Vec<_> = (0..20).map(|number| format!("k-{number}")).collect();
-        let firsts = futures_util::future::join_all(keys.iter().map(|key| one.post(key, "", ORDER))).await;
+        let firsts =
+            futures_util::future::join_all(keys.iter().map(|key| one.post(key, "", ORDER))).await;
 
         let other = Api::start(&sandbox.pool, pay::handler()).await;
-        assert_eq!(other.post("k-0", "", r#"{"account":"acc-1","amount":7}"#).await.status, 422);
+        assert_eq!(
+            other
+                .post("k-0", "", r#"{"account":"acc-1","amount":7}"#)
+                .await
+                .status,
+            422
+        );
         for (key, first) in keys.iter().zip(&firsts) {
-            assert!(first.status == 201 && first.body.starts_with(b"\n\n\0\xff'"), "{first:?}");
+            assert!(
+                first.status == 201 && first.body.starts_with(b"\n\n\0\xff'"),
+                "{first:?}"
+            );
             assert_eq!(whole(&other.post(key, "", ORDER).await), whole(first));
         }
-        assert_eq!((sandbox.balance("acc-1").await, rows(&sandbox).await), (2000, 20));
+        assert_eq!(
+            (sandbox.balance("acc-1").await, rows(&sandbox).await),
+            (2000, 20)
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -158,11 +174,20 @@ on_each_database! {
         let api = Api::start(&sandbox.pool, pay::handler()).await;
         assert_eq!(api.post("k", "", "{}").await.status, 400);
         let failures = [
-            ("fail", 500), ("panic", 500), ("reject", 400), ("later", 503), ("bad status", 500), ("bad header", 500),
+            ("fail", 500),
+            ("panic", 500),
+            ("reject", 400),
+            ("later", 503),
+            ("bad status", 500),
+            ("bad header", 500),
         ];
         for (then, status) in failures {
             assert_eq!(api.post("k", then, ORDER).await.status, status, "{then}");
-            assert_eq!((sandbox.ledger_total().await, rows(&sandbox).await), (0, 0), "{then}");
+            assert_eq!(
+                (sandbox.ledger_total().await, rows(&sandbox).await),
+                (0, 0),
+                "{then}"
+            );
         }
         assert_eq!(api.post("k", "", ORDER).await.status, 201);
         assert_eq!(sandbox.balance("acc-1").await, 100);
@@ -185,7 +210,7 @@ on_each_database! {
         });
         assert_eq!((first.status, sandbox.balance("acc-1").await), (201, 100));
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_pays_once_however_the_url_is_spelled() {

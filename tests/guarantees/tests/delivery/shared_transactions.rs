@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database, order,
-    unique,
+    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
+    order, unique,
 };
 use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::FailPoint;
@@ -156,9 +156,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
     }
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -196,7 +194,10 @@ on_each_database! {
         let crowd = Crowd::of(charge::handler(), Script::default(), 1).await;
         crowd.deliver(1).await;
         assert_eq!(crowd.steps.most_in_one_transaction(), 1);
-        assert_eq!(crowd.sandbox.ledger_total().await, i64::try_from(MANY).unwrap());
+        assert_eq!(
+            crowd.sandbox.ledger_total().await,
+            i64::try_from(MANY).unwrap()
+        );
         crowd.stage.stop().await;
     }
 
@@ -241,7 +242,11 @@ on_each_database! {
 
     /// m-60 hangs, and holds a value that panics when the timeout drops it.
     #[inbox_handler(consumer = "billing", timeout = "300ms", max_attempts = 2)]
-    async fn drops_badly(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn drops_badly(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         if id.as_str() == "m-60" {
             let _armed = Armed;
@@ -252,7 +257,11 @@ on_each_database! {
 
     /// m-60 fails with an error that panics when it is displayed.
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
-    async fn fails_without_a_text(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), Textless> {
+    async fn fails_without_a_text(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), Textless> {
         if id.as_str() == "m-60" {
             return Err(Textless);
         }
@@ -281,19 +290,27 @@ on_each_database! {
     async fn a_pipeline_panic_affects_the_rest_of_the_group_only_once() {
         let sandbox = Db::fresh(4).await;
         let panics = Mutex::new(2_u32);
-        let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
-            builder.prefetch(64).messages_per_transaction(16).on_fail_point(move |step, id| {
-                if step == FailPoint::AfterHandler && id == "m-60" {
-                    let left = {
-                        let mut panics = panics.lock().unwrap();
-                        let left = *panics;
-                        *panics = left.saturating_sub(1);
-                        left
-                    };
-                    assert_eq!(left, 0, "told to");
-                }
-            })
-        })
+        let stage = Stage::start(
+            &sandbox.pool,
+            Script::default(),
+            charge::handler(),
+            |builder| {
+                builder
+                    .prefetch(64)
+                    .messages_per_transaction(16)
+                    .on_fail_point(move |step, id| {
+                        if step == FailPoint::AfterHandler && id == "m-60" {
+                            let left = {
+                                let mut panics = panics.lock().unwrap();
+                                let left = *panics;
+                                *panics = left.saturating_sub(1);
+                                left
+                            };
+                            assert_eq!(left, 0, "told to");
+                        }
+                    })
+            },
+        )
         .await;
         for number in 0..MANY {
             stage.publish(&id(number));
@@ -303,7 +320,11 @@ on_each_database! {
             let id = id(number);
             sandbox.assert_stored_once(&id).await;
             let most = if number == 60 { 3 } else { 2 };
-            assert!(stage.script.runs(&id) <= most, "{id} was run {} times", stage.script.runs(&id));
+            assert!(
+                stage.script.runs(&id) <= most,
+                "{id} was run {} times",
+                stage.script.runs(&id)
+            );
         }
         stage.stop().await;
     }
@@ -317,7 +338,11 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing")]
-    async fn rejects(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn rejects(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         if id.as_str() == "m-60" {
             return Err(HandlerError::reject("no such product"));
@@ -330,7 +355,9 @@ on_each_database! {
         let crowd = Crowd::of(charge::handler(), Script::default(), 16).await;
         for number in 0..MANY {
             let message = if number == 60 {
-                inbox_runtime::Envelope::new("{").id(id(number)).message_type("OrderPlaced")
+                inbox_runtime::Envelope::new("{")
+                    .id(id(number))
+                    .message_type("OrderPlaced")
             } else {
                 order(&id(number))
             };
@@ -363,13 +390,28 @@ on_each_database! {
         /// The first failure reruns the group one by one. Failures soon afterward roll back only to a savepoint.
         #[tokio::test(flavor = "multi_thread")]
         async fn failures_soon_after_the_first_do_not_rerun_the_group() {
-            for step in [Step::Fail("out of stock"), Step::Panic("index out of bounds"), run("SELEKT")] {
+            for step in [
+                Step::Fail("out of stock"),
+                Step::Panic("index out of bounds"),
+                run("SELEKT"),
+            ] {
                 let failing: Vec<String> = (20..MANY).step_by(7).map(id).collect();
-                let script = failing.iter().fold(Script::default(), |script, id| script.always(id, [step.clone()]));
+                let script = failing.iter().fold(Script::default(), |script, id| {
+                    script.always(id, [step.clone()])
+                });
                 let crowd = crowd(script).await;
-                assert!(crowd.steps.most_in_one_transaction() > 1, "nothing was shared");
-                assert_eq!(crowd.sandbox.dead_letters().await, vec!["attempts_exhausted"; failing.len()]);
-                crowd.sandbox.assert_stored_exactly((0..MANY).map(id).filter(|id| !failing.contains(id))).await;
+                assert!(
+                    crowd.steps.most_in_one_transaction() > 1,
+                    "nothing was shared"
+                );
+                assert_eq!(
+                    crowd.sandbox.dead_letters().await,
+                    vec!["attempts_exhausted"; failing.len()]
+                );
+                crowd
+                    .sandbox
+                    .assert_stored_exactly((0..MANY).map(id).filter(|id| !failing.contains(id)))
+                    .await;
                 let mut again = 0;
                 for id in (0..MANY).map(id) {
                     assert_eq!(crowd.stage.acks(&id), 1, "{id}");
@@ -379,12 +421,16 @@ on_each_database! {
                 }
                 let stored = i64::try_from(MANY - failing.len()).unwrap();
                 assert_eq!(crowd.sandbox.balance("acc-1").await, 100 * stored);
-                assert!(again < 16, "{again} reruns of other messages for {} failures", failing.len());
+                assert!(
+                    again < 16,
+                    "{again} reruns of other messages for {} failures",
+                    failing.len()
+                );
                 crowd.stage.stop().await;
             }
         }
     }
-}
+);
 
 /// Makes the transaction that contains m-60 roll back some messages to their savepoints.
 fn some_fail_once() -> Script {

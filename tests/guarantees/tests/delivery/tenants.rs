@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, all_acked, eventually,
-    on_each_database, order,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::MemoryBroker;
@@ -40,20 +40,31 @@ async fn ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
     Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY msg_id").await
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", on = "OrderPlaced")]
-    pub(super) async fn charge(_: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, tenant: Tenant) -> sqlx::Result<()> {
+    pub(super) async fn charge(
+        _: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        tenant: Tenant,
+    ) -> sqlx::Result<()> {
         tx.publish("charges", &1).await?;
         write(tx, format!("{tenant}:{id}")).await
     }
 
     #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
-    async fn in_order(_: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn in_order(
+        _: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         let entry = format!("{}:{id}", id.tenant().unwrap());
         if entry == "a:1" && attempt.0 == 1 {
-            return Err(HandlerError::retry_after(Duration::from_hours(1), "not yet"));
+            return Err(HandlerError::retry_after(
+                Duration::from_hours(1),
+                "not yet",
+            ));
         }
         Ok(write(tx, entry).await?)
     }
@@ -62,8 +73,17 @@ on_each_database! {
     async fn an_id_is_a_duplicate_only_within_its_tenant() {
         use Outcome::{Duplicate, Processed};
         let sandbox = Db::fresh(5).await;
-        let inbox = builder(&sandbox).register(charge::handler()).build().await.unwrap();
-        for (tenant, outcome) in [("a", Processed), ("b", Processed), ("a", Duplicate), ("b", Duplicate)] {
+        let inbox = builder(&sandbox)
+            .register(charge::handler())
+            .build()
+            .await
+            .unwrap();
+        for (tenant, outcome) in [
+            ("a", Processed),
+            ("b", Processed),
+            ("a", Duplicate),
+            ("b", Duplicate),
+        ] {
             assert_eq!(inbox.process(of(tenant, "1")).await, Ok(outcome));
         }
         assert_eq!(ledger(&sandbox).await, ["a:1", "b:1"]);
@@ -72,18 +92,32 @@ on_each_database! {
     #[tokio::test]
     async fn a_stored_message_blocks_its_ordering_key_only_within_its_tenant() {
         let sandbox = Db::fresh(5).await;
-        let inbox = TestInbox::start(&sandbox.pool, |it| with_tenants(it).register(in_order::handler())).await;
-        inbox.deliver_all([of("a", "1"), of("a", "2"), of("b", "1"), of("b", "2")]).await;
+        let inbox = TestInbox::start(&sandbox.pool, |it| {
+            with_tenants(it).register(in_order::handler())
+        })
+        .await;
+        inbox
+            .deliver_all([of("a", "1"), of("a", "2"), of("b", "1"), of("b", "2")])
+            .await;
         assert_eq!(ledger(&sandbox).await, ["b:1", "b:2"]);
         inbox.advance(Duration::from_hours(2)).await;
         assert_eq!(ledger(&sandbox).await, ["a:1", "a:2", "b:1", "b:2"]);
 
-        let next_version = builder(&sandbox).tables(inbox.tables()).register(charge::handler());
-        let next_version = next_version.source("test", SourceConfig::without_broker()).build().await.unwrap();
-        let report = next_version.dry_run(&Filter::new().tenant("b"), drop).await.unwrap();
+        let next_version = builder(&sandbox)
+            .tables(inbox.tables())
+            .register(charge::handler());
+        let next_version = next_version
+            .source("test", SourceConfig::without_broker())
+            .build()
+            .await
+            .unwrap();
+        let report = next_version
+            .dry_run(&Filter::new().tenant("b"), drop)
+            .await
+            .unwrap();
         assert_eq!(report.to_string(), "2 of 2 would succeed");
     }
-}
+);
 
 /// Writes the id of its transaction as the amount.
 #[inbox_handler(consumer = "billing", order_by = "payload:/account")]

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
 use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
@@ -13,23 +13,47 @@ fn second(time: SystemTime) -> i64 {
     since.as_secs().try_into().unwrap()
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "inline", from = "clock", on = "settle")]
     async fn inline(tick: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
-        bill!(Db, OrderPlaced { account: "acc-1".into(), amount: second(tick.at) }, id, tx);
+        bill!(
+            Db,
+            OrderPlaced {
+                account: "acc-1".into(),
+                amount: second(tick.at)
+            },
+            id,
+            tx
+        );
         Ok(())
     }
 
-    #[inbox_handler(consumer = "stored", from = "clock", mode = "stored", order_by = "key", not_before = "payload:/at")]
+    #[inbox_handler(
+        consumer = "stored",
+        from = "clock",
+        mode = "stored",
+        order_by = "key",
+        not_before = "payload:/at"
+    )]
     async fn stored(tick: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
-        bill!(Db, OrderPlaced { account: "acc-2".into(), amount: second(tick.at) }, id, tx);
+        bill!(
+            Db,
+            OrderPlaced {
+                account: "acc-2".into(),
+                amount: second(tick.at)
+            },
+            id,
+            tx
+        );
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", from = "orders")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -41,7 +65,10 @@ on_each_database! {
         let mut instances = Vec::new();
         for _ in 0..2 {
             let inbox = Inbox::builder(db.another_pool(8).await)
-                .source("clock", Cron::new("settle", "* * * * * *").catch_up(Duration::from_secs(30)))
+                .source(
+                    "clock",
+                    Cron::new("settle", "* * * * * *").catch_up(Duration::from_secs(30)),
+                )
                 .source("orders", broker.queue("orders"))
                 .register(inline::handler())
                 .register(stored::handler())
@@ -53,15 +80,26 @@ on_each_database! {
 
         // Eight past ticks to catch up on, and two future ticks.
         let now = second(SystemTime::now());
-        let bookings = format!("FROM ledger WHERE amount BETWEEN {} AND {}", now - 7, now + 2);
-        let distinct = format!("SELECT count(*) FROM (SELECT DISTINCT account, amount {bookings}) AS ticks");
-        eventually("both consumers have booked ten ticks", || async { Db::number(&db.pool, &distinct).await == 20 }).await;
+        let bookings = format!(
+            "FROM ledger WHERE amount BETWEEN {} AND {}",
+            now - 7,
+            now + 2
+        );
+        let distinct =
+            format!("SELECT count(*) FROM (SELECT DISTINCT account, amount {bookings}) AS ticks");
+        eventually("both consumers have booked ten ticks", || async {
+            Db::number(&db.pool, &distinct).await == 20
+        })
+        .await;
         all_acked(&broker).await;
         for instance in instances {
             instance.stop().await;
         }
 
-        assert_eq!(Db::number(&db.pool, &format!("SELECT count(*) {bookings}")).await, 20);
+        assert_eq!(
+            Db::number(&db.pool, &format!("SELECT count(*) {bookings}")).await,
+            20
+        );
         assert_eq!(db.ledger_rows("m-1").await, 1);
         assert_eq!(db.dead_letters().await, [""; 0]);
     }
@@ -69,11 +107,21 @@ on_each_database! {
     #[tokio::test]
     async fn a_catch_up_beyond_the_retention_is_rejected_with_the_other_mistakes() {
         let db = Db::fresh(8).await;
-        let cron = Cron::new("settle", "nightly").time_zone("Berlin").catch_up(Duration::from_hours(30 * 24));
-        let built = Inbox::builder(db.pool.clone()).source("clock", cron).register(inline::handler()).build().await;
+        let cron = Cron::new("settle", "nightly")
+            .time_zone("Berlin")
+            .catch_up(Duration::from_hours(30 * 24));
+        let built = Inbox::builder(db.pool.clone())
+            .source("clock", cron)
+            .register(inline::handler())
+            .build()
+            .await;
         let refused = built.unwrap_err().to_string();
-        for part in ["\"nightly\"", "\"Berlin\"", "(`catch_up`), but the retention"] {
+        for part in [
+            "\"nightly\"",
+            "\"Berlin\"",
+            "(`catch_up`), but the retention",
+        ] {
             assert!(refused.contains(part), "{part}: {refused}");
         }
     }
-}
+);

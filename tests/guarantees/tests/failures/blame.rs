@@ -8,7 +8,8 @@ use inbox_core::__private::ErrorClass::{self, Connection, Other, Outage, Schema,
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
-    EventLog, OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    EventLog, OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
+    order,
 };
 use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::pool::PoolOptions;
@@ -106,9 +107,7 @@ async fn errors_are_classified_by_cause_on_sqlite() {
     assert_classes::<Sqlite>("", &own).await;
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_persistent_fault_for_one_message_is_reported_and_retried_with_backoff() {
         let sandbox = Db::fresh(4).await;
@@ -118,19 +117,38 @@ on_each_database! {
             order("m-1").to_document(), Db::in_seconds(-3600),
         )).await;
         let script = Script::default().always("m-1", [run("SELECT * FROM nowhere")]);
-        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(1))).await;
-        let late = format!("SELECT count(*) FROM inbox_messages WHERE status = 'pending' AND next_attempt_at > {}", Db::in_seconds(15));
-        eventually("a long delay", || async { Db::number(&sandbox.pool, &late).await == 1 }).await;
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
+            builder.circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(1))
+        })
+        .await;
+        let late = format!(
+            "SELECT count(*) FROM inbox_messages WHERE status = 'pending' AND next_attempt_at > {}",
+            Db::in_seconds(15)
+        );
+        eventually("a long delay", || async {
+            Db::number(&sandbox.pool, &late).await == 1
+        })
+        .await;
         let health = stage.monitor.health();
-        assert!(health.fault.is_some() && health.consumers_with_open_breaker.is_empty(), "{health:?}");
+        assert!(
+            health.fault.is_some() && health.consumers_with_open_breaker.is_empty(),
+            "{health:?}"
+        );
         stage.stop().await;
     }
 
     /// Allows one attempt, so any counted failure becomes a dead letter.
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
         script.play(&id, tx).await?;
-        let account = sqlx::query("SELECT * FROM accounts WHERE id = 'acc-1'").fetch_one(&mut *tx).await;
+        let account = sqlx::query("SELECT * FROM accounts WHERE id = 'acc-1'")
+            .fetch_one(&mut *tx)
+            .await;
         let account = match id.as_str() {
             "unwraps" => account.unwrap(),
             "hides" => account.map_err(|_| "no account")?,
@@ -146,18 +164,28 @@ on_each_database! {
     async fn a_schema_change_costs_no_attempt_however_the_handler_wraps_the_error() {
         let sandbox = Db::fresh(2).await;
         let pool = sandbox.another_pool(2).await;
-        let stage = Stage::start(&pool, Script::default(), charge::handler(), |builder| builder).await;
+        let stage = Stage::start(&pool, Script::default(), charge::handler(), |builder| {
+            builder
+        })
+        .await;
         stage.deliver("m-0").await;
         for id in ["returns", "unwraps", "hides", "rejects"] {
-            Db::run(&sandbox.pool, &format!("ALTER TABLE accounts ADD COLUMN note_{id} TEXT /*! FIRST */")).await;
+            Db::run(
+                &sandbox.pool,
+                &format!("ALTER TABLE accounts ADD COLUMN note_{id} TEXT /*! FIRST */"),
+            )
+            .await;
             stage.deliver(id).await;
             assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
             sandbox.assert_stored_once(id).await;
-            assert!(stage.script.runs(id) <= 2, "one failed run for each connection");
+            assert!(
+                stage.script.runs(id) <= 2,
+                "one failed run for each connection"
+            );
         }
         stage.stop().await;
     }
-}
+);
 
 /// Short messages succeed between the cuts, but that does not prove that the long one is at fault.
 #[tokio::test(flavor = "multi_thread")]

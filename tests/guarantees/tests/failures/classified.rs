@@ -24,29 +24,44 @@ enum OrderError {
     Database(#[from] sqlx::Error),
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
     async fn fail(_: (), tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         Err(match id.as_str() {
             "closed" => OrderError::Closed.into(),
             "anyhow" => anyhow::Error::new(OrderError::Closed).into(),
-            "context" => anyhow::Error::new(OrderError::Closed).context("charging").into(),
+            "context" => anyhow::Error::new(OrderError::Closed)
+                .context("charging")
+                .into(),
             "early" => OrderError::Early.into(),
             "explicit" => HandlerError::retry_after(HOUR, OrderError::Closed),
             // Like a repository, this bypasses `Tx`, so only the returned error shows that the schema is at fault.
-            _ => OrderError::from(sqlx::query("SELECT * FROM missing").execute(&mut **tx).await.unwrap_err()).into(),
+            _ => OrderError::from(
+                sqlx::query("SELECT * FROM missing")
+                    .execute(&mut **tx)
+                    .await
+                    .unwrap_err(),
+            )
+            .into(),
         })
     }
 
     #[tokio::test]
     async fn a_classifier_decides_unless_the_handler_or_the_database_has() {
         let sandbox = Db::fresh(5).await;
-        let builder = Inbox::builder(sandbox.pool.clone()).register(fail::handler()).classify(|error| match error {
-            OrderError::Closed | OrderError::Database(_) => ErrorAction::Reject,
-            OrderError::Early => ErrorAction::Postpone(HOUR),
-        });
+        let builder = Inbox::builder(sandbox.pool.clone())
+            .register(fail::handler())
+            .classify(|error| match error {
+                OrderError::Closed | OrderError::Database(_) => ErrorAction::Reject,
+                OrderError::Early => ErrorAction::Postpone(HOUR),
+            });
         let inbox = builder.build().await.unwrap();
-        let process = async |id| (inbox.process(Envelope::new("").id(id)).await.unwrap(), sandbox.attempts(id).await);
+        let process = async |id| {
+            (
+                inbox.process(Envelope::new("").id(id)).await.unwrap(),
+                sandbox.attempts(id).await,
+            )
+        };
         for id in ["closed", "anyhow", "context"] {
             assert_eq!(process(id).await, (Outcome::DeadLettered, 1), "{id}");
         }
@@ -54,7 +69,7 @@ on_each_database! {
         assert_eq!(process("explicit").await, (Outcome::Retry(HOUR), 1));
         assert!(matches!(process("schema").await, (Outcome::Retry(_), 0)));
     }
-}
+);
 
 struct Tenant;
 

@@ -109,40 +109,87 @@ async fn start<Db: TestDatabase>(builder: InboxBuilder<Db>) -> Running {
     Running::start(builder.build().await.unwrap())
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 1)]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await
     }
 
-    #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 1, isolation = "serializable")]
-    async fn serializable(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, script: State<Script>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "billing",
+        on = "OrderPlaced",
+        max_attempts = 1,
+        isolation = "serializable"
+    )]
+    async fn serializable(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        script: State<Script>,
+    ) -> Result<(), HandlerError> {
         charge(order, tx, id, script).await
     }
 
-    #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 1, mode = "stored", order_by = "payload:/account")]
-    async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, script: State<Script>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "billing",
+        on = "OrderPlaced",
+        max_attempts = 1,
+        mode = "stored",
+        order_by = "payload:/account"
+    )]
+    async fn stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        script: State<Script>,
+    ) -> Result<(), HandlerError> {
         charge(order, tx, id, script).await
     }
 
     async fn refund(failed: FailedMessage<'_>, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        bill!(Db, failed.decode::<OrderPlaced>()?, MessageId::new("refund")?, tx);
+        bill!(
+            Db,
+            failed.decode::<OrderPlaced>()?,
+            MessageId::new("refund")?,
+            tx
+        );
         Ok(())
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rewind_runs_no_dead_letter() {
         let serializable = (Db::NAME != "SQLite").then(|| (serializable::handler(), 1));
-        for (handler, sharing) in [(charge::handler(), 1), (charge::handler(), 16)].into_iter().chain(serializable) {
-            let (scene, dead) = (Scene::<Db>::new().await, ["failed", "canceled", "discarded"]);
+        for (handler, sharing) in [(charge::handler(), 1), (charge::handler(), 16)]
+            .into_iter()
+            .chain(serializable)
+        {
+            let (scene, dead) = (
+                Scene::<Db>::new().await,
+                ["failed", "canceled", "discarded"],
+            );
             let running = start(scene.inbox(charge::handler(), &dead)).await;
             scene.deliver(dead.map(order)).await;
             running.stop().await;
             scene.discard().await;
-            scene.admin.dead_letters().replay(scene.letter().await, "ada").await.unwrap();
+            scene
+                .admin
+                .dead_letters()
+                .replay(scene.letter().await, "ada")
+                .await
+                .unwrap();
             let waiting = Db::number(&scene.sandbox.pool, "SELECT id FROM inbox_messages").await;
-            scene.admin.messages().dead_letter(waiting, "ada").await.unwrap();
+            scene
+                .admin
+                .messages()
+                .dead_letter(waiting, "ada")
+                .await
+                .unwrap();
 
             let new = Vec::from_iter((0..24).map(|n| format!("m-{n}")));
             for (before, dead) in new.chunks(8).zip(dead) {
@@ -154,7 +201,10 @@ on_each_database! {
             scene.until_idle().await;
             running.stop().await;
             scene.sandbox.assert_stored_exactly(new).await;
-            assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted", "canceled"]);
+            assert_eq!(
+                scene.sandbox.dead_letters().await,
+                ["attempts_exhausted", "canceled"]
+            );
         }
     }
 
@@ -162,17 +212,38 @@ on_each_database! {
     async fn a_discarded_message_stays_refunded_until_it_is_forgotten() {
         for handler in [charge::handler(), stored::handler()] {
             let scene = Scene::<Db>::new().await;
-            let inbox = scene.inbox(handler.dead_letter_hook(refund), &["m-1"]).build().await.unwrap();
+            let inbox = scene
+                .inbox(handler.dead_letter_hook(refund), &["m-1"])
+                .build()
+                .await
+                .unwrap();
             let (monitor, running) = (inbox.monitor(), Running::start(inbox));
             scene.deliver([order("m-1")]).await;
             let id = scene.discard().await;
             scene.broker.publish_redelivered("orders", order("m-1"));
             scene.deliver([order("m-1")]).await;
             assert_eq!(scene.ledger().await, ["refund"]);
-            assert_eq!((monitor.total().duplicates, monitor.total().dead_letters), (2, 1));
-            let found = scene.admin.find(&Filter::new().message_ids(["m-1"])).await.unwrap();
-            assert_eq!(Vec::from_iter(found.iter().map(|it| (it.kind, it.id))), [(RecordKind::Discarded, Some(id))]);
-            assert_eq!(Db::bytes(&scene.sandbox.pool, "SELECT payload FROM inbox_dead_letters").await, [b""]);
+            assert_eq!(
+                (monitor.total().duplicates, monitor.total().dead_letters),
+                (2, 1)
+            );
+            let found = scene
+                .admin
+                .find(&Filter::new().message_ids(["m-1"]))
+                .await
+                .unwrap();
+            assert_eq!(
+                Vec::from_iter(found.iter().map(|it| (it.kind, it.id))),
+                [(RecordKind::Discarded, Some(id))]
+            );
+            assert_eq!(
+                Db::bytes(
+                    &scene.sandbox.pool,
+                    "SELECT payload FROM inbox_dead_letters"
+                )
+                .await,
+                [b""]
+            );
 
             scene.admin.dead_letters().forget(id, "ada").await.unwrap();
             scene.deliver([order("m-1")]).await;
@@ -183,7 +254,11 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn other_content_is_kept_for_a_replay_unless_the_message_was_erased_or_retries_vary() {
-        for (handler, retries_vary) in [(charge::handler(), false), (stored::handler(), false), (charge::handler(), true)] {
+        for (handler, retries_vary) in [
+            (charge::handler(), false),
+            (stored::handler(), false),
+            (charge::handler(), true),
+        ] {
             let mut scene = Scene::<Db>::new().await;
             scene.capabilities = Capabilities::new().retries_vary(retries_vary);
             let running = start(scene.inbox(handler, &["m-1", "erased"])).await;
@@ -191,15 +266,30 @@ on_each_database! {
                 scene.deliver([order(id)]).await;
                 scene.discard().await;
             }
-            scene.admin.erase(&Filter::new().all_consumers().message_ids(["erased"]), "ada").await.unwrap();
+            scene
+                .admin
+                .erase(
+                    &Filter::new().all_consumers().message_ids(["erased"]),
+                    "ada",
+                )
+                .await
+                .unwrap();
             scene.deliver(["m-1", "erased"].map(corrected)).await;
             assert_eq!(scene.ledger().await, [""; 0]);
 
-            scene.admin.dead_letters().replay_all(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+            scene
+                .admin
+                .dead_letters()
+                .replay_all(&Filter::new().all_consumers(), "ada", drop)
+                .await
+                .unwrap();
             // The discarded payload must not overtake the replay.
             scene.deliver([order("m-1")]).await;
             running.stop().await;
-            assert_eq!(scene.sandbox.balance("acc-1").await, if retries_vary { 0 } else { 7 });
+            assert_eq!(
+                scene.sandbox.balance("acc-1").await,
+                if retries_vary { 0 } else { 7 }
+            );
         }
     }
 
@@ -212,13 +302,20 @@ on_each_database! {
         scene.broker.publish("orders", order("m-2"));
         all_acked(&scene.broker).await;
         running.stop().await;
-        Db::run(&scene.sandbox.pool, "UPDATE inbox_messages SET status = 'pending' WHERE status = 'stopped'").await;
+        Db::run(
+            &scene.sandbox.pool,
+            "UPDATE inbox_messages SET status = 'pending' WHERE status = 'stopped'",
+        )
+        .await;
         scene.discard().await;
         let running = start(scene.inbox(stored::handler(), &[])).await;
         scene.until_idle().await;
         running.stop().await;
         assert_eq!(scene.ledger().await, ["m-2"]);
-        assert_eq!(Db::texts(&scene.sandbox.pool, "SELECT message_id FROM inbox_messages").await, ["m-2"]);
+        assert_eq!(
+            Db::texts(&scene.sandbox.pool, "SELECT message_id FROM inbox_messages").await,
+            ["m-2"]
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -227,26 +324,49 @@ on_each_database! {
         let deploy = |is_broken| {
             let source = SourceConfig::new(scene.broker.queue("orders")).id(Place::IdProperty);
             let source = source.transform(move |envelope: Envelope| async move {
-                if is_broken { Err(HandlerError::reject("no key")) } else { Ok(envelope.id("inner")) }
+                if is_broken {
+                    Err(HandlerError::reject("no key"))
+                } else {
+                    Ok(envelope.id("inner"))
+                }
             });
-            start(scene.without_source(charge::handler(), &[]).source("orders", source))
+            start(
+                scene
+                    .without_source(charge::handler(), &[])
+                    .source("orders", source),
+            )
         };
         for is_broken in [false, true] {
             let running = deploy(is_broken).await;
             scene.deliver([order("outer")]).await;
             running.stop().await;
         }
-        scene.age("inbox_processed_messages", "received_at", 16).await;
+        scene
+            .age("inbox_processed_messages", "received_at", 16)
+            .await;
         scene.age("inbox_dead_letters", "first_failed_at", 3).await;
-        scene.admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+        scene
+            .admin
+            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .await
+            .unwrap();
 
         let (running, letters) = (deploy(false).await, scene.admin.dead_letters());
-        let report = letters.replay_all(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+        let report = letters
+            .replay_all(&Filter::new().all_consumers(), "ada", drop)
+            .await
+            .unwrap();
         scene.until_idle().await;
         assert_eq!(scene.ledger().await, ["inner"]);
-        assert!(matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]), "{report:?}");
+        assert!(
+            matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]),
+            "{report:?}"
+        );
 
-        letters.force_replay_all(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+        letters
+            .force_replay_all(&Filter::new().all_consumers(), "ada", drop)
+            .await
+            .unwrap();
         scene.until_idle().await;
         running.stop().await;
         assert_eq!(scene.ledger().await, ["inner"; 2]);
@@ -263,10 +383,20 @@ on_each_database! {
         }
         for (days, expected) in [(14, (0, 0)), (16, (1, 1))] {
             scene.age("inbox_dead_letters", "discarded_at", days).await;
-            scene.admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+            scene
+                .admin
+                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .await
+                .unwrap();
             scene.deliver(messages.clone()).await;
-            assert_eq!((scene.ledger().await.len(), scene.sandbox.dead_letters().await.len()), expected);
+            assert_eq!(
+                (
+                    scene.ledger().await.len(),
+                    scene.sandbox.dead_letters().await.len()
+                ),
+                expected
+            );
         }
         running.stop().await;
     }
-}
+);

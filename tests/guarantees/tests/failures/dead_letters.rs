@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, with_placeholders,
+    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database_tiered, order,
+    with_placeholders,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
@@ -46,24 +47,36 @@ fn build<Db: InboxDatabase>(
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 2)]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(entered): State<Entered>) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(entered): State<Entered>,
+    ) -> Result<(), HandlerError> {
         entered.0.fetch_add(1, Ordering::SeqCst);
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", on = "OrderPlaced.v2")]
-    async fn charge_v2(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_v2(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
-    async fn fail(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(entered): State<Entered>) -> Result<(), HandlerError> {
+    async fn fail(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(entered): State<Entered>,
+    ) -> Result<(), HandlerError> {
         entered.0.fetch_add(1, Ordering::SeqCst);
         bill!(Db, order, id, tx);
         Err(long_text().into())
@@ -71,13 +84,20 @@ on_each_database! {
 
     /// Stores the raw payload.
     #[inbox_handler(consumer = "archive")]
-    async fn store_bytes(message: Note, tx: &mut Tx<Db>, id: MessageId, whole: Envelope) -> Result<(), HandlerError> {
-        sqlx::query::<Db>(with_placeholders::<Db>("INSERT INTO bodies (id, body, note) VALUES ($1, $2, $3)"))
-            .bind(id.as_str())
-            .bind(&*whole.payload)
-            .bind(message.note.into_bytes())
-            .execute(&mut *tx)
-            .await?;
+    async fn store_bytes(
+        message: Note,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        whole: Envelope,
+    ) -> Result<(), HandlerError> {
+        sqlx::query::<Db>(with_placeholders::<Db>(
+            "INSERT INTO bodies (id, body, note) VALUES ($1, $2, $3)",
+        ))
+        .bind(id.as_str())
+        .bind(&*whole.payload)
+        .bind(message.note.into_bytes())
+        .execute(&mut *tx)
+        .await?;
         Ok(())
     }
 
@@ -118,8 +138,12 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let entered = Entered::default();
         let bad = [
-            Envelope::new(vec![0xff, 0xfe, b'{']).id("no-json").message_type("OrderPlaced"),
-            Envelope::new(r#"{"account":"acc-1"}"#).id("no-field").message_type("OrderPlaced"),
+            Envelope::new(vec![0xff, 0xfe, b'{'])
+                .id("no-json")
+                .message_type("OrderPlaced"),
+            Envelope::new(r#"{"account":"acc-1"}"#)
+                .id("no-field")
+                .message_type("OrderPlaced"),
             Envelope::new(r#"{"account":"acc-1","amount":100}"#).id("no-type"),
         ];
         for envelope in bad {
@@ -133,13 +157,20 @@ on_each_database! {
             running.stop().await;
             let settled = broker.settled();
             assert_eq!(settled.len(), 4, "{settled:?}");
-            assert!(settled.iter().all(|s| s.disposition == Disposition::Ack), "{settled:?}");
+            assert!(
+                settled.iter().all(|s| s.disposition == Disposition::Ack),
+                "{settled:?}"
+            );
         }
         let mut reasons = sandbox.dead_letters().await;
         reasons.sort();
         assert_eq!(reasons, ["undecodable", "undecodable", "unknown_type"]);
         sandbox.assert_stored_once("m-2").await;
-        assert_eq!(sandbox.claims_total().await, 1, "a dead letter has no claim");
+        assert_eq!(
+            sandbox.claims_total().await,
+            1,
+            "a dead letter has no claim"
+        );
         assert_eq!(entered.count(), 1);
     }
 
@@ -158,7 +189,11 @@ on_each_database! {
         }
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-        assert_eq!(entered.count(), 2, "max_attempts runs, and none for the redeliveries");
+        assert_eq!(
+            entered.count(),
+            2,
+            "max_attempts runs, and none for the redeliveries"
+        );
         assert_eq!(sandbox.claims_total().await, 0);
         assert_eq!(sandbox.ledger_total().await, 0);
     }
@@ -195,7 +230,10 @@ on_each_database! {
         let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
         for body in ["one", "two", "one"] {
-            broker.publish("orders", Envelope::new(body).id("m-1").message_type("Other"));
+            broker.publish(
+                "orders",
+                Envelope::new(body).id("m-1").message_type("Other"),
+            );
         }
         all_acked(&broker).await;
         running.stop().await;
@@ -205,13 +243,19 @@ on_each_database! {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_different_redelivery_with_the_id_of_an_open_dead_letter_is_stored_separately_and_not_run() {
+    async fn a_different_redelivery_with_the_id_of_an_open_dead_letter_is_stored_separately_and_not_run()
+     {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let entered = Entered::default();
         let inbox = build(&sandbox.pool, &broker, &entered).serve(charge::handler());
         let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", Envelope::new("no order").id("m-1").message_type("OrderPlaced"));
+        broker.publish(
+            "orders",
+            Envelope::new("no order")
+                .id("m-1")
+                .message_type("OrderPlaced"),
+        );
         all_acked(&broker).await;
         for _ in 0..2 {
             broker.publish_redelivered("orders", order("m-1"));
@@ -219,7 +263,11 @@ on_each_database! {
         }
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["undecodable", "blocked"]);
-        let kept = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters ORDER BY id").await;
+        let kept = Db::bytes(
+            &sandbox.pool,
+            "SELECT payload FROM inbox_dead_letters ORDER BY id",
+        )
+        .await;
         assert_eq!(kept, [&b"no order"[..], &order("m-1").payload[..]]);
         assert_eq!(entered.count(), 0);
         assert_eq!(sandbox.claims("m-1").await, 0);
@@ -261,7 +309,10 @@ on_each_database! {
         running.stop().await;
         assert_eq!(entered.count(), 0);
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-        assert_eq!(Db::number(&sandbox.pool, "SELECT attempts FROM inbox_dead_letters").await, 2);
+        assert_eq!(
+            Db::number(&sandbox.pool, "SELECT attempts FROM inbox_dead_letters").await,
+            2
+        );
         assert_eq!(sandbox.claims("m-1").await, 0, "a dead letter has no claim");
         assert_eq!(broker.settled().len(), 1);
     }
@@ -286,20 +337,29 @@ on_each_database! {
             .header("grüße\0", "😀");
         broker.publish("orders", envelope);
         // An empty payload is preserved too.
-        broker.publish("orders", Envelope::new("").id("m-2").message_type("OrderPlaced"));
+        broker.publish(
+            "orders",
+            Envelope::new("").id("m-2").message_type("OrderPlaced"),
+        );
         all_acked(&broker).await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["undecodable"; 2]);
         let payload = |id: &'static str| {
             let pool = sandbox.pool.clone();
             async move {
-                let sql = format!("SELECT payload FROM inbox_dead_letters WHERE message_id = '{id}'");
+                let sql =
+                    format!("SELECT payload FROM inbox_dead_letters WHERE message_id = '{id}'");
                 Db::bytes(&pool, &sql).await
             }
         };
         assert_eq!(payload("m-1").await, [bytes]);
         assert_eq!(payload("m-2").await, [b""]);
-        let document = Db::texts(&sandbox.pool, "SELECT headers FROM inbox_dead_letters WHERE message_id = 'm-1'").await.remove(0);
+        let document = Db::texts(
+            &sandbox.pool,
+            "SELECT headers FROM inbox_dead_letters WHERE message_id = 'm-1'",
+        )
+        .await
+        .remove(0);
         let document: serde_json::Value = serde_json::from_str(&document).unwrap();
         assert_eq!(
             document,
@@ -333,32 +393,69 @@ on_each_database! {
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         let text = sandbox.dead_letter_texts().await.remove(0);
         let (kept, mark) = text.split_once("... [truncated, ").expect("a mark");
-        assert!(kept.starts_with("a\\0b😀") && kept.ends_with('😀'), "{text}");
-        assert!(kept.len() > 3_900 && mark.ends_with(" bytes total]"), "{mark}");
+        assert!(
+            kept.starts_with("a\\0b😀") && kept.ends_with('😀'),
+            "{text}"
+        );
+        assert!(
+            kept.len() > 3_900 && mark.ends_with(" bytes total]"),
+            "{mark}"
+        );
         assert_eq!(
             Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await,
             ["m-1"]
         );
-        assert_eq!(Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await, [body.to_vec()]);
-        assert_eq!(broker.settled().last().unwrap().disposition, Disposition::Ack);
+        assert_eq!(
+            Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await,
+            [body.to_vec()]
+        );
+        assert_eq!(
+            broker.settled().last().unwrap().disposition,
+            Disposition::Ack
+        );
         assert_eq!(sandbox.ledger_total().await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn nul_characters_reach_the_handler_in_the_body_and_are_escaped_in_an_id() {
         let sandbox = Db::fresh(10).await;
-        let blob = if <Db as sqlx::Database>::NAME == "PostgreSQL" { "BYTEA" } else { "BLOB" };
-        Db::run(&sandbox.pool, &format!("CREATE TABLE bodies (id TEXT, body {blob}, note {blob})")).await;
+        let blob = if <Db as sqlx::Database>::NAME == "PostgreSQL" {
+            "BYTEA"
+        } else {
+            "BLOB"
+        };
+        Db::run(
+            &sandbox.pool,
+            &format!("CREATE TABLE bodies (id TEXT, body {blob}, note {blob})"),
+        )
+        .await;
         let broker = MemoryBroker::new();
-        let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(store_bytes::handler());
+        let inbox =
+            build(&sandbox.pool, &broker, &Entered::default()).serve(store_bytes::handler());
         let running = Running::start(inbox.build().await.unwrap());
         let body = r#"{"note":"a\u0000b"}"#;
-        broker.publish("orders", Envelope::new(body).id("m-1").header("x", b"\0".to_vec()).message_type("A\0B").correlation_id("\0"));
-        broker.publish("orders", Envelope::new(body).id("m-\0-2").message_type("A\0B"));
+        broker.publish(
+            "orders",
+            Envelope::new(body)
+                .id("m-1")
+                .header("x", b"\0".to_vec())
+                .message_type("A\0B")
+                .correlation_id("\0"),
+        );
+        broker.publish(
+            "orders",
+            Envelope::new(body).id("m-\0-2").message_type("A\0B"),
+        );
         all_acked(&broker).await;
         running.stop().await;
-        assert_eq!(Db::bytes(&sandbox.pool, "SELECT body FROM bodies").await, [body.as_bytes()]);
-        assert_eq!(Db::bytes(&sandbox.pool, "SELECT note FROM bodies").await, [b"a\0b"]);
+        assert_eq!(
+            Db::bytes(&sandbox.pool, "SELECT body FROM bodies").await,
+            [body.as_bytes()]
+        );
+        assert_eq!(
+            Db::bytes(&sandbox.pool, "SELECT note FROM bodies").await,
+            [b"a\0b"]
+        );
         assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
         assert_eq!(
             Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await,
@@ -377,7 +474,11 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failed_message_that_another_process_processed_is_not_dead_lettered() {
         let sandbox = Db::fresh(10).await;
-        Db::run(&sandbox.pool, &<Db as Copying>::with_the_count_of_a_failure()).await;
+        Db::run(
+            &sandbox.pool,
+            &<Db as Copying>::with_the_count_of_a_failure(),
+        )
+        .await;
         let broker = MemoryBroker::new();
         let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(fail_once::handler());
         let running = Running::start(inbox.build().await.unwrap());
@@ -388,7 +489,7 @@ on_each_database! {
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(broker.settled().len(), 1);
     }
-}
+);
 
 /// Simulates another process handling m-1.
 const COPY: &str = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing'); \

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
 use inbox_runtime::brokers::MemoryBroker;
@@ -22,11 +22,18 @@ fn every(delay: Duration) -> RetryPolicy {
     RetryPolicy::default().first_delay(delay).max_delay(delay)
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
-    #[inbox_handler(consumer = "billing", order_by = "payload:/account", own_transaction = true)]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+on_each_database_tiered!(
+    #[inbox_handler(
+        consumer = "billing",
+        order_by = "payload:/account",
+        own_transaction = true
+    )]
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await?;
         Ok(())
@@ -36,8 +43,13 @@ on_each_database! {
     async fn a_consumer_that_keeps_failing_raises_an_alert_until_its_next_success() {
         let sandbox = Db::fresh(4).await;
         let ids: Vec<_> = (0..10).map(|n| format!("m-{n}")).collect();
-        let script = ids.iter().fold(Script::default(), |script, id| script.once(id, [AWAY]));
-        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.retry(every(HOUR))).await;
+        let script = ids
+            .iter()
+            .fold(Script::default(), |script, id| script.once(id, [AWAY]));
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
+            builder.retry(every(HOUR))
+        })
+        .await;
         for id in &ids {
             stage.deliver(id).await;
         }
@@ -67,10 +79,13 @@ on_each_database! {
         stage.deliver("old").await;
         stage.stop().await;
         for (table, id) in [("inbox_messages", "young"), ("inbox_dead_letters", "old")] {
-            assert_eq!(Db::texts(&sandbox.pool, &format!("SELECT message_id FROM {table}")).await, [id]);
+            assert_eq!(
+                Db::texts(&sandbox.pool, &format!("SELECT message_id FROM {table}")).await,
+                [id]
+            );
         }
     }
-}
+);
 
 fn on<Db: TestDatabase>(
     pool: &sqlx::Pool<Db>,

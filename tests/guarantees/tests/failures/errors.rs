@@ -6,15 +6,13 @@ use std::time::{Duration, Instant};
 use inbox_guarantees::dispatch::{assert_runs, runs};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -54,7 +52,11 @@ on_each_database! {
         }
         assert_eq!(stage.script.runs("m-1"), 2);
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
-        assert_eq!(sandbox.attempts("m-1").await, 0, "success forgets the failures");
+        assert_eq!(
+            sandbox.attempts("m-1").await,
+            0,
+            "success forgets the failures"
+        );
         stage.stop().await;
     }
 
@@ -63,19 +65,28 @@ on_each_database! {
         let sandbox = Db::fresh(4).await;
         let script = Script::default().always("m-1", [Step::Fail("always")]);
         // The builder's delays are much shorter than the handler's.
-        let stage = Stage::start(&sandbox.pool, script, charge_with_delays::handler(), |builder| {
-            builder.retry(RetryPolicy::default().first_delay(Duration::from_millis(1)))
-        })
+        let stage = Stage::start(
+            &sandbox.pool,
+            script,
+            charge_with_delays::handler(),
+            |builder| builder.retry(RetryPolicy::default().first_delay(Duration::from_millis(1))),
+        )
         .await;
         let good: Vec<String> = (0..20).map(|n| format!("good-{n}")).collect();
         stage.publish("m-1");
         for id in &good {
             stage.publish(id);
         }
-        eventually("the good ones are acked", || async { good.iter().all(|id| stage.acks(id) == 1) }).await;
+        eventually("the good ones are acked", || async {
+            good.iter().all(|id| stage.acks(id) == 1)
+        })
+        .await;
         let runs_before = stage.script.runs("m-1");
         all_acked(&stage.broker).await;
-        assert!(runs_before < *runs(5).end(), "the good ones waited for the retries");
+        assert!(
+            runs_before < *runs(5).end(),
+            "the good ones waited for the retries"
+        );
         for id in &good {
             sandbox.assert_stored_once(id).await;
         }
@@ -85,11 +96,17 @@ on_each_database! {
         let alone = &starts[starts.len() - 5..];
         for (n, pair) in alone.windows(2).enumerate() {
             let gap = pair[1] - pair[0];
-            assert!(gap >= Duration::from_millis(200), "wait {n} is too short: {gap:?}");
+            assert!(
+                gap >= Duration::from_millis(200),
+                "wait {n} is too short: {gap:?}"
+            );
         }
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(stage.acks("m-1"), 1);
-        assert_eq!(sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await, 0);
+        assert_eq!(
+            sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await,
+            0
+        );
         stage.stop().await;
     }
 
@@ -97,14 +114,26 @@ on_each_database! {
     async fn a_missing_claim_table_costs_no_attempt_and_processing_resumes_once_it_exists() {
         let (sandbox, stage) = stage(Script::default()).await;
         stage.deliver("m-0").await;
-        Db::run(&sandbox.pool, "ALTER TABLE inbox_processed_messages RENAME TO gone").await;
+        Db::run(
+            &sandbox.pool,
+            "ALTER TABLE inbox_processed_messages RENAME TO gone",
+        )
+        .await;
         stage.publish("m-1");
         eventually("two tries", || async { stage.verdicts("m-1").len() >= 2 }).await;
         let handed_back = stage.acks("m-1") == 0;
-        Db::run(&sandbox.pool, "ALTER TABLE gone RENAME TO inbox_processed_messages").await;
+        Db::run(
+            &sandbox.pool,
+            "ALTER TABLE gone RENAME TO inbox_processed_messages",
+        )
+        .await;
         all_acked(&stage.broker).await;
         assert!(handed_back, "acked without a claim");
-        assert_eq!(stage.script.runs("m-1"), 1, "the handler ran without a claim");
+        assert_eq!(
+            stage.script.runs("m-1"),
+            1,
+            "the handler ran without a claim"
+        );
         assert_eq!(sandbox.attempts("m-1").await, 0);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -115,13 +144,19 @@ on_each_database! {
     async fn a_copy_claimed_elsewhere_costs_no_attempt_and_is_settled_when_the_claim_ends() {
         for committed in [false, true] {
             let sandbox = Db::fresh(4).await;
-            let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| {
-                builder.claim_timeout(Duration::from_millis(200))
-            })
+            let stage = Stage::start(
+                &sandbox.pool,
+                Script::default(),
+                charge::handler(),
+                |builder| builder.claim_timeout(Duration::from_millis(200)),
+            )
             .await;
             let mut elsewhere = sandbox.pool.begin().await.unwrap();
             let claim = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing')";
-            sqlx::query::<Db>(claim).execute(&mut *elsewhere).await.unwrap();
+            sqlx::query::<Db>(claim)
+                .execute(&mut *elsewhere)
+                .await
+                .unwrap();
             stage.publish("m-1");
             eventually("two tries", || async { stage.verdicts("m-1").len() >= 2 }).await;
             let (acks, runs) = (stage.acks("m-1"), stage.script.runs("m-1"));
@@ -145,18 +180,37 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_that_times_out_leaves_nothing_and_frees_its_locks() {
-        for step in [Step::Sleep(Duration::from_secs(30)), swallow(<Db as Long>::STATEMENT)] {
+        for step in [
+            Step::Sleep(Duration::from_secs(30)),
+            swallow(<Db as Long>::STATEMENT),
+        ] {
             let sandbox = Db::fresh(4).await;
             let retry = RetryPolicy::default().first_delay(Duration::from_secs(3));
             let script = Script::default().once("m-1", [step]);
-            let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder.retry(retry)).await;
+            let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
+                builder.retry(retry)
+            })
+            .await;
             stage.publish("m-1");
-            eventually("the time-out", || async { !stage.verdicts("m-1").is_empty() }).await;
+            eventually("the time-out", || async {
+                !stage.verdicts("m-1").is_empty()
+            })
+            .await;
             assert_eq!(stage.acks("m-1"), 0);
             let freed = Instant::now();
-            Db::run(&sandbox.pool, "UPDATE accounts SET balance = balance WHERE id = 'acc-1'").await;
-            assert!(freed.elapsed() < Duration::from_secs(2), "the account stayed locked");
-            assert_eq!(sandbox.ledger_total().await + sandbox.claims_total().await, 0);
+            Db::run(
+                &sandbox.pool,
+                "UPDATE accounts SET balance = balance WHERE id = 'acc-1'",
+            )
+            .await;
+            assert!(
+                freed.elapsed() < Duration::from_secs(2),
+                "the account stayed locked"
+            );
+            assert_eq!(
+                sandbox.ledger_total().await + sandbox.claims_total().await,
+                0
+            );
             assert_eq!(sandbox.attempts("m-1").await, 1);
             all_acked(&stage.broker).await;
             sandbox.assert_stored_once("m-1").await;
@@ -177,7 +231,9 @@ on_each_database! {
             .first_delay(Duration::from_millis(10))
             .max_delay(Duration::from_millis(100));
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-            builder.retry(retry).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(25))
+            builder
+                .retry(retry)
+                .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(25))
         })
         .await;
         for id in &ids {
@@ -185,17 +241,24 @@ on_each_database! {
         }
         eventually("25 dead letters and three probes", || async {
             sandbox.dead_letters().await.len() == 25
-                && ids.iter().filter(|id| stage.script.runs(id) > *runs(3).end()).count() == 3
+                && ids
+                    .iter()
+                    .filter(|id| stage.script.runs(id) > *runs(3).end())
+                    .count()
+                    == 3
         })
         .await;
         assert_eq!(sandbox.dead_letters().await.len(), 25);
         // A success closes the circuit breaker.
         stage.deliver("good").await;
-        eventually("the parked probes are dead letters", || async { sandbox.dead_letters().await.len() == 28 }).await;
+        eventually("the parked probes are dead letters", || async {
+            sandbox.dead_letters().await.len() == 28
+        })
+        .await;
         assert_eq!(sandbox.ledger_total().await, 1);
         stage.stop().await;
     }
-}
+);
 
 /// The endless statement blocks the fence, so the COMMIT is never in doubt.
 async fn abandoned<H: Handler>(handler: H, never_ends: &str)

@@ -10,8 +10,8 @@ use inbox_guarantees::outage::{Hosted, OwnDatabase};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
-    order, workers,
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order, workers,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Admin, DeadLetters, Filter};
@@ -85,9 +85,7 @@ async fn parked<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
     Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -119,18 +117,29 @@ on_each_database! {
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
             builder.dead_letter_collisions().retry(
-                parks_at_once().first_delay(Duration::from_secs(2)).max_delay(Duration::from_secs(2)))
-        }).await;
+                parks_at_once()
+                    .first_delay(Duration::from_secs(2))
+                    .max_delay(Duration::from_secs(2)),
+            )
+        })
+        .await;
         broker.publish("orders", order("m-1"));
         eventually("parked", || async { parked(&sandbox).await == 1 }).await;
         all_acked(&broker).await;
         broker.publish_redelivered("orders", other("m-1", 7));
         all_acked(&broker).await;
-        eventually("the second try", || async { sandbox.ledger_rows("m-1").await == 1 }).await;
+        eventually("the second try", || async {
+            sandbox.ledger_rows("m-1").await == 1
+        })
+        .await;
         eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
         running.stop().await;
         assert_eq!(sandbox.balance("acc-1").await, 100);
-        assert_eq!(sandbox.dead_letters().await, ["collision"], "the other message is gone without a trace");
+        assert_eq!(
+            sandbox.dead_letters().await,
+            ["collision"],
+            "the other message is gone without a trace"
+        );
     }
 
     /// The first run fails while a copy in another process waits for the claim. The copy continues at about the time
@@ -161,14 +170,23 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failure_that_is_counted_while_a_copy_is_processed_elsewhere_is_forgotten() {
         let sandbox = Db::fresh(10).await;
-        let copies = Arc::new(Copies { runs: Arc::default(), go: Arc::new(tokio::sync::Semaphore::new(0)), pool: sandbox.another_pool(2).await });
+        let copies = Arc::new(Copies {
+            runs: Arc::default(),
+            go: Arc::new(tokio::sync::Semaphore::new(0)),
+            pool: sandbox.another_pool(2).await,
+        });
         let mut running = Vec::new();
         let brokers = [MemoryBroker::new(), MemoryBroker::new()];
         let claims = Arc::new(AtomicUsize::new(0));
         for broker in &brokers {
             let seen = Arc::clone(&claims);
             let inbox = Inbox::builder(sandbox.another_pool(6).await)
-                .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
+                .source(
+                    "orders",
+                    broker
+                        .queue("orders")
+                        .with_capabilities(Capabilities::new()),
+                )
                 .serve(fail_before_a_copy::handler())
                 .state(copies.clone())
                 .concurrency(1)
@@ -184,9 +202,15 @@ on_each_database! {
             running.push(Running::start(inbox));
         }
         brokers[0].publish("orders", order("m-1"));
-        eventually("the first run", || async { copies.runs.load(Ordering::SeqCst) == 1 }).await;
+        eventually("the first run", || async {
+            copies.runs.load(Ordering::SeqCst) == 1
+        })
+        .await;
         brokers[1].publish("orders", order("m-1"));
-        eventually("the copy is at its claim", || async { claims.load(Ordering::SeqCst) == 2 }).await;
+        eventually("the copy is at its claim", || async {
+            claims.load(Ordering::SeqCst) == 2
+        })
+        .await;
         // Gives the copy time to block on the claim.
         tokio::time::sleep(Duration::from_millis(200)).await;
         copies.go.add_permits(1);
@@ -197,36 +221,52 @@ on_each_database! {
             running.stop().await;
         }
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(Db::texts(&sandbox.pool, COUNTED).await, [""; 0], "counted against a message that was processed");
+        assert_eq!(
+            Db::texts(&sandbox.pool, COUNTED).await,
+            [""; 0],
+            "counted against a message that was processed"
+        );
     }
 
     /// An operator forgets the dead letter, and with it the count, between the recorded start and the claim. That must
     /// neither cause endless panics nor dead-letter the message.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_discard_between_the_counted_start_and_the_claim_leaves_a_message_that_is_processed() {
+    async fn a_discard_between_the_counted_start_and_the_claim_leaves_a_message_that_is_processed()
+    {
         let sandbox = Db::fresh(6).await;
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let letters = letters(&sandbox).await;
         let discarded = Arc::new(AtomicBool::new(false));
         let done = Arc::clone(&discarded);
         let pool = sandbox.pool.clone();
-        let stage = Stage::start(&sandbox.pool, script, charge_once::handler(), move |builder| {
-            builder.on_fail_point(move |step, id| {
-                if step != FailPoint::BeforeClaim || id != "m-1" || done.load(Ordering::SeqCst) {
-                    return;
-                }
-                tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(async {
-                    let page = letters.list(&Filter::new()).await.unwrap();
-                    if let Some(entry) = page.entries.first() {
-                        let before = Db::texts(&pool, COUNTED).await;
-                        letters.forget(entry.id, "ada").await.unwrap();
-                        eprintln!("{before:?} {:?}", Db::texts(&pool, COUNTED).await);
-                        done.store(true, Ordering::SeqCst);
+        let stage = Stage::start(
+            &sandbox.pool,
+            script,
+            charge_once::handler(),
+            move |builder| {
+                builder.on_fail_point(move |step, id| {
+                    if step != FailPoint::BeforeClaim || id != "m-1" || done.load(Ordering::SeqCst)
+                    {
+                        return;
                     }
-                }));
-            })
-        }).await;
-        stage.broker.lose_ack("orders", "m-1", 1, LostAck::Disconnect);
+                    tokio::task::block_in_place(|| {
+                        tokio::runtime::Handle::current().block_on(async {
+                            let page = letters.list(&Filter::new()).await.unwrap();
+                            if let Some(entry) = page.entries.first() {
+                                let before = Db::texts(&pool, COUNTED).await;
+                                letters.forget(entry.id, "ada").await.unwrap();
+                                eprintln!("{before:?} {:?}", Db::texts(&pool, COUNTED).await);
+                                done.store(true, Ordering::SeqCst);
+                            }
+                        })
+                    });
+                })
+            },
+        )
+        .await;
+        stage
+            .broker
+            .lose_ack("orders", "m-1", 1, LostAck::Disconnect);
         stage.publish("m-1");
         eventually("the discard", || async { discarded.load(Ordering::SeqCst) }).await;
         let mut time_limit = TimeLimit::new(Duration::from_secs(15));
@@ -240,9 +280,18 @@ on_each_database! {
 
     /// Fails until its dependency is available.
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
-    async fn relies(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(downstream): State<Arc<AtomicBool>>) -> Result<(), HandlerError> {
+    async fn relies(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(downstream): State<Arc<AtomicBool>>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
-        if downstream.load(Ordering::SeqCst) { Ok(()) } else { Err("downstream is unavailable".into()) }
+        if downstream.load(Ordering::SeqCst) {
+            Ok(())
+        } else {
+            Err("downstream is unavailable".into())
+        }
     }
 
     /// Messages that an open circuit breaker held back must be retried once the handler is fixed.
@@ -252,32 +301,56 @@ on_each_database! {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let downstream = Arc::new(AtomicBool::new(false));
-        let running = start(&sandbox, &broker, &Script::default(), relies::handler(), |builder| {
-            builder.state(Arc::clone(&downstream)).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
-        }).await;
+        let running = start(
+            &sandbox,
+            &broker,
+            &Script::default(),
+            relies::handler(),
+            |builder| {
+                builder
+                    .state(Arc::clone(&downstream))
+                    .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
+            },
+        )
+        .await;
         for number in 0..ALL {
             broker.publish("orders", order(&format!("m-{number}")));
         }
         all_acked(&broker).await;
         // Leaves time for the remaining messages to be tried at least three times.
-        eventually("two are dead", || async { sandbox.dead_letters().await.len() >= 2 }).await;
+        eventually("two are dead", || async {
+            sandbox.dead_letters().await.len() >= 2
+        })
+        .await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         downstream.store(true, Ordering::SeqCst);
         eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
         running.stop().await;
         let dead = sandbox.dead_letters().await.len();
         // Each of the two workers may add one more dead letter.
-        assert!(dead <= 4, "{dead} of {ALL} are dead letters; {:?}", sandbox.dead_letter_texts().await);
+        assert!(
+            dead <= 4,
+            "{dead} of {ALL} are dead letters; {:?}",
+            sandbox.dead_letter_texts().await
+        );
         assert_eq!(sandbox.ledger_total().await, (ALL - dead) as i64);
     }
 
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
-    async fn asks_for_ever(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+    async fn asks_for_ever(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await?;
         match id.as_str() {
             "max" => Err(HandlerError::retry_after(Duration::MAX, "never again")),
-            "aeon" => Err(HandlerError::retry_after(Duration::from_secs(60 * 60 * 24 * 365 * 10_000), "in 10,000 years")),
+            "aeon" => Err(HandlerError::retry_after(
+                Duration::from_secs(60 * 60 * 24 * 365 * 10_000),
+                "in 10,000 years",
+            )),
             _ => Ok(()),
         }
     }
@@ -290,28 +363,49 @@ on_each_database! {
             let broker = MemoryBroker::new();
             let script = Script::default();
             let source = broker.queue("orders");
-            let source = if is_parked { source.with_capabilities(Capabilities::new()) } else {
+            let source = if is_parked {
+                source.with_capabilities(Capabilities::new())
+            } else {
                 source.with_capabilities(Capabilities::new().max_delay(Duration::MAX))
             };
-            let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source).messages_per_transaction(1)
-                .serve(asks_for_ever::handler()).state(script.clone()).concurrency(1)
-                .retry(parks_at_once()).poll_interval(Duration::from_millis(20))
-                .build().await.unwrap();
+            let inbox = Inbox::builder(sandbox.pool.clone())
+                .source("orders", source)
+                .messages_per_transaction(1)
+                .serve(asks_for_ever::handler())
+                .state(script.clone())
+                .concurrency(1)
+                .retry(parks_at_once())
+                .poll_interval(Duration::from_millis(20))
+                .build()
+                .await
+                .unwrap();
             let running = Running::start(inbox);
             broker.publish("orders", order(id));
             broker.publish("orders", order("m-2"));
-            eventually("the neighbor", || async { sandbox.ledger_rows("m-2").await == 1 }).await;
+            eventually("the neighbor", || async {
+                sandbox.ledger_rows("m-2").await == 1
+            })
+            .await;
             tokio::time::sleep(Duration::from_secs(4)).await;
             running.stop().await;
             let dead = sandbox.dead_letter_texts().await;
-            assert_runs(script.runs(id), 1, &format!("{id}/{is_parked}: it asked for more time than that; dead: {dead:?}"));
+            assert_runs(
+                script.runs(id),
+                1,
+                &format!("{id}/{is_parked}: it asked for more time than that; dead: {dead:?}"),
+            );
         };
         tokio::join!(waits("aeon", true), waits("max", true), waits("max", false));
     }
 
     /// `bad..` messages always fail with an error from another database.
     #[inbox_handler(consumer = "billing", max_attempts = 3)]
-    async fn depends(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+    async fn depends(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await?;
         if id.as_str().starts_with("bad") {
@@ -327,7 +421,10 @@ on_each_database! {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let script = Script::default();
-        let running = start(&sandbox, &broker, &script, depends::handler(), |builder| builder.prefetch(4)).await;
+        let running = start(&sandbox, &broker, &script, depends::handler(), |builder| {
+            builder.prefetch(4)
+        })
+        .await;
         for number in 0..6 {
             broker.publish("orders", order(&format!("bad-{number}")));
         }
@@ -336,13 +433,25 @@ on_each_database! {
         while sandbox.ledger_rows("good").await == 0 && time_limit.has_time_left() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let (done, runs, counted) = (sandbox.ledger_rows("good").await, script.runs("bad-0"), sandbox.attempts("bad-0").await);
+        let (done, runs, counted) = (
+            sandbox.ledger_rows("good").await,
+            script.runs("bad-0"),
+            sandbox.attempts("bad-0").await,
+        );
         running.stop().await;
-        assert_eq!(done, 1, "the neighbor waits; bad-0 was run {runs} times, {counted} counted");
+        assert_eq!(
+            done, 1,
+            "the neighbor waits; bad-0 was run {runs} times, {counted} counted"
+        );
     }
 
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
-    async fn chaotic(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(calm): State<Arc<AtomicBool>>) -> Result<(), HandlerError> {
+    async fn chaotic(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(calm): State<Arc<AtomicBool>>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         if calm.load(Ordering::SeqCst) {
             return Ok(());
@@ -353,7 +462,11 @@ on_each_database! {
             35..45 => Err(HandlerError::reject("never")),
             45..60 => {
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(100..700))).await;
-                if fastrand::bool() { Ok(()) } else { Err("too late".into()) }
+                if fastrand::bool() {
+                    Ok(())
+                } else {
+                    Err("too late".into())
+                }
             }
             _ => Ok(()),
         }
@@ -370,16 +483,30 @@ on_each_database! {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         // The service that lacks the handler.
-        let builder = || Inbox::builder(sandbox.pool.clone()).poll_interval(Duration::from_millis(20)).concurrency(1);
-        let inbox = builder().source("orders", broker.queue("orders")).serve(ship::handler()).build().await.unwrap();
+        let builder = || {
+            Inbox::builder(sandbox.pool.clone())
+                .poll_interval(Duration::from_millis(20))
+                .concurrency(1)
+        };
+        let inbox = builder()
+            .source("orders", broker.queue("orders"))
+            .serve(ship::handler())
+            .build()
+            .await
+            .unwrap();
         let running = Running::start(inbox);
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
         // Another service on the same tables, which ignores this type on its own source.
-        let inbox = builder().source("shipments", broker.queue("shipments")).serve(ship::handler())
-            .ignore(["OrderPlaced"]).build().await.unwrap();
+        let inbox = builder()
+            .source("shipments", broker.queue("shipments"))
+            .serve(ship::handler())
+            .ignore(["OrderPlaced"])
+            .build()
+            .await
+            .unwrap();
         let running = Running::start(inbox);
         let letters = letters(&sandbox).await;
         let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
@@ -388,7 +515,10 @@ on_each_database! {
         let open = letters.count(&Filter::new()).await.unwrap();
         let waits = parked(&sandbox).await;
         running.stop().await;
-        assert!(open == 1 || waits == 1, "the replayed message is gone: neither waiting nor an open dead letter");
+        assert!(
+            open == 1 || waits == 1,
+            "the replayed message is gone: neither waiting nor an open dead letter"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -431,7 +561,12 @@ on_each_database! {
         let script = Script::default().always("m-1", [Step::Fail("come back in an hour")]);
         let hour = Duration::from_secs(3600);
         let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
+            .source(
+                "orders",
+                broker
+                    .queue("orders")
+                    .with_capabilities(Capabilities::new()),
+            )
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
@@ -445,7 +580,11 @@ on_each_database! {
         .await;
         Db::run(&sandbox.pool, Db::ALLOW_PARKING).await;
         all_acked(&broker).await;
-        let (waits, dead, runs) = (parked(&sandbox).await, sandbox.dead_letters().await, script.runs("m-1"));
+        let (waits, dead, runs) = (
+            parked(&sandbox).await,
+            sandbox.dead_letters().await,
+            script.runs("m-1"),
+        );
         running.stop().await;
         assert_eq!(
             (waits, dead.len()),
@@ -460,10 +599,18 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let script = Script::default().first(
             "m-1",
-            [vec![Step::Fail("not today")], vec![Step::Sleep(Duration::from_secs(4))]],
+            [
+                vec![Step::Fail("not today")],
+                vec![Step::Sleep(Duration::from_secs(4))],
+            ],
         );
         let inbox = Inbox::builder(database.pool(4))
-            .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
+            .source(
+                "orders",
+                broker
+                    .queue("orders")
+                    .with_capabilities(Capabilities::new()),
+            )
             .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
@@ -487,7 +634,10 @@ on_each_database! {
             tokio::time::sleep(Duration::from_millis(30)).await;
         }
         database.again();
-        eventually("the end", || async { database.sandbox.ledger_rows("m-1").await == 1 }).await;
+        eventually("the end", || async {
+            database.sandbox.ledger_rows("m-1").await == 1
+        })
+        .await;
         running.stop().await;
         assert_eq!(up, 0, "of 70 health checks missed the outage");
     }
@@ -506,7 +656,12 @@ on_each_database! {
             for number in 0..2 {
                 let pool = sandbox.another_pool(6).await;
                 let inbox = Inbox::builder(pool)
-                    .source("orders", broker.queue("orders").with_capabilities(Capabilities::new()))
+                    .source(
+                        "orders",
+                        broker
+                            .queue("orders")
+                            .with_capabilities(Capabilities::new()),
+                    )
                     .serve(chaotic::handler())
                     .messages_per_transaction(if number == 0 { 1 } else { 8 })
                     .state(Arc::clone(&calm))
@@ -516,20 +671,37 @@ on_each_database! {
                     .lease(Duration::from_secs(1))
                     .poll_interval(Duration::from_millis(20))
                     .circuit_breaker(None)
-                    .retry(parks_at_once().first_delay(Duration::from_millis(30)).max_delay(Duration::from_millis(120)))
-                    .build().await.unwrap();
+                    .retry(
+                        parks_at_once()
+                            .first_delay(Duration::from_millis(30))
+                            .max_delay(Duration::from_millis(120)),
+                    )
+                    .build()
+                    .await
+                    .unwrap();
                 inboxes.push(Running::start(inbox));
             }
-            let operators: Vec<_> = (0..2).map(|number| {
-                let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
-                tokio::spawn(async move {
-                    let letters = Admin::open(pool, &Tables::default()).await.unwrap().dead_letters();
-                    while !calm.load(Ordering::SeqCst) {
-                        let _ = letters.replay_all(&Filter::new().all_consumers(), &format!("ada-{number}"), |_| {}).await;
-                        tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
-                    }
+            let operators: Vec<_> = (0..2)
+                .map(|number| {
+                    let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
+                    tokio::spawn(async move {
+                        let letters = Admin::open(pool, &Tables::default())
+                            .await
+                            .unwrap()
+                            .dead_letters();
+                        while !calm.load(Ordering::SeqCst) {
+                            let _ = letters
+                                .replay_all(
+                                    &Filter::new().all_consumers(),
+                                    &format!("ada-{number}"),
+                                    |_| {},
+                                )
+                                .await;
+                            tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
+                        }
+                    })
                 })
-            }).collect();
+                .collect();
             let sampler = {
                 let (pool, calm) = (sandbox.pool.clone(), Arc::clone(&calm));
                 tokio::spawn(async move {
@@ -558,18 +730,27 @@ on_each_database! {
                     broker.publish_redelivered("orders", message);
                 }
                 tokio::time::sleep(Duration::from_secs(4)).await;
-                if round == 1 { broker.disconnect("orders"); }
+                if round == 1 {
+                    broker.disconnect("orders");
+                }
             }
             calm.store(true, Ordering::SeqCst);
             let found = sampler.await.unwrap();
-            for operator in operators { operator.await.unwrap(); }
+            for operator in operators {
+                operator.await.unwrap();
+            }
             all_acked(&broker).await;
             let letters = letters(&sandbox).await;
             eventually("nothing waits or is dead", || async {
-                let _ = letters.replay_all(&Filter::new().all_consumers(), "ada", |_| {}).await;
+                let _ = letters
+                    .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
+                    .await;
                 parked(&sandbox).await == 0 && letters.count(&Filter::new()).await.unwrap() == 0
-            }).await;
-            for running in inboxes { running.stop().await; }
+            })
+            .await;
+            for running in inboxes {
+                running.stop().await;
+            }
             for number in 0..MANY {
                 sandbox.assert_stored_once(&format!("m-{number}")).await;
             }
@@ -589,18 +770,28 @@ on_each_database! {
             });
             // At one prefetch per poll, they would take 120 seconds, which is twice the test's timeout.
             let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-                builder.prefetch(4).poll_interval(Duration::from_secs(3))
-                    .retry(parks_at_once().first_delay(Duration::from_secs(1)).max_delay(Duration::from_secs(1)))
-            }).await;
+                builder
+                    .prefetch(4)
+                    .poll_interval(Duration::from_secs(3))
+                    .retry(
+                        parks_at_once()
+                            .first_delay(Duration::from_secs(1))
+                            .max_delay(Duration::from_secs(1)),
+                    )
+            })
+            .await;
             for number in 0..MANY {
                 broker.publish("orders", order(&format!("m-{number}")));
             }
             all_acked(&broker).await;
-            eventually("all that is due is processed", || async { sandbox.ledger_total().await == MANY as i64 }).await;
+            eventually("all that is due is processed", || async {
+                sandbox.ledger_total().await == MANY as i64
+            })
+            .await;
             running.stop().await;
         }
     }
-}
+);
 
 /// A recorded start is removed, but the response to that commit is lost.
 mod on_mysql {

@@ -16,9 +16,14 @@ use inbox_runtime::{
 };
 use sqlx::{Pool, Postgres};
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(script): State<Script>) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         tx.publish("events", "charged").await?;
         script.play(&id, tx).await?;
@@ -29,22 +34,37 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing", max_attempts = 1, mode = "stored")]
-    async fn charge_stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, script: State<Script>) -> Result<(), HandlerError> {
+    async fn charge_stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        script: State<Script>,
+    ) -> Result<(), HandlerError> {
         charge(order, tx, id, script).await
     }
 
     /// Bills and follows the script under the id `hook:ID`.
     async fn mark_failed(failed: FailedMessage<'_>, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        let (id, State(script)): (MessageId, State<Script>) = (failed.extract()?, failed.extract()?);
-        assert_eq!(failed.is_rejected(), failed.error() == "the account is closed");
+        let (id, State(script)): (MessageId, State<Script>) =
+            (failed.extract()?, failed.extract()?);
+        assert_eq!(
+            failed.is_rejected(),
+            failed.error() == "the account is closed"
+        );
         let id = MessageId::new(&format!("hook:{id}"))?;
         bill!(Db, failed.decode::<OrderPlaced>()?, id, tx);
         tx.publish("events", "failed").await?;
         script.play(&id, tx).await
     }
 
-    pub(super) fn builder(pool: &Pool<Db>, handler: HandlerFn<Db>, script: &Script) -> InboxBuilder<Db> {
-        Inbox::builder(pool.clone()).register(handler.dead_letter_hook(mark_failed)).state(script.clone())
+    pub(super) fn builder(
+        pool: &Pool<Db>,
+        handler: HandlerFn<Db>,
+        script: &Script,
+    ) -> InboxBuilder<Db> {
+        Inbox::builder(pool.clone())
+            .register(handler.dead_letter_hook(mark_failed))
+            .state(script.clone())
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -52,9 +72,21 @@ on_each_database! {
         for handler in [charge::handler(), charge_stored::handler()] {
             let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
             let script = Script::default().once("exhausted", [Step::Fail("no")]);
-            let builder = builder(&sandbox.pool, handler, &script).source("orders", broker.queue("orders"));
-            let running = Running::start(builder.poll_interval(Duration::from_millis(50)).build().await.unwrap());
-            let open = || Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL");
+            let builder =
+                builder(&sandbox.pool, handler, &script).source("orders", broker.queue("orders"));
+            let running = Running::start(
+                builder
+                    .poll_interval(Duration::from_millis(50))
+                    .build()
+                    .await
+                    .unwrap(),
+            );
+            let open = || {
+                Db::number(
+                    &sandbox.pool,
+                    "SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL",
+                )
+            };
             // The second copy of `exhausted` is not flagged as a redelivery, and would succeed if it ran.
             for _ in 0..2 {
                 for (id, letters) in [("rejected", 1), ("exhausted", 2)] {
@@ -63,15 +95,34 @@ on_each_database! {
                     eventually("it is a dead letter", || async { open().await >= letters }).await;
                 }
             }
-            assert_eq!((sandbox.ledger_total().await, sandbox.claims_total().await), (2, 0));
+            assert_eq!(
+                (sandbox.ledger_total().await, sandbox.claims_total().await),
+                (2, 0)
+            );
 
-            let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
-            admin.dead_letters().replay_all(&Filter::new().all_consumers(), "ada", |_| {}).await.unwrap();
-            eventually("both have run again", || async { open().await == 1 && sandbox.claims_total().await == 1 }).await;
+            let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
+                .await
+                .unwrap();
+            admin
+                .dead_letters()
+                .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
+                .await
+                .unwrap();
+            eventually("both have run again", || async {
+                open().await == 1 && sandbox.claims_total().await == 1
+            })
+            .await;
             running.stop().await;
             let rows = Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
             assert_eq!(rows, ["hook:rejected", "hook:exhausted", "exhausted"]);
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(DISTINCT message_id) FROM inbox_outbox").await, 3);
+            assert_eq!(
+                Db::number(
+                    &sandbox.pool,
+                    "SELECT count(DISTINCT message_id) FROM inbox_outbox"
+                )
+                .await,
+                3
+            );
         }
     }
 
@@ -79,17 +130,35 @@ on_each_database! {
     async fn a_failed_hook_is_rolled_back_and_the_dead_letter_is_stored() {
         let (sandbox, script) = (Db::fresh(5).await, Script::default());
         let handler = charge::handler().timeout(Duration::from_secs(2));
-        let inbox = builder(&sandbox.pool, handler, &script).build().await.unwrap();
-        let steps = [Step::Fail("no"), Step::Panic("no"), run("SELECT * FROM missing"), run("ROLLBACK"), Step::Sleep(Duration::from_hours(1))];
+        let inbox = builder(&sandbox.pool, handler, &script)
+            .build()
+            .await
+            .unwrap();
+        let steps = [
+            Step::Fail("no"),
+            Step::Panic("no"),
+            run("SELECT * FROM missing"),
+            run("ROLLBACK"),
+            Step::Sleep(Duration::from_hours(1)),
+        ];
         for (n, step) in steps.into_iter().enumerate() {
             drop(script.clone().always(&format!("hook:rejected-{n}"), [step]));
-            assert_eq!(inbox.process(order(&format!("rejected-{n}"))).await, Ok(Outcome::DeadLettered));
+            assert_eq!(
+                inbox.process(order(&format!("rejected-{n}"))).await,
+                Ok(Outcome::DeadLettered)
+            );
             let text = &sandbox.dead_letter_texts().await[n];
-            assert!(text.contains("hook failed") && text.ends_with("the account is closed"), "{text}");
+            assert!(
+                text.contains("hook failed") && text.ends_with("the account is closed"),
+                "{text}"
+            );
         }
-        assert_eq!((sandbox.ledger_total().await, sandbox.claims_total().await), (0, 0));
+        assert_eq!(
+            (sandbox.ledger_total().await, sandbox.claims_total().await),
+            (0, 0)
+        );
     }
-}
+);
 
 fn builder(pool: &Pool<Postgres>, script: &Script) -> InboxBuilder<Postgres> {
     postgres::builder(pool, postgres::charge::handler(), script)

@@ -8,8 +8,8 @@ use std::time::Duration;
 use inbox_guarantees::dispatch::{Serve as _, assert_runs};
 use inbox_guarantees::script::{Script, Step};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
-    order, wait_for, workers,
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order, wait_for, workers,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
@@ -103,9 +103,7 @@ impl Refusing for sqlx::Sqlite {
 /// Longer than any test.
 const LONG: Duration = Duration::from_secs(60 * 60);
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "2s", max_attempts = 3)]
     async fn charge(
         order: OrderPlaced,
@@ -118,8 +116,15 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "notifications")]
-    async fn notify(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
-        let order = OrderPlaced { account: "acc-2".to_owned(), ..order };
+    async fn notify(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        let order = OrderPlaced {
+            account: "acc-2".to_owned(),
+            ..order
+        };
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -129,17 +134,30 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| builder).await;
+        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
+            builder
+        })
+        .await;
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
-        eventually("the second try", || async { sandbox.ledger_rows("m-1").await == 1 }).await;
+        eventually("the second try", || async {
+            sandbox.ledger_rows("m-1").await == 1
+        })
+        .await;
         nothing_waits(&sandbox).await;
         sandbox.assert_stored_once("m-1").await;
         assert_runs(script.runs("m-1"), 2, "one failure, one success");
         let starts = script.starts("m-1");
         let gap = starts[starts.len() - 1].duration_since(starts[starts.len() - 2]);
-        assert!(gap >= Duration::from_millis(199), "tried again after {gap:?}");
-        assert_eq!(sandbox.attempts("m-1").await, 0, "success forgets the failures");
+        assert!(
+            gap >= Duration::from_millis(199),
+            "tried again after {gap:?}"
+        );
+        assert_eq!(
+            sandbox.attempts("m-1").await,
+            0,
+            "success forgets the failures"
+        );
         running.stop().await;
     }
 
@@ -150,18 +168,35 @@ on_each_database! {
         let broker = MemoryBroker::new();
         let script = Script::default().always("m-1", [Step::Fail("not today")]);
         let hour = Duration::from_secs(60 * 60);
-        let source = broker.queue("orders").with_capabilities(Capabilities::new().settle_window(hour / 2));
+        let source = broker
+            .queue("orders")
+            .with_capabilities(Capabilities::new().settle_window(hour / 2));
         let running = start_on(&sandbox, source, &script, charge::handler(), |builder| {
-            builder.retry(RetryPolicy::default().max_delay_in_memory(hour * 2).first_delay(hour).max_delay(hour * 2))
+            builder.retry(
+                RetryPolicy::default()
+                    .max_delay_in_memory(hour * 2)
+                    .first_delay(hour)
+                    .max_delay(hour * 2),
+            )
         })
         .await;
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
         let runs = script.runs("m-1");
         assert_runs(runs, 1, "it failed once");
-        let due = format!("SELECT count(*) FROM inbox_messages WHERE next_attempt_at > {}", Db::in_seconds(59 * 60));
-        assert_eq!(Db::number(&sandbox.pool, &due).await, 1, "not before its time");
-        assert_eq!(sandbox.ledger_total().await + sandbox.claims_total().await, 0);
+        let due = format!(
+            "SELECT count(*) FROM inbox_messages WHERE next_attempt_at > {}",
+            Db::in_seconds(59 * 60)
+        );
+        assert_eq!(
+            Db::number(&sandbox.pool, &due).await,
+            1,
+            "not before its time"
+        );
+        assert_eq!(
+            sandbox.ledger_total().await + sandbox.claims_total().await,
+            0
+        );
         assert_eq!(sandbox.attempts("m-1").await, 1);
         tokio::time::sleep(Duration::from_millis(300)).await;
         assert_eq!(script.runs("m-1"), runs);
@@ -189,19 +224,37 @@ on_each_database! {
             broker.publish("orders", order(&format!("m-{number}")));
         }
         all_acked(&broker).await;
-        assert_eq!(sandbox.dead_letters().await, [""; 0], "they wait for their next try");
+        assert_eq!(
+            sandbox.dead_letters().await,
+            [""; 0],
+            "they wait for their next try"
+        );
         assert_eq!(parked(&sandbox).await, 12);
-        sandbox.assert_stored_exactly((0..20).map(|number| format!("m-{number}"))).await;
-        eventually("all dead", || async { sandbox.dead_letters().await.len() == 12 }).await;
+        sandbox
+            .assert_stored_exactly((0..20).map(|number| format!("m-{number}")))
+            .await;
+        eventually("all dead", || async {
+            sandbox.dead_letters().await.len() == 12
+        })
+        .await;
         nothing_waits(&sandbox).await;
         for number in 0..12 {
             let id = format!("bad-{number}");
             let starts = script.starts(&id);
             assert_runs(starts.len(), 3, "max_attempts is 3");
             let last: Vec<_> = starts.iter().rev().take(3).rev().collect();
-            let gaps: Vec<_> = last.windows(2).map(|two| two[1].duration_since(*two[0])).collect();
-            assert!(gaps.iter().all(|gap| *gap >= Duration::from_millis(999)), "{id}: {gaps:?}");
-            assert_eq!(sandbox.ledger_rows(&id).await + sandbox.claims(&id).await, 0);
+            let gaps: Vec<_> = last
+                .windows(2)
+                .map(|two| two[1].duration_since(*two[0]))
+                .collect();
+            assert!(
+                gaps.iter().all(|gap| *gap >= Duration::from_millis(999)),
+                "{id}: {gaps:?}"
+            );
+            assert_eq!(
+                sandbox.ledger_rows(&id).await + sandbox.claims(&id).await,
+                0
+            );
         }
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"; 12]);
         running.stop().await;
@@ -220,10 +273,17 @@ on_each_database! {
         for effects in [0, 0, 1, 1] {
             broker.publish("orders", order("m-1"));
             all_acked(&broker).await;
-            assert_eq!((sandbox.ledger_rows("m-1").await, parked(&sandbox).await), (effects, 1));
+            assert_eq!(
+                (sandbox.ledger_rows("m-1").await, parked(&sandbox).await),
+                (effects, 1)
+            );
         }
         // The parked original is now a duplicate.
-        Db::run(&sandbox.pool, "UPDATE inbox_messages SET next_attempt_at = stored_at").await;
+        Db::run(
+            &sandbox.pool,
+            "UPDATE inbox_messages SET next_attempt_at = stored_at",
+        )
+        .await;
         nothing_waits(&sandbox).await;
         running.stop().await;
         assert_eq!(script.runs("m-1"), 3);
@@ -267,11 +327,19 @@ on_each_database! {
         .await;
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
-        assert_eq!(sandbox.balance("acc-2").await, 100, "the other consumer is done before the ack");
+        assert_eq!(
+            sandbox.balance("acc-2").await,
+            100,
+            "the other consumer is done before the ack"
+        );
         nothing_waits(&sandbox).await;
         assert_eq!(broker.settled().len(), 1);
         assert_eq!(sandbox.balance("acc-1").await, 100);
-        assert_eq!(sandbox.balance("acc-2").await, 100, "the other consumer ran again");
+        assert_eq!(
+            sandbox.balance("acc-2").await,
+            100,
+            "the other consumer ran again"
+        );
         assert_eq!(sandbox.claims("m-1").await, 2);
         running.stop().await;
     }
@@ -292,8 +360,14 @@ on_each_database! {
         assert_eq!(sandbox.ledger_total().await, 0);
         // With new brokers, the message can only come from its row. Two processes compete for it.
         let [first, second] = [MemoryBroker::new(), MemoryBroker::new()];
-        let first = start(&sandbox, &first, &script, charge::handler(), |builder| builder).await;
-        let second = start(&sandbox, &second, &script, charge::handler(), |builder| builder).await;
+        let first = start(&sandbox, &first, &script, charge::handler(), |builder| {
+            builder
+        })
+        .await;
+        let second = start(&sandbox, &second, &script, charge::handler(), |builder| {
+            builder
+        })
+        .await;
         nothing_waits(&sandbox).await;
         sandbox.assert_stored_once("m-1").await;
         first.stop().await;
@@ -332,7 +406,10 @@ on_each_database! {
         let sandbox = Db::fresh(8).await;
         let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| builder).await;
+        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
+            builder
+        })
+        .await;
         broker.publish("orders", order("m-1"));
         all_acked(&broker).await;
         running.stop().await;
@@ -342,7 +419,14 @@ on_each_database! {
 
     /// After a graceful shutdown, the next process does not have to wait for a lease to expire.
     async fn is_tried_by_another_process(sandbox: &Sandbox<Db>, script: &Script) {
-        let running = start(sandbox, &MemoryBroker::new(), script, charge::handler(), |builder| builder).await;
+        let running = start(
+            sandbox,
+            &MemoryBroker::new(),
+            script,
+            charge::handler(),
+            |builder| builder,
+        )
+        .await;
         nothing_waits(sandbox).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
@@ -354,17 +438,26 @@ on_each_database! {
         let (sandbox, script) = with_one_that_waits().await;
         Db::run(&sandbox.pool, <Db as Refusing>::REFUSE).await;
         let goes_on = Arc::new(AtomicBool::new(false));
-        let running = start(&sandbox, &MemoryBroker::new(), &script, charge::handler(), |builder| {
-            let goes_on = Arc::clone(&goes_on);
-            builder.lease(LONG).on_fail_point(move |step, _| {
-                if step == FailPoint::AfterLease {
-                    wait_for(&goes_on);
-                }
-            })
-        })
+        let running = start(
+            &sandbox,
+            &MemoryBroker::new(),
+            &script,
+            charge::handler(),
+            |builder| {
+                let goes_on = Arc::clone(&goes_on);
+                builder.lease(LONG).on_fail_point(move |step, _| {
+                    if step == FailPoint::AfterLease {
+                        wait_for(&goes_on);
+                    }
+                })
+            },
+        )
         .await;
         let leased = "SELECT count(*) FROM inbox_messages WHERE status = 'processing'";
-        eventually("it is leased", || async { Db::number(&sandbox.pool, leased).await == 1 }).await;
+        eventually("it is leased", || async {
+            Db::number(&sandbox.pool, leased).await == 1
+        })
+        .await;
         let stopping = tokio::spawn(running.stop());
         // Sleeps so that the shutdown starts first, and then a release fails. Neither event can be observed.
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -390,13 +483,20 @@ on_each_database! {
         broker.publish("orders", order("m-1"));
         broker.publish("orders", order("m-2"));
         all_acked(&broker).await;
-        Db::run(&sandbox.pool, "UPDATE inbox_messages SET headers = '{' WHERE message_id = 'm-1'").await;
+        Db::run(
+            &sandbox.pool,
+            "UPDATE inbox_messages SET headers = '{' WHERE message_id = 'm-1'",
+        )
+        .await;
         nothing_waits(&sandbox).await;
         sandbox.assert_stored_once("m-2").await;
         assert_eq!(sandbox.dead_letters().await.len(), 1);
         let texts = sandbox.dead_letter_texts().await;
         assert!(texts[0].contains("headers"), "{texts:?}");
-        assert_eq!(sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await, 0);
+        assert_eq!(
+            sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await,
+            0
+        );
         running.stop().await;
     }
-}
+);

@@ -31,12 +31,12 @@ const SHRINKING_LIMIT: Duration = Duration::from_mins(3);
 mod slow {
     use super::*;
 
-    on_each_database! {
+    on_each_database!(
         #[tokio::test]
         async fn the_inbox_agrees_with_the_model_after_every_step() {
             explore::<Db>().await;
         }
-    }
+    );
 }
 
 async fn explore<Db: TestDatabase>() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_guarantees::clock::{self, JUMP, SettableClock};
 use inbox_guarantees::{
     EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
-    on_each_database, order,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::MemoryBroker;
@@ -23,9 +23,7 @@ trait Billing: TestDatabase {
     async fn inbox(pool: Pool<Self>, broker: &MemoryBroker) -> Inbox<Self>;
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
         if id.as_str().starts_with("late") && attempt.0 == 1 {
@@ -70,7 +68,7 @@ on_each_database! {
         running.stop().await;
         sandbox.assert_stored_exactly(["late-parked", "late-leased"].map(String::from)).await;
     }
-}
+);
 
 async fn park<Db: Billing>(sandbox: &Sandbox<Db>, broker: &MemoryBroker, ids: &[&str]) {
     let running = Running::start(Db::inbox(sandbox.pool.clone(), broker).await);

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
-    order,
+    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{
     Admin, DeadLetterEntry, DeadLetterReason, DeadLetterState, DeadLetters, Filter, Page,
@@ -156,19 +156,24 @@ fn ids(page: &Page<DeadLetterEntry>) -> Vec<i64> {
     page.entries.iter().map(|entry| entry.id).collect()
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_list_paginates_through_the_matching_entries() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let mut all = Vec::new();
         for number in 0..120 {
-            let envelope = order(&format!("m-{number}"))
-                .message_type(if number % 3 == 0 { "OrderPlaced" } else { "OrderPaid" });
+            let envelope = order(&format!("m-{number}")).message_type(if number % 3 == 0 {
+                "OrderPlaced"
+            } else {
+                "OrderPaid"
+            });
             let text = FailureText::new(format!("failure {number}"));
-            let reason = if number % 4 == 0 { DeadLetterReason::Rejected } else { DeadLetterReason::UnknownType };
+            let reason = if number % 4 == 0 {
+                DeadLetterReason::Rejected
+            } else {
+                DeadLetterReason::UnknownType
+            };
             let source = if number % 5 == 0 { "shop" } else { "orders" };
             let mut letter = DeadLetter::new(source, &envelope, reason, &text);
             letter.id = envelope.id.as_deref();
@@ -178,7 +183,10 @@ on_each_database! {
         }
         let dead_letters = opened(&sandbox).await;
         let newest_first: Vec<i64> = all.iter().rev().copied().collect();
-        for (mut query, expected) in [(Filter::new().oldest_first(), &all), (Filter::new(), &newest_first)] {
+        for (mut query, expected) in [
+            (Filter::new().oldest_first(), &all),
+            (Filter::new(), &newest_first),
+        ] {
             let mut found = Vec::new();
             let mut sizes = Vec::new();
             loop {
@@ -195,36 +203,69 @@ on_each_database! {
         let of = async |query: Filter| {
             let page = dead_letters.list(&query.clone().limit(1000)).await.unwrap();
             assert_eq!(page.next, None);
-            assert_eq!(dead_letters.count(&query).await.unwrap(), page.entries.len() as u64);
+            assert_eq!(
+                dead_letters.count(&query).await.unwrap(),
+                page.entries.len() as u64
+            );
             page.entries
         };
         let every = |step: usize| (0..120).filter(|number| number % step == 0).count();
         let new = Filter::new;
         assert_eq!(of(new().consumer("billing")).await.len(), every(2));
         assert_eq!(of(new().consumer("bill")).await.len(), 0);
-        assert_eq!(of(new().reason(DeadLetterReason::Rejected)).await.len(), every(4));
+        assert_eq!(
+            of(new().reason(DeadLetterReason::Rejected)).await.len(),
+            every(4)
+        );
         assert_eq!(of(new().source("shop")).await.len(), every(5));
         assert_eq!(of(new().message_type("OrderPlaced")).await.len(), every(3));
-        let one = of(new().message_ids(["m-60"]).consumer("billing").source("shop").message_type("OrderPlaced")).await;
+        let one = of(new()
+            .message_ids(["m-60"])
+            .consumer("billing")
+            .source("shop")
+            .message_type("OrderPlaced"))
+        .await;
         assert_eq!(one.len(), 1);
         assert_eq!(one[0].failure, "failure 60");
         assert_eq!(one[0].payload_bytes, order("m-60").payload.len() as u64);
         assert!(of(new().message_ids(["m-\0"])).await.is_empty());
 
         // A page that ends exactly at the last entry has no next page.
-        let exactly = new().limit(u32::try_from(every(4)).unwrap()).reason(DeadLetterReason::Rejected);
+        let exactly = new()
+            .limit(u32::try_from(every(4)).unwrap())
+            .reason(DeadLetterReason::Rejected);
         assert_eq!(dead_letters.list(&exactly).await.unwrap().next, None);
-        assert_eq!(dead_letters.list(&new().limit(0)).await.unwrap().entries.len(), 1);
+        assert_eq!(
+            dead_letters
+                .list(&new().limit(0))
+                .await
+                .unwrap()
+                .entries
+                .len(),
+            1
+        );
 
         // Removing entries from one page does not shift the next.
         let first = dead_letters.list(&new()).await.unwrap();
-        assert_eq!(dead_letters.replay(newest_first[0], "ada").await.unwrap(), ReplayOutcome::Queued);
-        dead_letters.discard(first.next.unwrap(), "ada").await.unwrap();
-        let second = dead_letters.list(&new().after(first.next.unwrap())).await.unwrap();
+        assert_eq!(
+            dead_letters.replay(newest_first[0], "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
+        dead_letters
+            .discard(first.next.unwrap(), "ada")
+            .await
+            .unwrap();
+        let second = dead_letters
+            .list(&new().after(first.next.unwrap()))
+            .await
+            .unwrap();
         assert_eq!(ids(&second), newest_first[50..100]);
         assert_eq!(dead_letters.count(&new()).await.unwrap(), 118);
         let replayed = of(new().state(DeadLetterState::Replayed)).await;
-        assert_eq!(replayed.iter().map(|entry| entry.id).collect::<Vec<_>>(), newest_first[..1]);
+        assert_eq!(
+            replayed.iter().map(|entry| entry.id).collect::<Vec<_>>(),
+            newest_first[..1]
+        );
         assert_eq!(of(new().state(DeadLetterState::All)).await.len(), 119);
         Db::assert_clean(&sandbox.pool).await;
     }
@@ -235,7 +276,11 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -259,7 +304,8 @@ on_each_database! {
             .header("twice", "1")
             .header("twice", "2")
             .header("grüße\0", "😀");
-        published.published_at = Some(SystemTime::UNIX_EPOCH + Duration::from_micros(1_700_000_000_123_456));
+        published.published_at =
+            Some(SystemTime::UNIX_EPOCH + Duration::from_micros(1_700_000_000_123_456));
         broker.publish("orders", published.clone());
         let undecodable = Envelope::new(vec![0xff, 0xfe, 0x00]).id("m-2");
         broker.publish("orders", undecodable.clone());
@@ -268,7 +314,13 @@ on_each_database! {
         let dead_letters = opened(&sandbox).await;
         let page = dead_letters.list(&Filter::new()).await.unwrap();
         assert_eq!(page.entries.len(), 2);
-        let number = |id: &str| page.entries.iter().find(|e| e.message_id.as_deref() == Some(id)).unwrap().id;
+        let number = |id: &str| {
+            page.entries
+                .iter()
+                .find(|e| e.message_id.as_deref() == Some(id))
+                .unwrap()
+                .id
+        };
 
         // Times come only from the database, so the test can set them.
         let (first, last) = match Db::NAME {
@@ -276,35 +328,61 @@ on_each_database! {
             "MySQL" => ("2024-02-29 12:34:56.789012", "1969-12-31 23:59:59.5"),
             _ => ("2024-02-29T12:34:56.789Z", "1969-12-31T23:59:59.500Z"),
         };
-        let sql = format!("UPDATE inbox_dead_letters SET first_failed_at = '{first}', last_failed_at = '{last}' WHERE message_id = 'm-1'");
+        let sql = format!(
+            "UPDATE inbox_dead_letters SET first_failed_at = '{first}', last_failed_at = '{last}' WHERE message_id = 'm-1'"
+        );
         Db::run(&sandbox.pool, &sql).await;
         let shown = dead_letters.get(number("m-1")).await.unwrap();
         assert_eq!(shown.envelope().unwrap(), published);
         assert_eq!(shown.payload, published.payload);
         let entry = &shown.entry;
-        let microseconds = if Db::NAME == "SQLite" { 789_000 } else { 789_012 };
+        let microseconds = if Db::NAME == "SQLite" {
+            789_000
+        } else {
+            789_012
+        };
         assert_eq!(
             entry.first_failed_at,
             SystemTime::UNIX_EPOCH + Duration::from_micros(1_709_210_096_000_000 + microseconds)
         );
-        assert_eq!(entry.last_failed_at, SystemTime::UNIX_EPOCH - Duration::from_millis(500));
-        assert_eq!(entry.reason.parse(), Ok(DeadLetterReason::AttemptsExhausted));
+        assert_eq!(
+            entry.last_failed_at,
+            SystemTime::UNIX_EPOCH - Duration::from_millis(500)
+        );
+        assert_eq!(
+            entry.reason.parse(),
+            Ok(DeadLetterReason::AttemptsExhausted)
+        );
         assert_eq!(entry.consumer.as_deref(), Some("billing"));
         assert_eq!(entry.source, "orders");
         assert_eq!(entry.message_type.as_deref(), Some("OrderPlaced"));
-        assert!(entry.handler.as_deref().unwrap().ends_with("fail"), "{entry:?}");
-        assert!(entry.failure.starts_with("a\\0b😀") && entry.failure.ends_with(" bytes total]"), "{}", entry.failure);
+        assert!(
+            entry.handler.as_deref().unwrap().ends_with("fail"),
+            "{entry:?}"
+        );
+        assert!(
+            entry.failure.starts_with("a\\0b😀") && entry.failure.ends_with(" bytes total]"),
+            "{}",
+            entry.failure
+        );
         assert_eq!((entry.attempts, entry.replays), (1, 0));
         assert_eq!((entry.replayed_at, &entry.replayed_by), (None, &None));
         assert!(entry.is_open());
-        let listed = dead_letters.list(&Filter::new().message_ids(["m-1"])).await.unwrap();
+        let listed = dead_letters
+            .list(&Filter::new().message_ids(["m-1"]))
+            .await
+            .unwrap();
         assert_eq!(&listed.entries, std::slice::from_ref(entry));
 
         let shown = dead_letters.get(number("m-2")).await.unwrap();
         assert_eq!(shown.envelope().unwrap(), undecodable);
 
         // The payload is readable even if the stored headers are corrupt.
-        Db::run(&sandbox.pool, "UPDATE inbox_dead_letters SET headers = '{\"headers\":5}' WHERE message_id = 'm-1'").await;
+        Db::run(
+            &sandbox.pool,
+            "UPDATE inbox_dead_letters SET headers = '{\"headers\":5}' WHERE message_id = 'm-1'",
+        )
+        .await;
         let shown = dead_letters.get(number("m-1")).await.unwrap();
         assert_eq!(shown.payload, published.payload);
         assert!(shown.envelope().is_err());
@@ -314,32 +392,65 @@ on_each_database! {
     async fn a_replay_queues_the_message_once_and_notes_who_did_it() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
-        let envelope = Envelope::new(vec![0xff, 0x00]).id("m-1").header("raw", vec![0xff]);
-        let id = keeper.keep(DeadLetterReason::AttemptsExhausted, &envelope).await;
-        let other = keeper.keep(DeadLetterReason::AttemptsExhausted, &order("m-2")).await;
+        let envelope = Envelope::new(vec![0xff, 0x00])
+            .id("m-1")
+            .header("raw", vec![0xff]);
+        let id = keeper
+            .keep(DeadLetterReason::AttemptsExhausted, &envelope)
+            .await;
+        let other = keeper
+            .keep(DeadLetterReason::AttemptsExhausted, &order("m-2"))
+            .await;
         let dead_letters = opened(&sandbox).await;
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
-        assert_eq!(dead_letters.replay(id, "grace").await.unwrap(), ReplayOutcome::AlreadyQueued);
+        assert_eq!(
+            dead_letters.replay(id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
+        assert_eq!(
+            dead_letters.replay(id, "grace").await.unwrap(),
+            ReplayOutcome::AlreadyQueued
+        );
 
         assert_eq!(waiting(&sandbox).await, ["billing|m-1|orders|pending"]);
-        let kept = Db::texts(&sandbox.pool, "SELECT headers FROM inbox_messages").await.remove(0);
-        let payload = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages").await.remove(0);
+        let kept = Db::texts(&sandbox.pool, "SELECT headers FROM inbox_messages")
+            .await
+            .remove(0);
+        let payload = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages")
+            .await
+            .remove(0);
         assert_eq!(Envelope::from_document(&kept, payload).unwrap(), envelope);
         let due = match Db::NAME {
             "PostgreSQL" => "now()",
             "MySQL" => "UTC_TIMESTAMP(6)",
             _ => "strftime('%Y-%m-%dT%H:%M:%fZ', 'now')",
         };
-        let sql = format!("SELECT count(*) FROM inbox_messages WHERE next_attempt_at <= {due} AND claim_token IS NULL");
+        let sql = format!(
+            "SELECT count(*) FROM inbox_messages WHERE next_attempt_at <= {due} AND claim_token IS NULL"
+        );
         assert_eq!(Db::number(&sandbox.pool, &sql).await, 1, "it is due");
-        assert_eq!(sandbox.attempts("m-1").await, 0, "it has all its attempts again");
-        assert_eq!(sandbox.attempts("m-2").await, 2, "the others' failures stay counted");
-        assert_eq!(sandbox.claims("m-1").await, 0, "a message that waits has no claim");
+        assert_eq!(
+            sandbox.attempts("m-1").await,
+            0,
+            "it has all its attempts again"
+        );
+        assert_eq!(
+            sandbox.attempts("m-2").await,
+            2,
+            "the others' failures stay counted"
+        );
+        assert_eq!(
+            sandbox.claims("m-1").await,
+            0,
+            "a message that waits has no claim"
+        );
 
         let entry = dead_letters.get(id).await.unwrap().entry;
         assert!(!entry.is_open());
         assert!(entry.replayed_at.unwrap() >= entry.last_failed_at);
-        assert_eq!((entry.replayed_by.as_deref(), entry.replays), (Some("ada"), 1));
+        assert_eq!(
+            (entry.replayed_by.as_deref(), entry.replays),
+            (Some("ada"), 1)
+        );
         assert!(dead_letters.get(other).await.unwrap().entry.is_open());
         Db::assert_clean(&sandbox.pool).await;
     }
@@ -349,14 +460,21 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let keeper = Keeper::new(&sandbox).await;
         for round in 0..5 {
-            let id = keeper.keep(DeadLetterReason::Rejected, &order(&format!("m-{round}"))).await;
+            let id = keeper
+                .keep(DeadLetterReason::Rejected, &order(&format!("m-{round}")))
+                .await;
             let dead_letters = Arc::new(opened(&sandbox).await);
             let replays = (0..4).map(|number| {
                 let dead_letters = Arc::clone(&dead_letters);
-                tokio::spawn(async move { dead_letters.replay(id, &format!("operator {number}")).await })
+                tokio::spawn(
+                    async move { dead_letters.replay(id, &format!("operator {number}")).await },
+                )
             });
-            let mut answers: Vec<ReplayOutcome> =
-                join_all(replays).await.into_iter().map(|answer| answer.unwrap().unwrap()).collect();
+            let mut answers: Vec<ReplayOutcome> = join_all(replays)
+                .await
+                .into_iter()
+                .map(|answer| answer.unwrap().unwrap())
+                .collect();
             answers.sort_by_key(|answer| *answer != ReplayOutcome::Queued);
             assert_eq!(answers[0], ReplayOutcome::Queued);
             assert_eq!(answers[1..], [ReplayOutcome::AlreadyQueued; 3]);
@@ -373,7 +491,10 @@ on_each_database! {
         let dead_letters = opened(&sandbox).await;
         process(&sandbox, "m-1").await;
         let before = dead_letters.get(id).await.unwrap();
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+        assert_eq!(
+            dead_letters.replay(id, "ada").await.unwrap(),
+            ReplayOutcome::Duplicate
+        );
         assert_eq!(dead_letters.get(id).await.unwrap(), before);
         assert!(waiting(&sandbox).await.is_empty());
         assert_eq!(sandbox.claims("m-1").await, 1);
@@ -385,16 +506,28 @@ on_each_database! {
     async fn a_replay_waits_for_an_in_flight_copy_and_returns_its_outcome() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
-        let begin = if Db::NAME == "SQLite" { "BEGIN IMMEDIATE" } else { "BEGIN" };
+        let begin = if Db::NAME == "SQLite" {
+            "BEGIN IMMEDIATE"
+        } else {
+            "BEGIN"
+        };
         let elsewhere = sandbox.another_pool(1).await;
-        for (id, end, expected) in [("m-1", "COMMIT", ReplayOutcome::Duplicate), ("m-2", "ROLLBACK", ReplayOutcome::Queued)] {
+        for (id, end, expected) in [
+            ("m-1", "COMMIT", ReplayOutcome::Duplicate),
+            ("m-2", "ROLLBACK", ReplayOutcome::Queued),
+        ] {
             let entry = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
             let dead_letters = opened(&sandbox).await;
-            let claim = format!("{begin}; INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('{id}', 'billing')");
+            let claim = format!(
+                "{begin}; INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('{id}', 'billing')"
+            );
             Db::run(&elsewhere, &claim).await;
             let replay = tokio::spawn(async move { dead_letters.replay(entry, "ada").await });
             tokio::time::sleep(Duration::from_millis(200)).await;
-            assert!(!replay.is_finished(), "it did not wait for the claim of {id}");
+            assert!(
+                !replay.is_finished(),
+                "it did not wait for the claim of {id}"
+            );
             Db::run(&elsewhere, end).await;
             assert_eq!(replay.await.unwrap().unwrap(), expected);
         }
@@ -419,16 +552,36 @@ on_each_database! {
             answers.push(dead_letters.replay(entry, "ada").await.unwrap());
             let is_open = dead_letters.get(entry).await.unwrap().entry.is_open();
             assert_eq!(is_open, id != "m-1", "{id}");
-            assert_eq!(sandbox.attempts(id).await, if is_open { 2 } else { 0 }, "{id}");
+            assert_eq!(
+                sandbox.attempts(id).await,
+                if is_open { 2 } else { 0 },
+                "{id}"
+            );
         }
-        assert_eq!(answers, [ReplayOutcome::Queued, ReplayOutcome::AlreadyQueued, ReplayOutcome::AlreadyQueued]);
+        assert_eq!(
+            answers,
+            [
+                ReplayOutcome::Queued,
+                ReplayOutcome::AlreadyQueued,
+                ReplayOutcome::AlreadyQueued
+            ]
+        );
         assert_eq!(
             waiting(&sandbox).await,
-            ["billing|m-1|orders|pending", "billing|m-2|elsewhere|processing", "billing|m-3|elsewhere|pending"]
+            [
+                "billing|m-1|orders|pending",
+                "billing|m-2|elsewhere|processing",
+                "billing|m-3|elsewhere|pending"
+            ]
         );
-        let payloads = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages ORDER BY id").await;
+        let payloads = Db::bytes(
+            &sandbox.pool,
+            "SELECT payload FROM inbox_messages ORDER BY id",
+        )
+        .await;
         assert_eq!(payloads, [&order("m-1").payload[..], b"", b""]);
-        let claimed = "SELECT count(*) FROM inbox_messages WHERE claim_token = 't' AND claimed_by = 'w'";
+        let claimed =
+            "SELECT count(*) FROM inbox_messages WHERE claim_token = 't' AND claimed_by = 'w'";
         assert_eq!(Db::number(&sandbox.pool, claimed).await, 2);
     }
 
@@ -439,16 +592,33 @@ on_each_database! {
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
         let dead_letters = opened(&sandbox).await;
         for replays in 1..3 {
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
+            assert_eq!(
+                dead_letters.replay(id, "ada").await.unwrap(),
+                ReplayOutcome::Queued
+            );
             Db::run(&sandbox.pool, "DELETE FROM inbox_messages").await;
-            assert_eq!(keeper.keep(DeadLetterReason::AttemptsExhausted, &order("m-1")).await, id);
+            assert_eq!(
+                keeper
+                    .keep(DeadLetterReason::AttemptsExhausted, &order("m-1"))
+                    .await,
+                id
+            );
             let entry = dead_letters.get(id).await.unwrap().entry;
             assert!(entry.is_open());
             assert_eq!(entry.reason, "attempts_exhausted");
-            assert_eq!((entry.replays, entry.replayed_by.as_deref()), (replays, Some("ada")));
+            assert_eq!(
+                (entry.replays, entry.replayed_by.as_deref()),
+                (replays, Some("ada"))
+            );
             assert!(entry.last_failed_at >= entry.first_failed_at);
         }
-        assert_eq!(dead_letters.count(&Filter::new().state(DeadLetterState::All)).await.unwrap(), 1);
+        assert_eq!(
+            dead_letters
+                .count(&Filter::new().state(DeadLetterState::All))
+                .await
+                .unwrap(),
+            1
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -464,11 +634,17 @@ on_each_database! {
         let before = dead_letters.get(id).await.unwrap();
         keeper.keep_as(&held, ExistingEntry::Leave).await;
         assert_eq!(dead_letters.get(id).await.unwrap(), before);
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            dead_letters.replay(id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         keeper.keep_as(&held, ExistingEntry::Leave).await;
         let entry = dead_letters.get(id).await.unwrap().entry;
         assert!(entry.is_open(), "its only copy would be closed");
-        assert_eq!((entry.reason.as_str(), entry.failure.as_str()), ("blocked", "held back"));
+        assert_eq!(
+            (entry.reason.as_str(), entry.failure.as_str()),
+            ("blocked", "held back")
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -476,7 +652,10 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
-        for (message, reason) in [("m-1", DeadLetterReason::HandlerCommitted), ("m-2", DeadLetterReason::Collision)] {
+        for (message, reason) in [
+            ("m-1", DeadLetterReason::HandlerCommitted),
+            ("m-2", DeadLetterReason::Collision),
+        ] {
             let id = keeper.keep(reason, &order(message)).await;
             process(&sandbox, message).await;
             let error = dead_letters.replay(id, "ada").await.unwrap_err();
@@ -487,11 +666,24 @@ on_each_database! {
             assert!(dead_letters.get(id).await.unwrap().entry.is_open());
             assert_eq!(sandbox.claims(message).await, 1);
 
-            assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
-            assert_eq!(sandbox.claims(message).await, 1, "only the purge deletes a claim");
+            assert_eq!(
+                dead_letters.force_replay(id, "ada").await.unwrap(),
+                ReplayOutcome::Queued
+            );
+            assert_eq!(
+                sandbox.claims(message).await,
+                1,
+                "only the purge deletes a claim"
+            );
             assert!(!dead_letters.get(id).await.unwrap().entry.is_open());
-            assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+            assert_eq!(
+                dead_letters.force_replay(id, "ada").await.unwrap(),
+                ReplayOutcome::AlreadyQueued
+            );
+            assert_eq!(
+                dead_letters.replay(id, "ada").await.unwrap(),
+                ReplayOutcome::Duplicate
+            );
         }
         // A rejected replay does not withdraw the claim.
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-3")).await;
@@ -501,7 +693,10 @@ on_each_database! {
             "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload) VALUES ('billing', 'm-3', 'orders', '{}', '')",
         )
         .await;
-        assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
+        assert_eq!(
+            dead_letters.force_replay(id, "ada").await.unwrap(),
+            ReplayOutcome::AlreadyQueued
+        );
         assert_eq!(sandbox.claims("m-3").await, 1);
     }
 
@@ -513,14 +708,28 @@ on_each_database! {
         let text = FailureText::new("no handler");
         let mut expected = Vec::new();
         // The same id in two sources, and none at all.
-        for (source, envelope) in [("a", order("m-1")), ("b", order("m-1")), ("a", Envelope::new("no id"))] {
-            let mut letter = DeadLetter::new(source, &envelope, DeadLetterReason::UnknownType, &text);
+        for (source, envelope) in [
+            ("a", order("m-1")),
+            ("b", order("m-1")),
+            ("a", Envelope::new("no id")),
+        ] {
+            let mut letter =
+                DeadLetter::new(source, &envelope, DeadLetterReason::UnknownType, &text);
             letter.id = envelope.id.as_deref();
             letter.recipients = Some("audit billing");
             let id = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
-            assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::AlreadyQueued);
-            expected.extend(["audit", "billing"].map(|name| format!("{name}|inbox:dead-letter:{id}\x1F \x1F|{source}|pending")));
+            assert_eq!(
+                dead_letters.replay(id, "ada").await.unwrap(),
+                ReplayOutcome::Queued
+            );
+            assert_eq!(
+                dead_letters.replay(id, "ada").await.unwrap(),
+                ReplayOutcome::AlreadyQueued
+            );
+            expected
+                .extend(["audit", "billing"].map(|name| {
+                    format!("{name}|inbox:dead-letter:{id}\x1F \x1F|{source}|pending")
+                }));
         }
         assert_eq!(waiting(&sandbox).await, expected);
     }
@@ -530,25 +739,65 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let dead_letters = opened(&sandbox).await;
-        let first = keeper.keep(DeadLetterReason::Rejected, &Envelope::new("first").id("m-1")).await;
-        let second = keeper.keep(DeadLetterReason::Blocked, &Envelope::new("second").id("m-1")).await;
+        let first = keeper
+            .keep(
+                DeadLetterReason::Rejected,
+                &Envelope::new("first").id("m-1"),
+            )
+            .await;
+        let second = keeper
+            .keep(
+                DeadLetterReason::Blocked,
+                &Envelope::new("second").id("m-1"),
+            )
+            .await;
         for (id, other) in [(first, second), (second, first)] {
-            for refused in [dead_letters.replay(id, "ada").await, dead_letters.force_replay(id, "ada").await] {
+            for refused in [
+                dead_letters.replay(id, "ada").await,
+                dead_letters.force_replay(id, "ada").await,
+            ] {
                 let error = refused.unwrap_err();
                 assert!(matches!(error, AdminError::Conflict { .. }), "{error:?}");
                 assert!(error.to_string().contains(&other.to_string()), "{error}");
             }
         }
-        assert_eq!(sandbox.attempts("m-1").await, 2, "a rejected replay keeps the attempt count");
+        assert_eq!(
+            sandbox.attempts("m-1").await,
+            2,
+            "a rejected replay keeps the attempt count"
+        );
         dead_letters.discard(first, "ada").await.unwrap();
-        assert_eq!(sandbox.attempts("m-1").await, 2, "the attempts still apply to the other dead letter");
-        assert_eq!(dead_letters.replay(second, "ada").await.unwrap(), ReplayOutcome::Queued);
-        assert_eq!(Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages").await, [b"second"]);
+        assert_eq!(
+            sandbox.attempts("m-1").await,
+            2,
+            "the attempts still apply to the other dead letter"
+        );
+        assert_eq!(
+            dead_letters.replay(second, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
+        assert_eq!(
+            Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages").await,
+            [b"second"]
+        );
 
         // A collision entry does not block the replay.
-        let third = keeper.keep(DeadLetterReason::Rejected, &Envelope::new("third").id("m-2")).await;
-        keeper.keep(DeadLetterReason::Collision, &Envelope::new("fourth").id("m-2")).await;
-        assert_eq!(dead_letters.replay(third, "ada").await.unwrap(), ReplayOutcome::Queued);
+        let third = keeper
+            .keep(
+                DeadLetterReason::Rejected,
+                &Envelope::new("third").id("m-2"),
+            )
+            .await;
+        keeper
+            .keep(
+                DeadLetterReason::Collision,
+                &Envelope::new("fourth").id("m-2"),
+            )
+            .await;
+        assert_eq!(
+            dead_letters.replay(third, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -565,13 +814,30 @@ on_each_database! {
             if progress.done == 1 {
                 let message = order("m-2");
                 let reopening = keeper.keep(DeadLetterReason::Rejected, &message);
-                tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(reopening));
+                tokio::task::block_in_place(|| {
+                    tokio::runtime::Handle::current().block_on(reopening)
+                });
             }
         };
-        let replayed = Filter::new().all_consumers().state(DeadLetterState::Replayed);
-        let report = dead_letters.discard_all(&replayed, "ada", fail_again).await.unwrap();
-        assert!(report.changed == 1 && matches!(report.errors[..], [(_, AdminError::Changed { .. })]), "{report:?}");
-        assert_eq!(Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters WHERE discarded_at IS NULL").await, ["m-2"]);
+        let replayed = Filter::new()
+            .all_consumers()
+            .state(DeadLetterState::Replayed);
+        let report = dead_letters
+            .discard_all(&replayed, "ada", fail_again)
+            .await
+            .unwrap();
+        assert!(
+            report.changed == 1 && matches!(report.errors[..], [(_, AdminError::Changed { .. })]),
+            "{report:?}"
+        );
+        assert_eq!(
+            Db::texts(
+                &sandbox.pool,
+                "SELECT message_id FROM inbox_dead_letters WHERE discarded_at IS NULL"
+            )
+            .await,
+            ["m-2"]
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -587,7 +853,10 @@ on_each_database! {
             dead_letters.get(id).await.map(drop).unwrap_err(),
             dead_letters.replay(id, "ada").await.map(drop).unwrap_err(),
         ] {
-            assert!(matches!(error, AdminError::DeadLetterNotFound { id: unknown } if unknown == id), "{error:?}");
+            assert!(
+                matches!(error, AdminError::DeadLetterNotFound { id: unknown } if unknown == id),
+                "{error:?}"
+            );
             assert!(error.to_string().contains(&id.to_string()), "{error}");
         }
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -605,10 +874,17 @@ on_each_database! {
         all_acked(&broker).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(sandbox.ledger_rows("m-2").await, 0, "its dead letter is open");
+        assert_eq!(
+            sandbox.ledger_rows("m-2").await,
+            0,
+            "its dead letter is open"
+        );
 
         // Failures counted after a replay belong to the replayed message, so a discard keeps them.
-        assert_eq!(dead_letters.replay(other, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            dead_letters.replay(other, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         Db::run(
             &sandbox.pool,
             "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-2', 'billing', 1, 'x')",
@@ -626,11 +902,18 @@ on_each_database! {
         let dead_letters = opened(&sandbox).await;
         let mut all = Vec::new();
         for number in 0..53 {
-            let reason = if number == 9 { DeadLetterReason::HandlerCommitted } else { DeadLetterReason::Rejected };
+            let reason = if number == 9 {
+                DeadLetterReason::HandlerCommitted
+            } else {
+                DeadLetterReason::Rejected
+            };
             all.push(keeper.keep(reason, &order(&format!("m-{number}"))).await);
         }
         process(&sandbox, "m-4").await;
-        assert_eq!(dead_letters.replay(all[0], "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            dead_letters.replay(all[0], "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         let bystander = Envelope::new("x").id("m-x");
         let text = FailureText::new("");
         let mut letter = DeadLetter::new("other", &bystander, DeadLetterReason::Rejected, &text);
@@ -639,21 +922,46 @@ on_each_database! {
         keeper.keep_as(&letter, ExistingEntry::Reopen).await;
 
         let (query, mut seen) = (Filter::new().all_consumers().source("orders"), Vec::new());
-        let report = dead_letters.replay_all(&query, "ada", |progress| seen.push(progress.to_string())).await.unwrap();
+        let report = dead_letters
+            .replay_all(&query, "ada", |progress| seen.push(progress.to_string()))
+            .await
+            .unwrap();
         assert_eq!((report.changed, report.skipped), (50, 1));
         assert_eq!((seen.len(), &*seen[51]), (52, "52 of 52"));
-        assert!(matches!(report.errors[..], [(id, AdminError::NeedsForce { .. })] if id == all[9]), "{report:?}");
+        assert!(
+            matches!(report.errors[..], [(id, AdminError::NeedsForce { .. })] if id == all[9]),
+            "{report:?}"
+        );
         let queued = waiting(&sandbox).await;
         assert_eq!(queued.len(), 51);
-        assert_eq!(queued[1], "billing|m-1|orders|pending", "the earliest comes first");
-        let left = dead_letters.list(&Filter::new().source("orders")).await.unwrap();
+        assert_eq!(
+            queued[1], "billing|m-1|orders|pending",
+            "the earliest comes first"
+        );
+        let left = dead_letters
+            .list(&Filter::new().source("orders"))
+            .await
+            .unwrap();
         assert_eq!(ids(&left), [all[9], all[4]], "what was not queued is open");
 
         // Nothing is done twice.
-        let again = dead_letters.replay_all(&query.state(DeadLetterState::All), "grace", |_| {}).await.unwrap();
-        assert_eq!((again.changed, again.skipped, again.errors.len()), (0, 52, 1));
+        let again = dead_letters
+            .replay_all(&query.state(DeadLetterState::All), "grace", |_| {})
+            .await
+            .unwrap();
+        assert_eq!(
+            (again.changed, again.skipped, again.errors.len()),
+            (0, 52, 1)
+        );
         let none = Filter::new().all_consumers().source("nowhere");
-        assert_eq!(dead_letters.replay_all(&none, "ada", |_| unreachable!()).await.unwrap().changed, 0);
+        assert_eq!(
+            dead_letters
+                .replay_all(&none, "ada", |_| unreachable!())
+                .await
+                .unwrap()
+                .changed,
+            0
+        );
         Db::assert_clean(&sandbox.pool).await;
     }
 
@@ -662,13 +970,32 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let names = Tables::default().processed("claims");
         let error = Admin::open(sandbox.pool.clone(), &names).await.unwrap_err();
-        assert!(error.to_string().contains("\"claims\" does not exist"), "{error}");
-        Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters DROP COLUMN replays").await;
-        let error = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap_err();
-        assert!(error.to_string().contains("\"inbox_dead_letters\" is older"), "{error}");
+        assert!(
+            error.to_string().contains("\"claims\" does not exist"),
+            "{error}"
+        );
+        Db::run(
+            &sandbox.pool,
+            "ALTER TABLE inbox_dead_letters DROP COLUMN replays",
+        )
+        .await;
+        let error = Admin::open(sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .contains("\"inbox_dead_letters\" is older"),
+            "{error}"
+        );
         assert!(error.to_string().contains("replays"), "{error}");
-        let error = Admin::open(sandbox.pool.clone(), &Tables::default().prefix("a'b")).await.unwrap_err();
-        assert!(matches!(error, AdminError::InvalidTableNames(_)), "{error:?}");
+        let error = Admin::open(sandbox.pool.clone(), &Tables::default().prefix("a'b"))
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(error, AdminError::InvalidTableNames(_)),
+            "{error:?}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -680,17 +1007,37 @@ on_each_database! {
         for by in ["", "  ", "a\0", &"x".repeat(256)] {
             for error in [
                 dead_letters.replay(id, by).await.map(drop).unwrap_err(),
-                dead_letters.force_replay(id, by).await.map(drop).unwrap_err(),
+                dead_letters
+                    .force_replay(id, by)
+                    .await
+                    .map(drop)
+                    .unwrap_err(),
                 dead_letters.discard(id, by).await.map(drop).unwrap_err(),
-                dead_letters.replay_all(&Filter::new().all_consumers(), by, |_| {}).await.map(drop).unwrap_err(),
+                dead_letters
+                    .replay_all(&Filter::new().all_consumers(), by, |_| {})
+                    .await
+                    .map(drop)
+                    .unwrap_err(),
             ] {
                 assert!(matches!(error, AdminError::InvalidText { .. }), "{error:?}");
             }
         }
         assert!(dead_letters.get(id).await.unwrap().entry.is_open());
         let longest = "é".repeat(127);
-        assert_eq!(dead_letters.replay(id, &longest).await.unwrap(), ReplayOutcome::Queued);
-        assert_eq!(dead_letters.get(id).await.unwrap().entry.replayed_by.as_deref(), Some(longest.as_str()));
+        assert_eq!(
+            dead_letters.replay(id, &longest).await.unwrap(),
+            ReplayOutcome::Queued
+        );
+        assert_eq!(
+            dead_letters
+                .get(id)
+                .await
+                .unwrap()
+                .entry
+                .replayed_by
+                .as_deref(),
+            Some(longest.as_str())
+        );
     }
 
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
@@ -702,7 +1049,11 @@ on_each_database! {
     ) -> Result<(), HandlerError> {
         handler.runs.fetch_add(1, Ordering::SeqCst);
         bill!(Db, order, id, tx);
-        if handler.is_repaired.load(Ordering::SeqCst) { Ok(()) } else { Err("broken".into()) }
+        if handler.is_repaired.load(Ordering::SeqCst) {
+            Ok(())
+        } else {
+            Err("broken".into())
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -710,7 +1061,9 @@ on_each_database! {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
         let handler = Repairable::default();
-        let inbox = inbox(&sandbox, &broker).serve(charge_when_repaired::handler()).state(handler.clone());
+        let inbox = inbox(&sandbox, &broker)
+            .serve(charge_when_repaired::handler())
+            .state(handler.clone());
         let running = Running::start(inbox.build().await.unwrap());
         broker.publish("orders", order("m-9"));
         let dead_letters = opened(&sandbox).await;
@@ -722,24 +1075,42 @@ on_each_database! {
 
         // The handler is still broken, so the message uses a full set of attempts and its entry is reopened.
         let before = handler.runs.load(Ordering::SeqCst);
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            dead_letters.replay(id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         eventually("it failed again", is_open).await;
         nothing_waits(&sandbox).await;
         let runs = handler.runs.load(Ordering::SeqCst) - before;
         assert!(runs >= 2, "{runs} runs are not all attempts");
         let entry = dead_letters.get(id).await.unwrap().entry;
-        assert_eq!((entry.attempts, entry.replays, entry.reason.as_str()), (2, 1, "attempts_exhausted"));
+        assert_eq!(
+            (entry.attempts, entry.replays, entry.reason.as_str()),
+            (2, 1, "attempts_exhausted")
+        );
         assert_eq!(sandbox.ledger_rows("m-9").await, 0);
 
         handler.is_repaired.store(true, Ordering::SeqCst);
-        assert_eq!(dead_letters.replay(id, "grace").await.unwrap(), ReplayOutcome::Queued);
-        eventually("it is processed", || async { sandbox.ledger_rows("m-9").await == 1 }).await;
+        assert_eq!(
+            dead_letters.replay(id, "grace").await.unwrap(),
+            ReplayOutcome::Queued
+        );
+        eventually("it is processed", || async {
+            sandbox.ledger_rows("m-9").await == 1
+        })
+        .await;
         nothing_waits(&sandbox).await;
         let runs = handler.runs.load(Ordering::SeqCst);
-        assert_eq!(dead_letters.replay(id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+        assert_eq!(
+            dead_letters.replay(id, "ada").await.unwrap(),
+            ReplayOutcome::Duplicate
+        );
         let entry = dead_letters.get(id).await.unwrap().entry;
         assert!(!entry.is_open());
-        assert_eq!((entry.replays, entry.replayed_by.as_deref()), (2, Some("grace")));
+        assert_eq!(
+            (entry.replays, entry.replayed_by.as_deref()),
+            (2, Some("grace"))
+        );
         // Another copy is a duplicate.
         broker.publish("orders", order("m-9"));
         all_acked(&broker).await;
@@ -754,7 +1125,13 @@ on_each_database! {
     async fn a_message_of_an_unknown_type_is_processed_when_it_is_replayed_to_a_new_handler() {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let running = Running::start(inbox(&sandbox, &broker).serve(charge_first_version::handler()).build().await.unwrap());
+        let running = Running::start(
+            inbox(&sandbox, &broker)
+                .serve(charge_first_version::handler())
+                .build()
+                .await
+                .unwrap(),
+        );
         broker.publish("orders", order("m-1").message_type("OrderPlaced.v2"));
         broker.publish("orders", order("m-2"));
         all_acked(&broker).await;
@@ -762,22 +1139,46 @@ on_each_database! {
         let page = dead_letters.list(&Filter::new()).await.unwrap();
         assert_eq!(page.entries.len(), 1);
         let entry = &page.entries[0];
-        assert_eq!((entry.reason.as_str(), entry.message_type.as_deref()), ("unknown_type", Some("OrderPlaced.v2")));
-        assert!(entry.failure.contains("OrderPlaced.v2"), "{}", entry.failure);
+        assert_eq!(
+            (entry.reason.as_str(), entry.message_type.as_deref()),
+            ("unknown_type", Some("OrderPlaced.v2"))
+        );
+        assert!(
+            entry.failure.contains("OrderPlaced.v2"),
+            "{}",
+            entry.failure
+        );
         // There is no handler yet, so the entry is reopened.
-        assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            dead_letters.replay(entry.id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         nothing_waits(&sandbox).await;
-        assert_eq!(ids(&dead_letters.list(&Filter::new()).await.unwrap()), [entry.id]);
+        assert_eq!(
+            ids(&dead_letters.list(&Filter::new()).await.unwrap()),
+            [entry.id]
+        );
         running.stop().await;
 
-        let both = inbox(&sandbox, &broker).serve(charge_first_version::handler()).serve(charge_second_version::handler());
+        let both = inbox(&sandbox, &broker)
+            .serve(charge_first_version::handler())
+            .serve(charge_second_version::handler());
         let running = Running::start(both.build().await.unwrap());
-        assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            dead_letters.replay(entry.id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         nothing_waits(&sandbox).await;
         sandbox.assert_stored_once("m-1").await;
         // This dead letter names no claim, so a replay cannot check for one, and a forced replay deletes none.
-        assert_needs_force(dead_letters.replay(entry.id, "ada").await, "already replayed");
-        assert_eq!(dead_letters.force_replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_needs_force(
+            dead_letters.replay(entry.id, "ada").await,
+            "already replayed",
+        );
+        assert_eq!(
+            dead_letters.force_replay(entry.id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         nothing_waits(&sandbox).await;
         sandbox.assert_stored_once("m-1").await;
         running.stop().await;
@@ -789,8 +1190,13 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_dead_letter_needs_force_after_its_claim_has_expired() {
         let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
-        let id = Keeper::new(&sandbox).await.keep(DeadLetterReason::Rejected, &order("m-1")).await;
-        let builder = inbox(&sandbox, &broker).serve(charge::handler()).retention(Retention::default().purge(None));
+        let id = Keeper::new(&sandbox)
+            .await
+            .keep(DeadLetterReason::Rejected, &order("m-1"))
+            .await;
+        let builder = inbox(&sandbox, &broker)
+            .serve(charge::handler())
+            .retention(Retention::default().purge(None));
         let built = builder.build().await.unwrap();
         let (admin, running) = (built.admin(), Running::start(built));
         let dead_letters = admin.dead_letters();
@@ -800,19 +1206,36 @@ on_each_database! {
         assert_eq!(sandbox.claims("m-1").await, 0);
 
         assert_needs_force(dead_letters.replay(id, "ada").await, "already replayed");
-        let report = dead_letters.replay_all(&Filter::new().all_consumers().state(DeadLetterState::All), "ada", |_| {}).await.unwrap();
-        assert!(matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]), "{report:?}");
+        let report = dead_letters
+            .replay_all(
+                &Filter::new().all_consumers().state(DeadLetterState::All),
+                "ada",
+                |_| {},
+            )
+            .await
+            .unwrap();
+        assert!(
+            matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]),
+            "{report:?}"
+        );
         nothing_waits(&sandbox).await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 
-        assert_eq!(dead_letters.force_replay(id, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            dead_letters.force_replay(id, "ada").await.unwrap(),
+            ReplayOutcome::Queued
+        );
         nothing_waits(&sandbox).await;
         running.stop().await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 2);
     }
 
     #[inbox_handler(consumer = "billing", id = "header:x-order")]
-    async fn charge_by_header(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_by_header(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -821,20 +1244,30 @@ on_each_database! {
     async fn an_open_dead_letter_needs_force_if_the_claim_of_its_copy_may_have_expired() {
         let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
         let keeper = Keeper::new(&sandbox).await;
-        let (envelope, text) = (order("m-1").header("x-order", "o-1"), FailureText::new("no handler"));
+        let (envelope, text) = (
+            order("m-1").header("x-order", "o-1"),
+            FailureText::new("no handler"),
+        );
         let mut letter = DeadLetter::new("orders", &envelope, DeadLetterReason::UnknownType, &text);
         letter.id = Some("m-1");
         letter.recipients = Some("billing");
         let unrouted = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
         let unidentified = keeper.keep(DeadLetterReason::InvalidId, &envelope).await;
         let builder = inbox(&sandbox, &broker).serve(charge_by_header::handler());
-        let built = builder.retention(Retention::default().purge(None)).build().await.unwrap();
+        let built = builder
+            .retention(Retention::default().purge(None))
+            .build()
+            .await
+            .unwrap();
         let (admin, running) = (built.admin(), Running::start(built));
         broker.publish("orders", envelope.clone());
         all_acked(&broker).await;
         purge_after_the_retention(&sandbox, &admin).await;
         for id in [unrouted, unidentified] {
-            assert_needs_force(admin.dead_letters().replay(id, "ada").await, "older than the retention");
+            assert_needs_force(
+                admin.dead_letters().replay(id, "ada").await,
+                "older than the retention",
+            );
         }
         nothing_waits(&sandbox).await;
         running.stop().await;
@@ -844,19 +1277,32 @@ on_each_database! {
         let done = "INSERT INTO inbox_messages (consumer_name, message_id, source, status, headers, payload) \
                     VALUES ('billing', 'm-2', 'orders', 'done', '{}', '')";
         Db::run(&sandbox.pool, done).await;
-        let late_copy = keeper.keep(DeadLetterReason::NoOrderingKey, &order("m-2")).await;
-        assert_needs_force(admin.dead_letters().replay(late_copy, "ada").await, "was processed");
+        let late_copy = keeper
+            .keep(DeadLetterReason::NoOrderingKey, &order("m-2"))
+            .await;
+        assert_needs_force(
+            admin.dead_letters().replay(late_copy, "ada").await,
+            "was processed",
+        );
         assert_eq!(waiting(&sandbox).await, ["billing|m-2|orders|done"]);
     }
 
     #[inbox_handler(consumer = "billing", on = "OrderPlaced")]
-    async fn charge_first_version(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_first_version(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", on = "OrderPlaced.v2")]
-    async fn charge_second_version(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_second_version(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -868,9 +1314,19 @@ on_each_database! {
         let keeper = Keeper::new(&sandbox).await;
         let mut all = Vec::new();
         for number in 0..30 {
-            all.push(keeper.keep(DeadLetterReason::Rejected, &order(&format!("m-{number}"))).await);
+            all.push(
+                keeper
+                    .keep(DeadLetterReason::Rejected, &order(&format!("m-{number}")))
+                    .await,
+            );
         }
-        let running = Running::start(inbox(&sandbox, &broker).serve(charge::handler()).build().await.unwrap());
+        let running = Running::start(
+            inbox(&sandbox, &broker)
+                .serve(charge::handler())
+                .build()
+                .await
+                .unwrap(),
+        );
         let operators = ["ada", "grace", "joan"].map(|by| {
             let (sandbox, all, broker) = (&sandbox, &all, &broker);
             async move {
@@ -880,7 +1336,10 @@ on_each_database! {
                     if number % 3 == 0 {
                         match dead_letters.discard(*id, by).await {
                             Ok(()) => discarded += 1,
-                            Err(error) => assert!(matches!(error, AdminError::DeadLetterNotFound { .. }), "{error:?}"),
+                            Err(error) => assert!(
+                                matches!(error, AdminError::DeadLetterNotFound { .. }),
+                                "{error:?}"
+                            ),
                         }
                     } else if dead_letters.replay(*id, by).await.unwrap() == ReplayOutcome::Queued {
                         queued += 1;
@@ -897,17 +1356,28 @@ on_each_database! {
         all_acked(&broker).await;
         nothing_waits(&sandbox).await;
         running.stop().await;
-        assert_eq!(acts.iter().map(|(_, discarded)| discarded).sum::<u32>(), 10, "{acts:?}");
+        assert_eq!(
+            acts.iter().map(|(_, discarded)| discarded).sum::<u32>(),
+            10,
+            "{acts:?}"
+        );
         for number in 0..30 {
             let expected = i64::from(number % 3 != 0);
-            assert_eq!(sandbox.ledger_rows(&format!("m-{number}")).await, expected, "m-{number}");
+            assert_eq!(
+                sandbox.ledger_rows(&format!("m-{number}")).await,
+                expected,
+                "m-{number}"
+            );
         }
         assert_eq!(sandbox.balance("acc-1").await, 2_000);
         let dead_letters = opened(&sandbox).await;
         // If a copy was processed first, the entry stays open and its replay is a duplicate.
         for entry in dead_letters.list(&Filter::new()).await.unwrap().entries {
-            assert_eq!(dead_letters.replay(entry.id, "ada").await.unwrap(), ReplayOutcome::Duplicate);
+            assert_eq!(
+                dead_letters.replay(entry.id, "ada").await.unwrap(),
+                ReplayOutcome::Duplicate
+            );
         }
         Db::assert_clean(&sandbox.pool).await;
     }
-}
+);

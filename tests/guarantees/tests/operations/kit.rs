@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_guarantees::script::ScriptDatabase as _;
-use inbox_guarantees::{EventLog, OrderPlaced, Sandbox, TestDatabase, on_each_database, order};
+use inbox_guarantees::{
+    EventLog, OrderPlaced, Sandbox, TestDatabase, on_each_database_tiered, order,
+};
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::testing::{Outcome, TestInbox};
@@ -85,17 +87,21 @@ impl Leaking for sqlx::Sqlite {
     ];
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", on = "Placed")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         if id.as_str() == "bad" {
             return Err(HandlerError::reject("no such account"));
         }
         Db::bill(tx, &order, id.as_str()).await?;
         tx.publish("charges", id.as_str()).await?;
-        tx.publish("reminders", id.as_str()).delay(60 * MINUTE).await?;
+        tx.publish("reminders", id.as_str())
+            .delay(60 * MINUTE)
+            .await?;
         Ok(())
     }
 
@@ -103,7 +109,9 @@ on_each_database! {
     async fn a_production_configuration_runs_without_its_broker_and_leaves_no_table() {
         let (sandbox, nowhere) = (Db::fresh(2).await, RabbitMq::new("amqp://127.0.0.1:1"));
         let inbox = TestInbox::start(&sandbox.pool, |inbox| {
-            let inbox = inbox.source("orders", nowhere.queue("orders")).relay(nowhere.publisher());
+            let inbox = inbox
+                .source("orders", nowhere.queue("orders"))
+                .relay(nowhere.publisher());
             inbox.register(charge::handler()).ignore(["Viewed"])
         })
         .await;
@@ -113,24 +121,41 @@ on_each_database! {
             (typed("m-2", "Viewed"), "Ignored"),
             (typed("bad", "Placed"), "DeadLetter(\"no such account"),
             (typed("m-3", "Plcaed"), "only `Placed`; add it to the `on`"),
-            (Envelope::new("{}").id("m-4"), "take only `Placed`; set the type in the producer"),
-            (Envelope::new("{}").message_type("Placed"), "or tell the handler where it is with `id = "),
+            (
+                Envelope::new("{}").id("m-4"),
+                "take only `Placed`; set the type in the producer",
+            ),
+            (
+                Envelope::new("{}").message_type("Placed"),
+                "or tell the handler where it is with `id = ",
+            ),
         ] {
             let outcome = format!("{:?}", inbox.deliver(message).await);
             assert!(outcome.contains(expected), "{expected}: {outcome}");
         }
-        assert_eq!((sandbox.ledger_total().await, sandbox.claims_total().await), (1, 0));
+        assert_eq!(
+            (sandbox.ledger_total().await, sandbox.claims_total().await),
+            (1, 0)
+        );
 
         for (minutes, expected) in [(0, &["charges"][..]), (50, &[]), (10, &["reminders"])] {
             inbox.advance(minutes * MINUTE).await;
             let published = inbox.published().await;
             assert!(published.iter().all(|one| one.json::<String>() == "m-1"));
-            assert_eq!(Vec::from_iter(published.into_iter().map(|one| one.destination)), expected);
+            assert_eq!(
+                Vec::from_iter(published.into_iter().map(|one| one.destination)),
+                expected
+            );
         }
-        let count = format!("SELECT count(*) FROM {}", inbox.tables().name(TableKind::Processed));
+        let count = format!(
+            "SELECT count(*) FROM {}",
+            inbox.tables().name(TableKind::Processed)
+        );
         assert_eq!(Db::number(&sandbox.pool, &count).await, 1);
         drop(inbox);
-        let counted = sqlx::raw_sql(sqlx::AssertSqlSafe(count)).execute(&sandbox.pool).await;
+        let counted = sqlx::raw_sql(sqlx::AssertSqlSafe(count))
+            .execute(&sandbox.pool)
+            .await;
         assert!(counted.is_err(), "the table is still there");
     }
 
@@ -140,7 +165,12 @@ on_each_database! {
         order_by = "payload:/account",
         retry(first = "10m", max_delay = "10m")
     )]
-    async fn third_time(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn third_time(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         if id.as_str() == "m-1" && attempt.0 < 3 {
             return Err(format!("attempt {}", attempt.0).into());
         }
@@ -150,9 +180,13 @@ on_each_database! {
     #[tokio::test]
     async fn retries_come_when_the_test_moves_the_clock() {
         let sandbox = Db::fresh(2).await;
-        let inbox = TestInbox::start(&sandbox.pool, |inbox| inbox.register(third_time::handler())).await;
+        let inbox =
+            TestInbox::start(&sandbox.pool, |inbox| inbox.register(third_time::handler())).await;
         let failed = |attempt| Outcome::Failed(format!("attempt {attempt}"));
-        assert_eq!(inbox.deliver_all([order("m-1"), order("m-2")]).await, [failed(1), Outcome::Waiting]);
+        assert_eq!(
+            inbox.deliver_all([order("m-1"), order("m-2")]).await,
+            [failed(1), Outcome::Waiting]
+        );
         for (minutes, expected) in [(5, failed(1)), (10, failed(2)), (60, Outcome::Processed)] {
             inbox.advance(minutes * MINUTE).await;
             assert_eq!(inbox.outcome(&order("m-1")).await, expected);
@@ -161,7 +195,11 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing")]
-    pub(super) async fn inline(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
+    pub(super) async fn inline(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> sqlx::Result<()> {
         Db::bill(tx, &order, id.as_str()).await?;
         let mut optional = tx.savepoint().await?;
         _ = sqlx::query("SELECT 1").execute(&mut *optional).await;
@@ -169,31 +207,52 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
-    async fn stored(order: OrderPlaced, steps: Steps<Db>, id: MessageId, State(calls): State<Calls>) -> sqlx::Result<()> {
-        steps.run("call", async |key| {
-            calls.lock().unwrap().push(key);
-            Ok::<_, sqlx::Error>(())
-        })
-        .await?;
+    async fn stored(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        State(calls): State<Calls>,
+    ) -> sqlx::Result<()> {
+        steps
+            .run("call", async |key| {
+                calls.lock().unwrap().push(key);
+                Ok::<_, sqlx::Error>(())
+            })
+            .await?;
         Db::bill(&mut *steps.begin().await, &order, id.as_str()).await
     }
 
     #[inbox_handler(consumer = "billing")]
     async fn swallows(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
         Db::bill(tx, &order, id.as_str()).await?;
-        _ = sqlx::query("UPDATE accounts SET balance = 7").execute(&mut *tx).await;
+        _ = sqlx::query("UPDATE accounts SET balance = 7")
+            .execute(&mut *tx)
+            .await;
         Ok(())
     }
 
     #[tokio::test]
     async fn a_swallowed_error_is_found_with_its_statement() {
         let (sandbox, calls) = (Db::fresh(2).await, Calls::default());
-        let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || sandbox.ledger_total().await)).await;
-        assert!(found.contains("returned Ok although this statement failed: UPDATE accounts SET balance = 7"), "{found}");
+        let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || {
+            sandbox.ledger_total().await
+        }))
+        .await;
+        assert!(
+            found.contains(
+                "returned Ok although this statement failed: UPDATE accounts SET balance = 7"
+            ),
+            "{found}"
+        );
     }
 
     #[inbox_handler(consumer = "billing")]
-    async fn runs_sql(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(sql): State<Sql>) -> sqlx::Result<()> {
+    async fn runs_sql(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(sql): State<Sql>,
+    ) -> sqlx::Result<()> {
         Db::bill(tx, &order, id.as_str()).await?;
         Db::ask(tx, sql.0).await.map(drop)
     }
@@ -202,8 +261,14 @@ on_each_database! {
     async fn session_state_is_reported_only_if_it_outlasts_the_transaction() {
         let sandbox = Db::fresh(2).await;
         for &(sql, leak) in Db::CASES {
-            let inbox = TestInbox::start(&sandbox.pool, |inbox| inbox.register(runs_sql::handler()).state(Sql(sql))).await;
-            let mut checks = inbox.checks(|n| order(&format!("m-{n}")), async || Ok(sandbox.ledger_total().await));
+            let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+                inbox.register(runs_sql::handler()).state(Sql(sql))
+            })
+            .await;
+            let mut checks = inbox.checks(
+                |n| order(&format!("m-{n}")),
+                async || Ok(sandbox.ledger_total().await),
+            );
             if let Some(leak) = leak {
                 let found = panic_of(checks.leaked_session_state()).await;
                 assert!(found.contains(leak), "{sql}: {found}");
@@ -220,15 +285,27 @@ on_each_database! {
         async fn handlers_that_are_right_pass() {
             let calls = Calls::default();
             let sandbox = Db::fresh(2).await;
-            check_all(&sandbox, inline::handler, &calls, async || sandbox.balance("acc-1").await).await;
+            check_all(&sandbox, inline::handler, &calls, async || {
+                sandbox.balance("acc-1").await
+            })
+            .await;
             let sandbox = Db::fresh(2).await;
-            check_all(&sandbox, stored::handler, &calls, async || sandbox.ledger_total().await).await;
+            check_all(&sandbox, stored::handler, &calls, async || {
+                sandbox.ledger_total().await
+            })
+            .await;
             let (rows, calls) = (sandbox.ledger_total().await, calls.lock().unwrap());
-            assert_eq!(BTreeSet::from_iter(&*calls).len(), usize::try_from(rows).unwrap());
-            assert!(calls.len() > usize::try_from(rows).unwrap(), "no crash came between a call and its result");
+            assert_eq!(
+                BTreeSet::from_iter(&*calls).len(),
+                usize::try_from(rows).unwrap()
+            );
+            assert!(
+                calls.len() > usize::try_from(rows).unwrap(),
+                "no crash came between a call and its result"
+            );
         }
     }
-}
+);
 
 // The remaining tests do not depend on the database.
 

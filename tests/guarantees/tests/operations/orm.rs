@@ -33,9 +33,13 @@ async fn open(db: &impl ConnectionTrait, id: &str) -> Result<(), DbErr> {
     account.insert(db).await.map(drop)
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    async fn open_account(_order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), DbErr> {
+    async fn open_account(
+        _order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), DbErr> {
         let (db, id) = (tx.sea_orm(), id.as_str());
         // These models save themselves in a nested transaction.
         let model = |id: &str| account::ActiveModel::builder().set_id(id).set_balance(100);
@@ -49,10 +53,12 @@ on_each_database! {
                 nested.rollback().await
             }
             "recovered" => {
-                let failed = db.transaction(|db| Box::pin(async move {
-                    open(db, "undone").await?;
-                    model("acc-1").insert(db).await
-                }));
+                let failed = db.transaction(|db| {
+                    Box::pin(async move {
+                        open(db, "undone").await?;
+                        model("acc-1").insert(db).await
+                    })
+                });
                 failed.await.unwrap_err();
                 open(&db, id).await
             }
@@ -63,7 +69,10 @@ on_each_database! {
     #[tokio::test]
     async fn sea_orm_commits_with_the_claim_or_fails_the_attempt() {
         let sandbox = Db::fresh(2).await;
-        let inbox = TestInbox::start(&sandbox.pool, |inbox| inbox.register(open_account::handler())).await;
+        let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+            inbox.register(open_account::handler())
+        })
+        .await;
         for (id, expected) in [
             ("plain", "Processed"),
             ("plain", "Duplicate"),
@@ -76,7 +85,11 @@ on_each_database! {
             let outcome = format!("{:?}", inbox.deliver(order(id)).await);
             assert!(outcome.contains(expected), "{id}: {outcome}");
         }
-        let opened = Db::texts(&sandbox.pool, "SELECT id FROM accounts WHERE balance = 100 ORDER BY id").await;
+        let opened = Db::texts(
+            &sandbox.pool,
+            "SELECT id FROM accounts WHERE balance = 100 ORDER BY id",
+        )
+        .await;
         assert_eq!(opened, ["nested", "plain", "recovered"]);
     }
 
@@ -89,9 +102,22 @@ on_each_database! {
         assert_eq!(account::Entity::find().all(&db).await.unwrap().len(), 2);
 
         let nested = db.begin().await.unwrap();
-        assert_eq!(class(open(&nested, "acc-1").await.unwrap_err()), Some(ErrorClass::Statement));
+        assert_eq!(
+            class(open(&nested, "acc-1").await.unwrap_err()),
+            Some(ErrorClass::Statement)
+        );
         nested.rollback().await.unwrap();
-        assert_eq!(class(db.execute_unprepared("DELETE FROM nowhere").await.unwrap_err()), Some(ErrorClass::Schema));
-        assert_eq!(class(DbErr::ConnectionAcquire(sea_orm::ConnAcquireErr::Timeout)), Some(ErrorClass::Outage));
+        assert_eq!(
+            class(
+                db.execute_unprepared("DELETE FROM nowhere")
+                    .await
+                    .unwrap_err()
+            ),
+            Some(ErrorClass::Schema)
+        );
+        assert_eq!(
+            class(DbErr::ConnectionAcquire(sea_orm::ConnAcquireErr::Timeout)),
+            Some(ErrorClass::Outage)
+        );
     }
-}
+);

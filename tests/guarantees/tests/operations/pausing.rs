@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase as _, eventually, on_each_database, order,
+    OrderPlaced, Running, TestDatabase as _, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{Batch, Inbox, Outcome, Tx, inbox_handler};
 
 const POLL: Duration = Duration::from_millis(50);
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", batch(max = 2, linger = "3s"))]
     async fn book(orders: Batch<OrderPlaced>, tx: &mut Tx<Db>) -> sqlx::Result<()> {
         for order in &orders {
@@ -24,19 +22,30 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn process_follows_a_pause_although_the_inbox_is_not_running() {
         let sandbox = Db::fresh(6).await;
-        let build = || Inbox::builder(sandbox.pool.clone()).poll_interval(POLL).register(book::handler()).build();
+        let build = || {
+            Inbox::builder(sandbox.pool.clone())
+                .poll_interval(POLL)
+                .register(book::handler())
+                .build()
+        };
         let earlier = build().await.unwrap();
         assert_eq!(earlier.process(order("m-1")).await, Ok(Outcome::Processed));
         earlier.admin().pause("billing", "ada").await.unwrap();
 
         let (later, paused) = (build().await.unwrap(), Ok(Outcome::Retry(POLL)));
         assert_eq!(later.process(order("m-2")).await, paused);
-        eventually("the pause is noticed", || async { earlier.process(order("m-1")).await == paused }).await;
+        eventually("the pause is noticed", || async {
+            earlier.process(order("m-1")).await == paused
+        })
+        .await;
         assert_eq!(earlier.process(order("m-2")).await, paused);
         assert_eq!(sandbox.ledger_total().await, 1);
 
         earlier.admin().resume("billing", "ada").await.unwrap();
-        eventually("it resumes", || async { later.process(order("m-2")).await == Ok(Outcome::Processed) }).await;
+        eventually("it resumes", || async {
+            later.process(order("m-2")).await == Ok(Outcome::Processed)
+        })
+        .await;
         assert_eq!(sandbox.ledger_total().await, 2);
     }
 
@@ -44,13 +53,27 @@ on_each_database! {
     async fn a_batch_that_is_filling_up_does_not_start_during_a_pause() {
         let (sandbox, broker) = (Db::fresh(6).await, MemoryBroker::new());
         let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", broker.queue("orders"));
-        let inbox = inbox.poll_interval(POLL).register(book::handler()).build().await.unwrap();
+        let inbox = inbox
+            .poll_interval(POLL)
+            .register(book::handler())
+            .build()
+            .await
+            .unwrap();
         let (admin, running) = (inbox.admin(), Running::start(inbox));
         broker.publish("orders", order("m-1"));
-        eventually("it is delivered", || async { broker.queue_state("orders").ready == 0 }).await;
+        eventually("it is delivered", || async {
+            broker.queue_state("orders").ready == 0
+        })
+        .await;
         admin.pause("billing", "ada").await.unwrap();
         eventually("it is settled", || async { !broker.settled().is_empty() }).await;
         running.stop().await;
-        assert_eq!((sandbox.ledger_total().await, broker.queue_state("orders").ready), (0, 1));
+        assert_eq!(
+            (
+                sandbox.ledger_total().await,
+                broker.queue_state("orders").ready
+            ),
+            (0, 1)
+        );
     }
-}
+);

@@ -278,9 +278,13 @@ fn assert_reported(refused: &BuildError, words: &[&str]) {
     assert_eq!(found.count(), 1, "{words:?} in:\n{refused}");
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -290,7 +294,11 @@ on_each_database! {
         let sandbox = Db::fresh(6).await;
         let broker = MemoryBroker::new();
         let knows = Capabilities::new().redelivery_window(14 * DAY);
-        for (of_source, declared) in [(Some(knows.clone()), None), (None, Some(14 * DAY)), (Some(knows), Some(DAY))] {
+        for (of_source, declared) in [
+            (Some(knows.clone()), None),
+            (None, Some(14 * DAY)),
+            (Some(knows), Some(DAY)),
+        ] {
             let source = broker.queue("orders");
             let mut source = SourceConfig::new(match of_source {
                 Some(capabilities) => source.with_capabilities(capabilities),
@@ -306,7 +314,10 @@ on_each_database! {
                 .retention(Retention::from(Duration::from_secs(5 * 60)).purge(None));
             let refused = builder.build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{refused}");
-            assert_reported(&refused, &["`orders`", "14 days", "5 minutes", ".retention("]);
+            assert_reported(
+                &refused,
+                &["`orders`", "14 days", "5 minutes", ".retention("],
+            );
         }
     }
 
@@ -319,24 +330,47 @@ on_each_database! {
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
         };
-        for retention in [Duration::ZERO, Duration::from_secs(59), 1_000_000 * DAY, Duration::MAX] {
+        for retention in [
+            Duration::ZERO,
+            Duration::from_secs(59),
+            1_000_000 * DAY,
+            Duration::MAX,
+        ] {
             let refused = builder().retention(retention).build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{refused}");
             assert_reported(&refused, &["retention(", "forever"]);
         }
         let refused = builder()
-            .retention(Retention::from(1_000_000 * DAY).purge(PurgePolicy::default().rows(0).pause(Duration::MAX).interval(Duration::ZERO)))
+            .retention(
+                Retention::from(1_000_000 * DAY).purge(
+                    PurgePolicy::default()
+                        .rows(0)
+                        .pause(Duration::MAX)
+                        .interval(Duration::ZERO),
+                ),
+            )
             .build()
             .await
             .unwrap_err();
         assert_eq!(refused.problems().len(), 4, "{refused}");
-        for words in [["1000000 days", "retention("], ["rows(0)", "purge"], ["pause(", "purge"], ["interval(", "purge"]] {
+        for words in [
+            ["1000000 days", "retention("],
+            ["rows(0)", "purge"],
+            ["pause(", "purge"],
+            ["interval(", "purge"],
+        ] {
             assert_reported(&refused, &words);
         }
         // The database must handle both the shortest and the longest valid retention.
         for retention in [Duration::from_secs(60), 36_525 * DAY] {
             claims(&sandbox.pool, &unique("old"), 1, "3000000").await;
-            let running = Running::start(builder().retention(Retention::from(retention).purge(EAGER())).build().await.unwrap());
+            let running = Running::start(
+                builder()
+                    .retention(Retention::from(retention).purge(EAGER()))
+                    .build()
+                    .await
+                    .unwrap(),
+            );
             let left = if retention > DAY { 1 } else { 0 };
             eventually("a purge", || async { sandbox.claims_total().await == left }).await;
             broker.publish("orders", order("m-1"));
@@ -367,9 +401,19 @@ on_each_database! {
         // Simulates downtime, which does not affect the retention.
         age(&sandbox.pool, "m-1", 3 * HOUR).await;
         age(&sandbox.pool, "m-2", 25 * HOUR).await;
-        let running = Running::start(inbox().source("orders", broker.queue("orders")).build().await.unwrap());
+        let running = Running::start(
+            inbox()
+                .source("orders", broker.queue("orders"))
+                .build()
+                .await
+                .unwrap(),
+        );
         eventually("a purge", || async { sandbox.claims("m-2").await == 0 }).await;
-        assert_eq!(sandbox.claims("m-1").await, 1, "forgotten within the retention");
+        assert_eq!(
+            sandbox.claims("m-1").await,
+            1,
+            "forgotten within the retention"
+        );
         for id in ["m-1", "m-2"] {
             broker.publish("orders", order(id));
         }
@@ -396,27 +440,50 @@ on_each_database! {
             .retention(Retention::from(31 * DAY).stored(31 * DAY).purge(None));
         let billing = billing.build().await.unwrap();
         let neighbor = Inbox::builder(pool.clone()).register(ship::handler());
-        let neighbor = neighbor.retention(Retention::default().purge(EAGER())).build().await.unwrap();
+        let neighbor = neighbor
+            .retention(Retention::default().purge(EAGER()))
+            .build()
+            .await
+            .unwrap();
         let add_expired = async || {
             history(pool, "billing", 40).await;
             history(pool, "shipping", 20).await;
         };
         let assert_kept = async || {
-            for table in ["inbox_processed_messages", "inbox_attempts", "inbox_messages", "inbox_steps"] {
-                assert_eq!(ids(pool, table).await, ["billing-20", "unrecorded-400"], "{table}");
+            for table in [
+                "inbox_processed_messages",
+                "inbox_attempts",
+                "inbox_messages",
+                "inbox_steps",
+            ] {
+                assert_eq!(
+                    ids(pool, table).await,
+                    ["billing-20", "unrecorded-400"],
+                    "{table}"
+                );
             }
         };
         history(pool, "billing", 20).await;
         history(pool, "unrecorded", 400).await;
 
         add_expired().await;
-        assert_eq!(billing.admin().purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 8);
+        assert_eq!(
+            billing
+                .admin()
+                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .await
+                .unwrap(),
+            8
+        );
         assert_kept().await;
 
         add_expired().await;
         let running = Running::start(neighbor);
         // Steps are purged last.
-        eventually("the neighbor purges", || async { ids(pool, "inbox_steps").await.len() <= 2 }).await;
+        eventually("the neighbor purges", || async {
+            ids(pool, "inbox_steps").await.len() <= 2
+        })
+        .await;
         running.stop().await;
         assert_kept().await;
 
@@ -432,21 +499,50 @@ on_each_database! {
         let ((log, _guard), sandbox) = (EventLog::of_thread(), Db::fresh(6).await);
         let pool = &sandbox.pool;
         let deploy = async |days: u32| {
-            let builder = Inbox::builder(pool.clone()).register(charge::handler()).register(ship::handler());
+            let builder = Inbox::builder(pool.clone())
+                .register(charge::handler())
+                .register(ship::handler());
             builder.retention(days * DAY).build().await.unwrap().admin()
         };
         claims(pool, "m", 1, "20 * 86400").await;
         deploy(31).await;
         let admin = deploy(15).await;
-        assert!(log.text().contains("inbox consumers reset-retention billing"), "{}", log.text());
-        assert_eq!(admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 0);
+        assert!(
+            log.text()
+                .contains("inbox consumers reset-retention billing"),
+            "{}",
+            log.text()
+        );
+        assert_eq!(
+            admin
+                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .await
+                .unwrap(),
+            0
+        );
 
         admin.reset_retention("billing", "ada").await.unwrap();
         deploy(15).await;
-        assert_eq!(admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 0, "a running process may still record a longer one");
-        let later = format!("UPDATE inbox_consumers SET retention_reset_at = {}", Db::ago("600"));
+        assert_eq!(
+            admin
+                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .await
+                .unwrap(),
+            0,
+            "a running process may still record a longer one"
+        );
+        let later = format!(
+            "UPDATE inbox_consumers SET retention_reset_at = {}",
+            Db::ago("600")
+        );
         Db::run(pool, &later).await;
-        assert_eq!(admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap(), 1);
+        assert_eq!(
+            admin
+                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .await
+                .unwrap(),
+            1
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -487,16 +583,26 @@ on_each_database! {
             .await
             .unwrap();
         let running = Running::start(inbox);
-        eventually("unneeded claims are purged", || async { sandbox.claims_total().await <= 35 }).await;
+        eventually("unneeded claims are purged", || async {
+            sandbox.claims_total().await <= 35
+        })
+        .await;
         assert_eq!(ids(pool, "inbox_processed_messages").await, needed);
         assert_eq!(ids(pool, "inbox_dead_letters").await, letters);
         assert_eq!(ids(pool, "inbox_messages").await, waiting);
 
         // Closes all but two of the entries that needed a claim.
         Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id <> 'needed-1'").await;
-        Db::run(pool, "DELETE FROM inbox_messages WHERE message_id <> 'needed-16'").await;
+        Db::run(
+            pool,
+            "DELETE FROM inbox_messages WHERE message_id <> 'needed-16'",
+        )
+        .await;
         needed.retain(|id| ["needed-1", "needed-16"].contains(&id.as_str()));
-        eventually("the released claims are purged", || async { sandbox.claims_total().await <= 2 }).await;
+        eventually("the released claims are purged", || async {
+            sandbox.claims_total().await <= 2
+        })
+        .await;
         running.stop().await;
         assert_eq!(ids(pool, "inbox_processed_messages").await, needed);
     }
@@ -505,22 +611,47 @@ on_each_database! {
     async fn a_claim_is_kept_while_the_replay_of_a_dead_letter_without_a_consumer_waits() {
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
-        let admin = Inbox::builder(pool.clone()).register(charge::handler()).build().await.unwrap().admin();
+        let admin = Inbox::builder(pool.clone())
+            .register(charge::handler())
+            .build()
+            .await
+            .unwrap()
+            .admin();
         claims(pool, "old", 2, "5000000").await;
         dead_letter(pool, "", "old-1").await;
-        Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at").await;
+        Db::run(
+            pool,
+            "UPDATE inbox_dead_letters SET replayed_at = first_failed_at",
+        )
+        .await;
         stored(pool, "billing", "inbox:dead-letter:1\x1F \x1F", "pending").await;
         // For its own consumer, the row may turn out to be any message.
         Db::run(pool, "UPDATE inbox_messages SET recipients = 'billing'").await;
         dead_letter(pool, "billing", "discarded").await;
         let long_ago = Db::in_seconds(-5_000_000);
-        Db::run(pool, &format!("UPDATE inbox_dead_letters SET discarded_at = {long_ago} WHERE id = 2")).await;
-        admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
-        assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1", "old-2"]);
-        assert_eq!(Db::number(pool, "SELECT count(*) FROM inbox_dead_letters").await, 2);
+        Db::run(
+            pool,
+            &format!("UPDATE inbox_dead_letters SET discarded_at = {long_ago} WHERE id = 2"),
+        )
+        .await;
+        admin
+            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .await
+            .unwrap();
+        assert_eq!(
+            ids(pool, "inbox_processed_messages").await,
+            ["old-1", "old-2"]
+        );
+        assert_eq!(
+            Db::number(pool, "SELECT count(*) FROM inbox_dead_letters").await,
+            2
+        );
 
         Db::run(pool, "UPDATE inbox_messages SET consumer_name = 'audit'").await;
-        admin.purge(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+        admin
+            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .await
+            .unwrap();
         assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1"]);
     }
 
@@ -528,11 +659,26 @@ on_each_database! {
     async fn a_retention_that_is_raised_during_a_purge_applies_to_its_next_batch() {
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
-        let admin = Inbox::builder(pool.clone()).register(charge::handler()).build().await.unwrap().admin();
+        let admin = Inbox::builder(pool.clone())
+            .register(charge::handler())
+            .build()
+            .await
+            .unwrap()
+            .admin();
         // One more than a batch.
         claims(pool, "old", 5001, "5000000 - n").await;
-        let raise = || Db::run(pool, "UPDATE inbox_consumers SET processed_retention_secs = 6000000");
-        admin.purge(&Filter::new().all_consumers(), "ada", |_| block_in_place(|| Handle::current().block_on(raise()))).await.unwrap();
+        let raise = || {
+            Db::run(
+                pool,
+                "UPDATE inbox_consumers SET processed_retention_secs = 6000000",
+            )
+        };
+        admin
+            .purge(&Filter::new().all_consumers(), "ada", |_| {
+                block_in_place(|| Handle::current().block_on(raise()))
+            })
+            .await
+            .unwrap();
         assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-5001"]);
     }
 
@@ -560,9 +706,15 @@ on_each_database! {
             .await
             .unwrap();
         let running = Running::start(inbox);
-        eventually("old failures are forgotten", || async { ids(pool, "inbox_attempts").await.len() <= 3 }).await;
+        eventually("old failures are forgotten", || async {
+            ids(pool, "inbox_attempts").await.len() <= 3
+        })
+        .await;
         running.stop().await;
-        assert_eq!(ids(pool, "inbox_attempts").await, ["dead", "parked", "young"]);
+        assert_eq!(
+            ids(pool, "inbox_attempts").await,
+            ["dead", "parked", "young"]
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -579,7 +731,13 @@ on_each_database! {
                 .serve(charge::handler())
                 .retention(Retention::default().purge(EAGER()))
         };
-        let running = Running::start(builder(&sandbox, "orders").retention(Retention::forever()).build().await.unwrap());
+        let running = Running::start(
+            builder(&sandbox, "orders")
+                .retention(Retention::forever())
+                .build()
+                .await
+                .unwrap(),
+        );
         let purging = Running::start(builder(&clock, "clock").build().await.unwrap());
         broker.publish("orders", order("m-1"));
         for _ in 0..3 {
@@ -602,12 +760,22 @@ on_each_database! {
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
             // The pause is longer than the test waits for a shutdown.
-            .retention(Retention::default().purge(PurgePolicy::default().rows(1).pause(Duration::from_secs(600)).interval(Duration::from_secs(1))))
+            .retention(
+                Retention::default().purge(
+                    PurgePolicy::default()
+                        .rows(1)
+                        .pause(Duration::from_secs(600))
+                        .interval(Duration::from_secs(1)),
+                ),
+            )
             .build()
             .await
             .unwrap();
         let running = Running::start(inbox);
-        eventually("the first batch", || async { sandbox.claims_total().await == 9 }).await;
+        eventually("the first batch", || async {
+            sandbox.claims_total().await == 9
+        })
+        .await;
         running.stop().await;
         assert_eq!(sandbox.claims_total().await, 9);
         Db::assert_clean(&sandbox.pool).await;
@@ -630,12 +798,17 @@ on_each_database! {
                 .unwrap();
             running.push(Running::start(inbox));
         }
-        eventually("everything is purged", || async { sandbox.claims_total().await == 0 }).await;
+        eventually("everything is purged", || async {
+            sandbox.claims_total().await == 0
+        })
+        .await;
         for running in running {
             running.stop().await;
         }
         let removed = removals(&sandbox.pool).await;
-        let removed = removed.iter().map(|removed| removed.parse::<u32>().unwrap());
+        let removed = removed
+            .iter()
+            .map(|removed| removed.parse::<u32>().unwrap());
         assert_eq!(removed.sum::<u32>(), 2000);
     }
 
@@ -656,7 +829,14 @@ on_each_database! {
                 // A message whose claim waits longer is nacked.
                 .claim_timeout(Db::CLAIM_TIMEOUT)
                 // One run, soon after startup.
-                .retention(Retention::default().purge(PurgePolicy::default().rows(1000).pause(Db::PAUSE).interval(Duration::from_secs(10))))
+                .retention(
+                    Retention::default().purge(
+                        PurgePolicy::default()
+                            .rows(1000)
+                            .pause(Db::PAUSE)
+                            .interval(Duration::from_secs(10)),
+                    ),
+                )
                 .build()
                 .await
                 .unwrap();
@@ -666,7 +846,10 @@ on_each_database! {
                 published += 1;
                 broker.publish("orders", order(&format!("new-{published}")));
                 let sandbox = &sandbox;
-                async move { Db::number(&sandbox.pool, "SELECT sum(removed) FROM purge_log").await >= Db::MANY as i64 + 500 }
+                async move {
+                    Db::number(&sandbox.pool, "SELECT sum(removed) FROM purge_log").await
+                        >= Db::MANY as i64 + 500
+                }
             })
             .await;
             all_acked(&broker).await;
@@ -704,8 +887,11 @@ on_each_database! {
                 let told = log.text();
                 let mut of_this = told.lines().filter(|line| line.contains(&text));
                 of_this.any(|line| {
-                    let number = line.split_once("tries=").and_then(|(_, rest)| rest.split(' ').next()?.parse::<u32>().ok());
-                    line.contains("the purge failed") && number.is_some_and(|number| number >= tries)
+                    let number = line
+                        .split_once("tries=")
+                        .and_then(|(_, rest)| rest.split(' ').next()?.parse::<u32>().ok());
+                    line.contains("the purge failed")
+                        && number.is_some_and(|number| number >= tries)
                 })
             };
             // The delays are one to two seconds, then two to four. If the third try finds the database busy, a later
@@ -720,7 +906,10 @@ on_each_database! {
             assert_eq!(sandbox.ledger_total().await, published);
             assert_eq!(sandbox.claims_total().await, published + 10);
             Db::run(&sandbox.pool, Db::ALLOW).await;
-            eventually("the purge resumes", || async { sandbox.claims_total().await == published }).await;
+            eventually("the purge resumes", || async {
+                sandbox.claims_total().await == published
+            })
+            .await;
             running.stop().await;
             Db::assert_clean(&sandbox.pool).await;
         }
@@ -751,7 +940,10 @@ on_each_database! {
                 .await
                 .unwrap();
             let running = Running::start(inbox);
-            eventually("all is purged", || async { sandbox.claims_total().await == 0 }).await;
+            eventually("all is purged", || async {
+                sandbox.claims_total().await == 0
+            })
+            .await;
             running.stop().await;
             for task in busy {
                 task.abort();
@@ -778,12 +970,15 @@ on_each_database! {
             let running = Running::start(inbox);
             eventually("a batch is running", || Db::is_purging(pool)).await;
             running.stop().await;
-            eventually("no purge is running", || async { !Db::is_purging(pool).await }).await;
+            eventually("no purge is running", || async {
+                !Db::is_purging(pool).await
+            })
+            .await;
             Db::assert_clean(&of_inbox).await;
             assert_eq!(sandbox.claims_total().await, 10);
         }
     }
-}
+);
 
 /// The purging session holds a transaction-level lock, which keeps other sessions from deleting.
 #[cfg(feature = "servers")]

@@ -10,7 +10,7 @@ use inbox_core::{Assignment, BrokerInfo, ConsumerLimits, HandlerFuture, Source, 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill, eventually,
-    on_each_database, order,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
@@ -104,11 +104,13 @@ fn assert_reported(refused: &BuildError, words: &[&str]) {
     assert_eq!(found.count(), 1, "{words:?} in:\n{refused}");
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -124,8 +126,16 @@ on_each_database! {
                 .serve(charge::handler())
         };
         let capabilities = || source.source.capabilities();
-        let forever = BrokerInfo::new(capabilities().redelivery_window(Duration::MAX).redelivery_setting("max_age"));
-        let hasty = BrokerInfo::new(capabilities().settle_window(Duration::from_secs(20)).settle_setting("ack_wait"));
+        let forever = BrokerInfo::new(
+            capabilities()
+                .redelivery_window(Duration::MAX)
+                .redelivery_setting("max_age"),
+        );
+        let hasty = BrokerInfo::new(
+            capabilities()
+                .settle_window(Duration::from_secs(20))
+                .settle_setting("ack_wait"),
+        );
         let odd = BrokerInfo::new(capabilities()).problems(["the stream has no name".to_owned()]);
         let findings = [
             (forever, ["`orders`", "forever (`max_age`)", "15 days"]),
@@ -166,7 +176,11 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "stateful")]
-    async fn with_state(_order: OrderPlaced, _tx: &mut Tx<Db>, State(_): State<Absent>) -> Result<(), HandlerError> {
+    async fn with_state(
+        _order: OrderPlaced,
+        _tx: &mut Tx<Db>,
+        State(_): State<Absent>,
+    ) -> Result<(), HandlerError> {
         Ok(())
     }
 
@@ -192,18 +206,32 @@ on_each_database! {
             .await
             .unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        assert_reported(&refused, &["`billing`", "::charge`", "::charge_again`", "startup.rs:"]);
+        assert_reported(
+            &refused,
+            &["`billing`", "::charge`", "::charge_again`", "startup.rs:"],
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn all_problems_are_reported_together_with_their_location_and_value() {
         let sandbox = Db::fresh(3).await;
         Db::run(&sandbox.pool, "DROP TABLE inbox_attempts").await;
-        Db::run(&sandbox.pool, "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was").await;
+        Db::run(
+            &sandbox.pool,
+            "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was",
+        )
+        .await;
         let broker = MemoryBroker::new();
         let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", SourceConfig::new(broker.queue("orders")).id(["x-delivery-tag", "deliveryTag"].map(Place::header)))
-            .source("more", SourceConfig::new(broker.queue("more")).id_scope("a/b"))
+            .source(
+                "orders",
+                SourceConfig::new(broker.queue("orders"))
+                    .id(["x-delivery-tag", "deliveryTag"].map(Place::header)),
+            )
+            .source(
+                "more",
+                SourceConfig::new(broker.queue("more")).id_scope("a/b"),
+            )
             .source("more", broker.queue("more"))
             .source("unnamed", broker.queue(""))
             .shared_id_space(["orders", "missing"])
@@ -217,7 +245,13 @@ on_each_database! {
             .state(2_u8)
             .concurrency(8)
             .prefetch(0)
-            .retry(RetryPolicy::default().max_delay_in_memory(Duration::ZERO).first_delay(Duration::from_secs(60)).max_delay(Duration::from_secs(1)).max_conflict_runs(0))
+            .retry(
+                RetryPolicy::default()
+                    .max_delay_in_memory(Duration::ZERO)
+                    .first_delay(Duration::from_secs(60))
+                    .max_delay(Duration::from_secs(1))
+                    .max_conflict_runs(0),
+            )
             .claim_timeout(Duration::ZERO)
             .commit_timeout(Duration::ZERO)
             .shutdown_timeout(Duration::MAX)
@@ -227,10 +261,21 @@ on_each_database! {
             .await
             .unwrap_err();
         let here = "startup.rs:";
-        assert_reported(&refused, &["two handlers of consumer `billing`", "::charge`", "::charge_again`", here]);
+        assert_reported(
+            &refused,
+            &[
+                "two handlers of consumer `billing`",
+                "::charge`",
+                "::charge_again`",
+                here,
+            ],
+        );
         assert_reported(&refused, &["::with_state`", here, "State<", "Absent"]);
         assert_reported(&refused, &["::from_nowhere`", here, "`oders`", "`orders`"]);
-        assert_reported(&refused, &["`by_delivery_count`", here, "`x-delivery-count`"]);
+        assert_reported(
+            &refused,
+            &["`by_delivery_count`", here, "`x-delivery-count`"],
+        );
         assert_reported(&refused, &["two sources are named `more`"]);
         assert_reported(&refused, &["source `unnamed`", "no name"]);
         assert_reported(&refused, &["id scope", "a/b"]);
@@ -239,22 +284,44 @@ on_each_database! {
         assert_reported(&refused, &["prefetch(0)"]);
         assert_reported(&refused, &["at most 3 connections", "needs 9"]);
         assert_reported(&refused, &["retry delay", "60s", "1s"]);
-        assert_reported(&refused, &["::from_nowhere`", here, "2s", "maximum delay (1s)"]);
+        assert_reported(
+            &refused,
+            &["::from_nowhere`", here, "2s", "maximum delay (1s)"],
+        );
         assert_reported(&refused, &["max_conflict_runs(0)"]);
-        for limit in ["claim_timeout(", "commit_timeout(", "shutdown_timeout(", "max_delay_in_memory(", "failure_threshold(", "messages_per_transaction("] {
+        for limit in [
+            "claim_timeout(",
+            "commit_timeout(",
+            "shutdown_timeout(",
+            "max_delay_in_memory(",
+            "failure_threshold(",
+            "messages_per_transaction(",
+        ] {
             assert_reported(&refused, &[limit]);
         }
         assert_reported(&refused, &["\"inbox_attempts\" does not exist", "migrate"]);
-        assert_reported(&refused, &["\"inbox_dead_letters\" is older", "replayed_at", "migrate"]);
+        assert_reported(
+            &refused,
+            &["\"inbox_dead_letters\" is older", "replayed_at", "migrate"],
+        );
         assert_reported(&refused, &["several sources", "all go to", "`stateful`"]);
         // These can be reported more than once: for each source with that name, and by both the source and the runtime.
-        for words in [["source `more`", "\"a/b\""], ["source `orders`", "`deliveryTag`"]] {
-            let told = refused.problems().iter().filter(|problem| words.iter().all(|word| problem.contains(word)));
+        for words in [
+            ["source `more`", "\"a/b\""],
+            ["source `orders`", "`deliveryTag`"],
+        ] {
+            let told = refused
+                .problems()
+                .iter()
+                .filter(|problem| words.iter().all(|word| problem.contains(word)));
             assert!(told.count() >= 1, "{words:?} in:\n{refused}");
         }
         if max_concurrency::<Db>().is_some() {
             assert_reported(&refused, &["concurrency(8)", "set the concurrency to 1"]);
-            assert_reported(&refused, &["::serializable`", here, "isolation serializable"]);
+            assert_reported(
+                &refused,
+                &["::serializable`", here, "isolation serializable"],
+            );
         }
         // The error's text includes every problem.
         for problem in refused.problems() {
@@ -265,7 +332,10 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_empty_inbox_reports_its_missing_configuration() {
         let sandbox = Db::fresh(10).await;
-        let refused = Inbox::builder(sandbox.pool.clone()).build().await.unwrap_err();
+        let refused = Inbox::builder(sandbox.pool.clone())
+            .build()
+            .await
+            .unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
         assert_reported(&refused, &["no handler", ".register("]);
     }
@@ -311,7 +381,19 @@ on_each_database! {
         };
         let refused = builder().build().await.unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        for table in ["inbox_processed_messages", "inbox_dead_letters", "inbox_attempts", "inbox_messages", "inbox_locks", "inbox_audit", "inbox_outbox", "inbox_steps", "inbox_reports", "inbox_consumers", "inbox_namespace"] {
+        for table in [
+            "inbox_processed_messages",
+            "inbox_dead_letters",
+            "inbox_attempts",
+            "inbox_messages",
+            "inbox_locks",
+            "inbox_audit",
+            "inbox_outbox",
+            "inbox_steps",
+            "inbox_reports",
+            "inbox_consumers",
+            "inbox_namespace",
+        ] {
             assert_reported(&refused, &[table, "do not exist", "migrate_on_start"]);
         }
         let running = Running::start(builder().migrate_on_start().build().await.unwrap());
@@ -329,14 +411,20 @@ on_each_database! {
         let build = |bytes| {
             let capabilities = Capabilities::new().max_payload(bytes);
             Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders").with_capabilities(capabilities))
+                .source(
+                    "orders",
+                    broker.queue("orders").with_capabilities(capabilities),
+                )
                 .serve(charge::handler())
                 .build()
         };
         build(1024 * 1024).await.unwrap();
         let refused = build(8_000_000_000).await.unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
-        assert_reported(&refused, &["`orders`", "8000000000 bytes", "stores at most"]);
+        assert_reported(
+            &refused,
+            &["`orders`", "8000000000 bytes", "stores at most"],
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -352,7 +440,10 @@ on_each_database! {
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await, 1);
+            assert_eq!(
+                Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await,
+                1
+            );
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
             Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
@@ -378,7 +469,10 @@ on_each_database! {
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 100 + (SELECT count(*) FROM _inbox_migrations)";
         assert_eq!(Db::number(&sandbox.pool, ledgers).await, 101);
-        assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await, 0);
+        assert_eq!(
+            Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await,
+            0
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -394,7 +488,9 @@ on_each_database! {
                 .await
                 .expect("a lock of the first failure was left behind")
                 .unwrap_err();
-            let cause = std::error::Error::source(&refused).map(ToString::to_string).unwrap_or_default();
+            let cause = std::error::Error::source(&refused)
+                .map(ToString::to_string)
+                .unwrap_or_default();
             assert!(cause.contains("_inbox_migrations"), "{refused}: {cause}");
         }
         let broker = MemoryBroker::new();
@@ -405,9 +501,12 @@ on_each_database! {
             .build()
             .await
             .unwrap_err();
-        assert_reported(&refused, &["migrate_on_start", "migration 1", "_inbox_migrations"]);
+        assert_reported(
+            &refused,
+            &["migrate_on_start", "migration 1", "_inbox_migrations"],
+        );
     }
-}
+);
 
 async fn migrate_owned<Db: InboxDatabase>(
     pool: Pool<Db>,

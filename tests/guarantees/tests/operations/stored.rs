@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
-    on_each_database, order,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Admin, BlockedKey, Filter, ReplayOutcome, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
@@ -85,12 +85,19 @@ async fn the_blocked<Db: TestDatabase>(admin: &Admin<Db>) -> BlockedKey {
     page.entries.remove(0)
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
-    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account", max_attempts = 1)]
+on_each_database_tiered!(
+    #[inbox_handler(
+        consumer = "billing",
+        mode = "stored",
+        order_by = "payload:/account",
+        max_attempts = 1
+    )]
     pub(super) async fn charge(
-        order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt, State(script): State<Script>,
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+        State(script): State<Script>,
     ) -> Result<(), HandlerError> {
         assert_eq!(attempt, Attempt(1));
         bill!(Db, order, id, tx);
@@ -100,7 +107,10 @@ on_each_database! {
     /// Starts an inbox and delivers a, b, c and d with the same ordering key.
     async fn received(sandbox: &Sandbox<Db>, script: Script) -> Stage {
         let poll = Duration::from_millis(20);
-        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |inbox| inbox.poll_interval(poll)).await;
+        let stage = Stage::start(&sandbox.pool, script, charge::handler(), |inbox| {
+            inbox.poll_interval(poll)
+        })
+        .await;
         for id in ["a", "b", "c", "d"] {
             stage.publish(id);
         }
@@ -111,27 +121,55 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_resumed_head_runs_before_waiting_messages_or_blocks_them_again() {
         let (sandbox, admin) = opened::<Db>().await;
-        let stage = received(&sandbox, Script::default().first("b", [FAIL.into(), FAIL.into(), vec![]])).await;
+        let stage = received(
+            &sandbox,
+            Script::default().first("b", [FAIL.into(), FAIL.into(), vec![]]),
+        )
+        .await;
         let mut letter = 0;
         for replays in 0..2 {
             assert_eq!(ledger(&sandbox).await, "a");
             let stopped = the_blocked(&admin).await;
-            assert_eq!((&*stopped.ordering_key, &*stopped.message_id, stopped.waiting), ("acc-1", "b", 2));
+            assert_eq!(
+                (
+                    &*stopped.ordering_key,
+                    &*stopped.message_id,
+                    stopped.waiting
+                ),
+                ("acc-1", "b", 2)
+            );
             let entry = stopped.dead_letter.unwrap();
-            assert_eq!((&*entry.failure, entry.replays), ("the account is closed", replays));
+            assert_eq!(
+                (&*entry.failure, entry.replays),
+                ("the account is closed", replays)
+            );
             letter = entry.id;
             set(&sandbox, "b", "lost_leases = 3").await;
-            assert_eq!(admin.messages().resume(stopped.head, "ada").await.unwrap(), ReplayOutcome::Queued);
+            assert_eq!(
+                admin.messages().resume(stopped.head, "ada").await.unwrap(),
+                ReplayOutcome::Queued
+            );
         }
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        assert_eq!(admin.dead_letters().replay(letter, "ada").await.unwrap(), ReplayOutcome::Duplicate);
-        assert_eq!(admin.dead_letters().force_replay(letter, "ada").await.unwrap(), ReplayOutcome::Queued);
+        assert_eq!(
+            admin.dead_letters().replay(letter, "ada").await.unwrap(),
+            ReplayOutcome::Duplicate
+        );
+        assert_eq!(
+            admin
+                .dead_letters()
+                .force_replay(letter, "ada")
+                .await
+                .unwrap(),
+            ReplayOutcome::Queued
+        );
         assert_eq!(ledger(&sandbox).await, "a b c d b");
         stage.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_skipped_head_waits_for_its_turn_when_replayed_and_a_discarded_one_runs_only_once_forgotten() {
+    async fn a_skipped_head_waits_for_its_turn_when_replayed_and_a_discarded_one_runs_only_once_forgotten()
+     {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().once("a", FAIL).once("c", FAIL)).await;
         assert_eq!(ledger(&sandbox).await, "");
@@ -139,7 +177,10 @@ on_each_database! {
         admin.messages().skip(a.head, "ada").await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b");
         let again = admin.messages().skip(a.head, "ada").await;
-        assert!(matches!(again, Err(AdminError::NotBlocked { .. })), "{again:?}");
+        assert!(
+            matches!(again, Err(AdminError::NotBlocked { .. })),
+            "{again:?}"
+        );
 
         let a = a.dead_letter.unwrap().id;
         for answer in [ReplayOutcome::Queued, ReplayOutcome::AlreadyQueued] {
@@ -164,12 +205,32 @@ on_each_database! {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default()).await;
         // This payload can be decoded, but has no ordering key.
-        stage.broker.publish("orders", Envelope::new(r#"["acc-1", 100]"#).id("e").message_type("Terse"));
+        stage.broker.publish(
+            "orders",
+            Envelope::new(r#"["acc-1", 100]"#)
+                .id("e")
+                .message_type("Terse"),
+        );
         all_acked(&stage.broker).await;
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        admin.dead_letters().replay_all(&Filter::new().all_consumers(), "ada", |_| {}).await.unwrap();
+        admin
+            .dead_letters()
+            .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
+            .await
+            .unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e");
-        admin.messages().replay(&Filter::new().all_consumers().message_type("Terse").since(SystemTime::UNIX_EPOCH), REQUEST, |_| {}).await.unwrap();
+        admin
+            .messages()
+            .replay(
+                &Filter::new()
+                    .all_consumers()
+                    .message_type("Terse")
+                    .since(SystemTime::UNIX_EPOCH),
+                REQUEST,
+                |_| {},
+            )
+            .await
+            .unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e e");
         stage.stop().await;
     }
@@ -181,7 +242,10 @@ on_each_database! {
         set(&sandbox, "%", "status = message_id, ordering_key = 'acc-1'").await;
         let head = the_blocked(&admin).await.head;
         let mut other = sandbox.pool.begin().await.unwrap();
-        sqlx::query("UPDATE inbox_messages SET source = 'shop' WHERE id = 2").execute(&mut *other).await.unwrap();
+        sqlx::query("UPDATE inbox_messages SET source = 'shop' WHERE id = 2")
+            .execute(&mut *other)
+            .await
+            .unwrap();
         let skip = tokio::spawn(async move { admin.messages().skip(head, "ada").await });
         Db::until_one_waits(&sandbox.pool).await;
         other.rollback().await.unwrap();
@@ -194,12 +258,27 @@ on_each_database! {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(&sandbox, Script::default().once("a", FAIL)).await;
         assert_eq!(ledger(&sandbox).await, "");
-        stage.broker.publish("orders", Envelope::new(r#"{"account":"acc-1","amount":7}"#).id("a"));
+        stage.broker.publish(
+            "orders",
+            Envelope::new(r#"{"account":"acc-1","amount":7}"#).id("a"),
+        );
         all_acked(&stage.broker).await;
-        let letters = admin.dead_letters().list(&Filter::new()).await.unwrap().entries;
-        admin.dead_letters().discard(letters[0].id, "ada").await.unwrap();
+        let letters = admin
+            .dead_letters()
+            .list(&Filter::new())
+            .await
+            .unwrap()
+            .entries;
+        admin
+            .dead_letters()
+            .discard(letters[0].id, "ada")
+            .await
+            .unwrap();
         assert_eq!(ledger(&sandbox).await, "");
-        assert_eq!(the_blocked(&admin).await.dead_letter.as_ref(), Some(&letters[1]));
+        assert_eq!(
+            the_blocked(&admin).await.dead_letter.as_ref(),
+            Some(&letters[1])
+        );
         stage.stop().await;
     }
 
@@ -207,40 +286,105 @@ on_each_database! {
     async fn blocked_keys_are_listed_page_by_page() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, (0..52).map(|n| n.to_string())).await;
-        set(&sandbox, "%", "status = 'stopped', ordering_key = message_id").await;
+        set(
+            &sandbox,
+            "%",
+            "status = 'stopped', ordering_key = message_id",
+        )
+        .await;
         set(&sandbox, "7", "consumer_name = 'mail'").await;
         let billing = Filter::new().consumer("billing");
         let first = admin.messages().blocked(&billing).await.unwrap();
-        let second = admin.messages().blocked(&billing.after(first.next.unwrap())).await.unwrap();
-        assert_eq!((first.entries.len(), second.entries.len(), second.next), (50, 1, None));
+        let second = admin
+            .messages()
+            .blocked(&billing.after(first.next.unwrap()))
+            .await
+            .unwrap();
+        assert_eq!(
+            (first.entries.len(), second.entries.len(), second.next),
+            (50, 1, None)
+        );
         let resumed = admin.messages().resume(second.entries[0].head, "ada").await;
-        assert!(matches!(resumed, Err(AdminError::NoDeadLetter { .. })), "{resumed:?}");
+        assert!(
+            matches!(resumed, Err(AdminError::NoDeadLetter { .. })),
+            "{resumed:?}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replay_runs_in_order_and_once_under_its_id() {
         let (sandbox, admin) = opened::<Db>().await;
-        let stage = received(&sandbox, Script::default().first("a", [vec![], FAIL.into(), vec![]])).await;
+        let stage = received(
+            &sandbox,
+            Script::default().first("a", [vec![], FAIL.into(), vec![]]),
+        )
+        .await;
         assert_eq!(ledger(&sandbox).await, "a b c d");
-        let filter = Filter::new().all_consumers().message_type("OrderPlaced").message_ids(["d", "a", "c"]);
+        let filter = Filter::new()
+            .all_consumers()
+            .message_type("OrderPlaced")
+            .message_ids(["d", "a", "c"]);
         assert_eq!(admin.messages().count_processed(&filter).await.unwrap(), 3);
 
         let messages = admin.messages();
         let at_once = join_all([(); 3].map(|()| messages.replay(&filter, REQUEST, |_| {}))).await;
-        assert_eq!(at_once.into_iter().map(|replayed| replayed.unwrap().queued).sum::<u64>(), 3);
-        assert_eq!(ledger(&sandbox).await, "a b c d", "the first fails, and holds up the others");
-        admin.messages().resume(the_blocked(&admin).await.head, "ada").await.unwrap();
+        assert_eq!(
+            at_once
+                .into_iter()
+                .map(|replayed| replayed.unwrap().queued)
+                .sum::<u64>(),
+            3
+        );
+        assert_eq!(
+            ledger(&sandbox).await,
+            "a b c d",
+            "the first fails, and holds up the others"
+        );
+        admin
+            .messages()
+            .resume(the_blocked(&admin).await.head, "ada")
+            .await
+            .unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d a c d");
 
-        let again = admin.messages().replay(&filter, ReplayRequest { by: "bob", ..REQUEST }, |_| {}).await.unwrap();
-        assert_eq!(again.to_string(), "replay \"fix-1\" queued 0 messages (earlier calls queued 3)");
-        assert_eq!((&*again.record.by, &*again.record.reason), (REQUEST.by, REQUEST.reason));
+        let again = admin
+            .messages()
+            .replay(
+                &filter,
+                ReplayRequest {
+                    by: "bob",
+                    ..REQUEST
+                },
+                |_| {},
+            )
+            .await
+            .unwrap();
+        assert_eq!(
+            again.to_string(),
+            "replay \"fix-1\" queued 0 messages (earlier calls queued 3)"
+        );
+        assert_eq!(
+            (&*again.record.by, &*again.record.reason),
+            (REQUEST.by, REQUEST.reason)
+        );
         let log = admin.audit_log(10).await.unwrap();
-        let first = log.iter().find(|entry| entry.action.contains(REQUEST.reason)).unwrap();
-        assert_eq!((&*first.by, first.result.as_deref()), ("ada", Some("3 queued")));
+        let first = log
+            .iter()
+            .find(|entry| entry.action.contains(REQUEST.reason))
+            .unwrap();
+        assert_eq!(
+            (&*first.by, first.result.as_deref()),
+            ("ada", Some("3 queued"))
+        );
         assert!(log.iter().any(|entry| entry.by == "bob"), "{log:?}");
-        let other = admin.messages().replay(&Filter::new().all_consumers(), REQUEST, |_| {}).await;
-        assert!(matches!(other, Err(AdminError::ReplayIdUsed { .. })), "{other:?}");
+        let other = admin
+            .messages()
+            .replay(&Filter::new().all_consumers(), REQUEST, |_| {})
+            .await;
+        assert!(
+            matches!(other, Err(AdminError::ReplayIdUsed { .. })),
+            "{other:?}"
+        );
         stage.deliver("c").await;
         assert_eq!(ledger(&sandbox).await, "a b c d a c d");
         stage.stop().await;
@@ -251,7 +395,11 @@ on_each_database! {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, (0..1200).map(|n| n.to_string())).await;
         set(&sandbox, "700", "status = 'pending', done_at = NULL").await;
-        let (messages, all, interrupt) = (admin.messages(), Filter::new().all_consumers(), Notify::new());
+        let (messages, all, interrupt) = (
+            admin.messages(),
+            Filter::new().all_consumers(),
+            Notify::new(),
+        );
         tokio::select! {
             biased;
             () = interrupt.notified() => {}
@@ -259,15 +407,38 @@ on_each_database! {
         }
         assert_eq!(ids_where(&sandbox, "rerun IS NOT NULL").await.len(), 500);
         // Simulates workers with a slow clock that finish the queued messages. They also finish 700, which was pending.
-        set(&sandbox, "%", &format!("status = 'done', next_attempt_at = {}", Db::in_seconds(-DAY))).await;
-        set(&sandbox, "700", &format!("next_attempt_at = {}", Db::in_seconds(1))).await;
+        set(
+            &sandbox,
+            "%",
+            &format!(
+                "status = 'done', next_attempt_at = {}",
+                Db::in_seconds(-DAY)
+            ),
+        )
+        .await;
+        set(
+            &sandbox,
+            "700",
+            &format!("next_attempt_at = {}", Db::in_seconds(1)),
+        )
+        .await;
 
         let mut seen = Vec::new();
-        let rest = admin.messages().replay(&all, REQUEST, |progress| seen.push(progress.to_string())).await.unwrap();
+        let rest = admin
+            .messages()
+            .replay(&all, REQUEST, |progress| seen.push(progress.to_string()))
+            .await
+            .unwrap();
         assert_eq!(seen, ["1000 of 1199", "1199 of 1199"]);
         assert_eq!((rest.queued, rest.record.messages), (699, 1199));
-        let expected: Vec<_> = (500..1200).filter(|n| *n != 700).map(|n| n.to_string()).collect();
-        assert_eq!(ids_where(&sandbox, "status = 'pending' AND done_at IS NULL").await, expected);
+        let expected: Vec<_> = (500..1200)
+            .filter(|n| *n != 700)
+            .map(|n| n.to_string())
+            .collect();
+        assert_eq!(
+            ids_where(&sandbox, "status = 'pending' AND done_at IS NULL").await,
+            expected
+        );
         assert_eq!(sandbox.claims_total().await, 1200);
     }
 
@@ -276,19 +447,35 @@ on_each_database! {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["purged", "kept"]).await;
         let mut purge = sandbox.pool.begin().await.unwrap();
-        sqlx::query("DELETE FROM inbox_messages WHERE message_id = 'purged'").execute(&mut *purge).await.unwrap();
-        let replay = tokio::spawn(async move { admin.messages().replay(&Filter::new().all_consumers(), REQUEST, |_| {}).await });
+        sqlx::query("DELETE FROM inbox_messages WHERE message_id = 'purged'")
+            .execute(&mut *purge)
+            .await
+            .unwrap();
+        let replay = tokio::spawn(async move {
+            admin
+                .messages()
+                .replay(&Filter::new().all_consumers(), REQUEST, |_| {})
+                .await
+        });
         Db::until_one_waits(&sandbox.pool).await;
         purge.commit().await.unwrap();
         assert_eq!(replay.await.unwrap().unwrap().queued, 1);
-        assert_eq!((sandbox.claims("purged").await, sandbox.claims("kept").await), (1, 1));
+        assert_eq!(
+            (sandbox.claims("purged").await, sandbox.claims("kept").await),
+            (1, 1)
+        );
     }
 
     #[tokio::test]
     async fn a_filter_selects_done_messages_that_meet_all_its_conditions() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["old", "mail", "paid", "dead", "plain"]).await;
-        set(&sandbox, "old", &format!("received_at = {}", Db::in_seconds(-2 * DAY))).await;
+        set(
+            &sandbox,
+            "old",
+            &format!("received_at = {}", Db::in_seconds(-2 * DAY)),
+        )
+        .await;
         set(&sandbox, "mail", "consumer_name = 'mail'").await;
         set(&sandbox, "paid", "message_type = 'OrderPaid'").await;
         set(&sandbox, "dead", "status = 'dead'").await;
@@ -302,7 +489,11 @@ on_each_database! {
             (all().message_ids(["old", "PAID", "dead", "'\0"]), 1),
             (all().message_ids([""; 0]), 0),
         ] {
-            assert_eq!(admin.messages().count_processed(&filter).await.unwrap(), count, "{filter:?}");
+            assert_eq!(
+                admin.messages().count_processed(&filter).await.unwrap(),
+                count,
+                "{filter:?}"
+            );
         }
     }
 
@@ -312,12 +503,39 @@ on_each_database! {
         done(&sandbox, ["a"]).await;
         let (letters, messages, new) = (admin.dead_letters(), admin.messages(), Filter::new);
         for (condition, error) in [
-            ("source", messages.replay(&new().source("shop"), REQUEST, |_| {}).await.unwrap_err()),
-            ("message_type", messages.retry_now(&new().message_type("OrderPaid"), "ada", |_| {}).await.unwrap_err()),
-            ("id", letters.replay_all(&new().id(1), "ada", |_| {}).await.unwrap_err()),
-            ("limit", letters.discard_all(&new().limit(1), "ada", |_| {}).await.unwrap_err()),
+            (
+                "source",
+                messages
+                    .replay(&new().source("shop"), REQUEST, |_| {})
+                    .await
+                    .unwrap_err(),
+            ),
+            (
+                "message_type",
+                messages
+                    .retry_now(&new().message_type("OrderPaid"), "ada", |_| {})
+                    .await
+                    .unwrap_err(),
+            ),
+            (
+                "id",
+                letters
+                    .replay_all(&new().id(1), "ada", |_| {})
+                    .await
+                    .unwrap_err(),
+            ),
+            (
+                "limit",
+                letters
+                    .discard_all(&new().limit(1), "ada", |_| {})
+                    .await
+                    .unwrap_err(),
+            ),
         ] {
-            assert!(matches!(error, AdminError::UnsupportedFilter { condition: found, .. } if found == condition), "{error:?}");
+            assert!(
+                matches!(error, AdminError::UnsupportedFilter { condition: found, .. } if found == condition),
+                "{error:?}"
+            );
         }
         assert_eq!(ids_where(&sandbox, "status = 'done'").await, ["a"]);
         assert_eq!(sandbox.claims("a").await, 1);
@@ -327,13 +545,30 @@ on_each_database! {
     async fn audit_entries_expire_but_a_replay_id_stays_used() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["a"]).await;
-        admin.messages().replay(&Filter::new().all_consumers(), REQUEST, |_| {}).await.unwrap();
+        admin
+            .messages()
+            .replay(&Filter::new().all_consumers(), REQUEST, |_| {})
+            .await
+            .unwrap();
         admin.outbox().retry_all("bob").await.unwrap();
-        Db::run(&sandbox.pool, &format!("UPDATE inbox_audit SET started_at = {}", Db::in_seconds(-91 * DAY))).await;
+        Db::run(
+            &sandbox.pool,
+            &format!(
+                "UPDATE inbox_audit SET started_at = {}",
+                Db::in_seconds(-91 * DAY)
+            ),
+        )
+        .await;
         let error = admin.dead_letters().discard(7, "grace").await.unwrap_err();
         let log = admin.audit_log(10).await.unwrap();
-        assert_eq!(Vec::from_iter(log.iter().map(|entry| &*entry.by)), ["grace", "ada"]);
-        assert_eq!((&*log[0].action, &log[0].result), ("discard dead letter 7", &Some(error.to_string())));
+        assert_eq!(
+            Vec::from_iter(log.iter().map(|entry| &*entry.by)),
+            ["grace", "ada"]
+        );
+        assert_eq!(
+            (&*log[0].action, &log[0].result),
+            ("discard dead letter 7", &Some(error.to_string()))
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -350,31 +585,70 @@ on_each_database! {
         if Db::NAME != "MySQL" {
             let table = "CREATE TABLE cards (account TEXT REFERENCES accounts (id) DEFERRABLE INITIALLY DEFERRED)";
             Db::run(&sandbox.pool, table).await;
-            cases.push(("deferred", vec![run("INSERT INTO cards VALUES ('nobody')")], "COMMIT was refused"));
-            cases.push(("escapes", vec![swallow("COMMIT"), write()], "ended the inbox transaction"));
+            cases.push((
+                "deferred",
+                vec![run("INSERT INTO cards VALUES ('nobody')")],
+                "COMMIT was refused",
+            ));
+            cases.push((
+                "escapes",
+                vec![swallow("COMMIT"), write()],
+                "ended the inbox transaction",
+            ));
         }
         if Db::NAME == "PostgreSQL" {
-            cases.push(("swallows", vec![swallow("SELECT 1 / 0")], "division by zero"));
+            cases.push((
+                "swallows",
+                vec![swallow("SELECT 1 / 0")],
+                "division by zero",
+            ));
         }
-        done(&sandbox, ["good", "stopped"].into_iter().chain(cases.iter().map(|case| case.0))).await;
+        done(
+            &sandbox,
+            ["good", "stopped"]
+                .into_iter()
+                .chain(cases.iter().map(|case| case.0)),
+        )
+        .await;
         done(&sandbox, (0..39).map(|n| n.to_string())).await;
         set(&sandbox, "undecodable", "payload = '?'").await;
         set(&sandbox, "foreign", "consumer_name = 'mail'").await;
         set(&sandbox, "stopped", "status = 'stopped'").await;
         let claims = sandbox.claims_total().await;
-        let script = cases.iter().fold(Script::default(), |script, case| script.always(case.0, case.1.clone()));
-        let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", SourceConfig::without_broker()).register(charge::handler()).state(script).build().await.unwrap();
+        let script = cases.iter().fold(Script::default(), |script, case| {
+            script.always(case.0, case.1.clone())
+        });
+        let inbox = Inbox::builder(sandbox.pool.clone())
+            .source("orders", SourceConfig::without_broker())
+            .register(charge::handler())
+            .state(script)
+            .build()
+            .await
+            .unwrap();
 
         let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
         let (failed, first) = (cases.len(), r#""fails" (consumer `billing`): no\u{1b}[2J"#);
-        let begins = format!("40 of {} would succeed, {failed} would fail:\n  {first}\n", 40 + failed);
+        let begins = format!(
+            "40 of {} would succeed, {failed} would fail:\n  {first}\n",
+            40 + failed
+        );
         assert!(report.to_string().starts_with(&begins), "{report}");
         for (found, (id, _, says)) in report.failures.iter().zip(cases) {
-            assert!(found.message_id == id && found.failure.contains(says), "{id}: {report}");
+            assert!(
+                found.message_id == id && found.failure.contains(says),
+                "{id}: {report}"
+            );
         }
-        let dead = tokio::spawn(async move { inbox.dry_run_dead_letters(&Filter::new(), |_| {}).await });
-        assert_eq!(dead.await.unwrap().unwrap().to_string(), "1 of 1 would succeed");
-        assert_eq!((sandbox.ledger_total().await, sandbox.balance("acc-1").await), (0, 0));
+        let dead =
+            tokio::spawn(async move { inbox.dry_run_dead_letters(&Filter::new(), |_| {}).await });
+        assert_eq!(
+            dead.await.unwrap().unwrap().to_string(),
+            "1 of 1 would succeed"
+        );
+        assert_eq!(
+            (sandbox.ledger_total().await, sandbox.balance("acc-1").await),
+            (0, 0)
+        );
         assert_eq!(sandbox.claims_total().await, claims);
         Db::assert_clean(&sandbox.pool).await;
     }
@@ -389,9 +663,21 @@ on_each_database! {
     async fn a_dry_run_continues_after_a_timeout() {
         let sandbox = Db::fresh(8).await;
         done(&sandbox, ["a", "b"]).await;
-        let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", SourceConfig::without_broker()).register(hang::handler()).build().await.unwrap();
+        let inbox = Inbox::builder(sandbox.pool.clone())
+            .source("orders", SourceConfig::without_broker())
+            .register(hang::handler())
+            .build()
+            .await
+            .unwrap();
         let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
-        assert_eq!(report.to_string().matches("did not finish within 50ms").count(), 2, "{report}");
+        assert_eq!(
+            report
+                .to_string()
+                .matches("did not finish within 50ms")
+                .count(),
+            2,
+            "{report}"
+        );
         assert_eq!(sandbox.ledger_total().await, 0);
     }
 
@@ -400,25 +686,51 @@ on_each_database! {
         let sandbox = Db::fresh(8).await;
         done(&sandbox, ["dead", "stopped", "waiting", "young", "old"]).await;
         let ago = |days: i64| Db::in_seconds(-days * DAY);
-        set(&sandbox, "%", &format!("received_at = {}, done_at = {}", ago(30), ago(3))).await;
+        set(
+            &sandbox,
+            "%",
+            &format!("received_at = {}, done_at = {}", ago(30), ago(3)),
+        )
+        .await;
         set(&sandbox, "young", &format!("done_at = {}", ago(1))).await;
         for status in ["dead", "stopped", "waiting"] {
-            set(&sandbox, status, &format!("status = '{status}', ordering_key = 'acc-1'")).await;
+            set(
+                &sandbox,
+                status,
+                &format!("status = '{status}', ordering_key = 'acc-1'"),
+            )
+            .await;
         }
-        let expire = format!("UPDATE inbox_processed_messages SET received_at = {} WHERE message_id <> 'old'", ago(30));
+        let expire = format!(
+            "UPDATE inbox_processed_messages SET received_at = {} WHERE message_id <> 'old'",
+            ago(30)
+        );
         Db::run(&sandbox.pool, &expire).await;
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", MemoryBroker::new().queue("orders"))
             .register(hang::handler())
-            .retention(Retention::default().stored(Duration::from_hours(48)).purge(PurgePolicy::default().interval(Duration::from_secs(1))));
+            .retention(
+                Retention::default()
+                    .stored(Duration::from_hours(48))
+                    .purge(PurgePolicy::default().interval(Duration::from_secs(1))),
+            );
         let running = Running::start(inbox.build().await.unwrap());
-        eventually("a message is purged", || async { ids_where(&sandbox, "TRUE").await.len() < 5 }).await;
+        eventually("a message is purged", || async {
+            ids_where(&sandbox, "TRUE").await.len() < 5
+        })
+        .await;
         running.stop().await;
-        assert_eq!(ids_where(&sandbox, "TRUE").await, ["dead", "stopped", "waiting", "young"]);
+        assert_eq!(
+            ids_where(&sandbox, "TRUE").await,
+            ["dead", "stopped", "waiting", "young"]
+        );
         let claims = "SELECT message_id FROM inbox_processed_messages ORDER BY message_id";
-        assert_eq!(Db::texts(&sandbox.pool, claims).await, ["dead", "old", "stopped", "waiting"]);
+        assert_eq!(
+            Db::texts(&sandbox.pool, claims).await,
+            ["dead", "old", "stopped", "waiting"]
+        );
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_run_and_replay_work_behind_a_transaction_pooler() {

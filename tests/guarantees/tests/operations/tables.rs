@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database,
-    order, unique,
+    DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill,
+    on_each_database_tiered, order, unique,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
@@ -14,11 +14,13 @@ use inbox_runtime::{
 };
 use sqlx::Pool;
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         if id.as_str() == "fails" {
             return Err("as always".into());
@@ -75,7 +77,9 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn blanks_capitals_dashes_and_letters_of_any_alphabet_are_a_name() {
-        let tables = Tables::default().prefix("Größte-Post %s $1 ?1 {ids}\u{2026}").processed("In Box");
+        let tables = Tables::default()
+            .prefix("Größte-Post %s $1 ?1 {ids}\u{2026}")
+            .processed("In Box");
         used(tables, quoted::<Db>).await;
     }
 
@@ -83,7 +87,16 @@ on_each_database! {
     async fn names_that_cannot_be_used_are_rejected_before_any_statement() {
         // No server listens there, so sending a statement would cause a different error.
         let nowhere: Pool<Db> = unreachable_pool::<Db>();
-        let bad = ["x\"; DROP TABLE y; --", "", " ", &"a".repeat(200), "a;b", "a\0b", "a'b", "a\\b"];
+        let bad = [
+            "x\"; DROP TABLE y; --",
+            "",
+            " ",
+            &"a".repeat(200),
+            "a;b",
+            "a\0b",
+            "a'b",
+            "a\\b",
+        ];
         for name in bad {
             for tables in [
                 Tables::default().processed(name),
@@ -91,7 +104,10 @@ on_each_database! {
                 Tables::default().schema(name),
             ] {
                 let refused = migrate_tables(&nowhere, &tables).await.unwrap_err();
-                assert!(matches!(refused, MigrationError::InvalidTableNames(_)), "{name:?}: {refused}");
+                assert!(
+                    matches!(refused, MigrationError::InvalidTableNames(_)),
+                    "{name:?}: {refused}"
+                );
                 let broker = MemoryBroker::new();
                 let refused = Inbox::builder(nowhere.clone())
                     .source("orders", broker.queue("orders"))
@@ -102,12 +118,18 @@ on_each_database! {
                     .await
                     .unwrap_err();
                 assert_eq!(refused.problems().len(), 1, "{refused}");
-                assert!(refused.to_string().contains(&format!("{name:?}")), "{name:?}: {refused}");
+                assert!(
+                    refused.to_string().contains(&format!("{name:?}")),
+                    "{name:?}: {refused}"
+                );
             }
         }
         let twice = Tables::default().processed("INBOX_ATTEMPTS");
         let refused = migrate_tables(&nowhere, &twice).await.unwrap_err();
-        assert!(matches!(refused, MigrationError::InvalidTableNames(_)), "{refused}");
+        assert!(
+            matches!(refused, MigrationError::InvalidTableNames(_)),
+            "{refused}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -115,14 +137,25 @@ on_each_database! {
         let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
         for tables in [Tables::default(), Tables::default().prefix("inbox")] {
             broker.publish("orders", order("m-1"));
-            let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", broker.queue("orders"));
-            let inbox = inbox.serve(charge::handler()).tables(tables).migrate_on_start();
-            inbox.build().await.unwrap().run_until(all_acked(&broker)).await;
+            let inbox =
+                Inbox::builder(sandbox.pool.clone()).source("orders", broker.queue("orders"));
+            let inbox = inbox
+                .serve(charge::handler())
+                .tables(tables)
+                .migrate_on_start();
+            inbox
+                .build()
+                .await
+                .unwrap()
+                .run_until(all_acked(&broker))
+                .await;
         }
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 
         Db::run(&sandbox.pool, "DROP TABLE _inbox_migrations").await;
-        migrate_tables(&sandbox.pool, &Tables::default().processed("claims")).await.unwrap_err();
+        migrate_tables(&sandbox.pool, &Tables::default().processed("claims"))
+            .await
+            .unwrap_err();
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -147,9 +180,12 @@ on_each_database! {
         }
         assert_eq!(sandbox.ledger_rows("m-1").await, 2);
         assert_eq!(sandbox.claims("m-1").await, 1);
-        assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM mine").await, 1);
+        assert_eq!(
+            Db::number(&sandbox.pool, "SELECT count(*) FROM mine").await,
+            1
+        );
     }
-}
+);
 
 fn quoted<Db: TestDatabase>(name: &str) -> String {
     format!("{quote}{name}{quote}", quote = Db::QUOTE)

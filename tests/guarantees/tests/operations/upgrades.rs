@@ -2,7 +2,7 @@
 
 use inbox_guarantees::{
     DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill,
-    environment, eventually, on_each_database, order, unique,
+    environment, eventually, on_each_database_tiered, order, unique,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
@@ -27,25 +27,38 @@ async fn alert(monitor: &Monitor, text: &str) -> String {
     find().unwrap()
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     /// Allows one attempt, so any counted failure becomes a dead letter.
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         tx.publish("charges", &order).await?;
         Ok(())
     }
 
     pub(super) fn builder(pool: &Pool<Db>, broker: &MemoryBroker) -> InboxBuilder<Db> {
-        Inbox::builder(pool.clone()).source("orders", broker.queue("orders")).register(charge::handler())
+        Inbox::builder(pool.clone())
+            .source("orders", broker.queue("orders"))
+            .register(charge::handler())
     }
 
     /// Starts with `migrate_on_start()`, and processes two copies of a message.
-    pub(super) async fn migrate_and_process(sandbox: &Sandbox<Db>, pool: &Pool<Db>, tables: Tables) {
+    pub(super) async fn migrate_and_process(
+        sandbox: &Sandbox<Db>,
+        pool: &Pool<Db>,
+        tables: Tables,
+    ) {
         let broker = MemoryBroker::new();
-        let inbox = builder(pool, &broker).tables(tables).migrate_on_start().build().await.unwrap();
+        let inbox = builder(pool, &broker)
+            .tables(tables)
+            .migrate_on_start()
+            .build()
+            .await
+            .unwrap();
         let running = Running::start(inbox);
         broker.publish_copies("orders", order("m-1"), 2);
         all_acked(&broker).await;
@@ -67,17 +80,33 @@ on_each_database! {
             INSERT INTO inbox_dead_letters (entry_key, source, reason, failure, attempts, headers, payload)
                 VALUES ('k', 'orders', 'later', '', 1, '{"headers":[],"later":1}', '')"#).await;
         migrate_and_process(&sandbox, &sandbox.pool, Tables::default()).await;
-        let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap();
         assert_eq!(admin.status().await.unwrap().unfinished.dead_letters, 1);
-        assert_eq!(Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_outbox WHERE status = 'later'").await, 1);
+        assert_eq!(
+            Db::number(
+                &sandbox.pool,
+                "SELECT count(*) FROM inbox_outbox WHERE status = 'later'"
+            )
+            .await,
+            1
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_migration_that_another_tool_applied_is_not_repeated() {
         let sandbox = Db::fresh(10).await;
         Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
-        Db::run(&sandbox.pool, &migration_sql::<Db>(&Tables::default()).unwrap().concat()).await;
-        assert_eq!(Db::number(&sandbox.pool, "SELECT max(version) FROM _inbox_migrations").await, 1);
+        Db::run(
+            &sandbox.pool,
+            &migration_sql::<Db>(&Tables::default()).unwrap().concat(),
+        )
+        .await;
+        assert_eq!(
+            Db::number(&sandbox.pool, "SELECT max(version) FROM _inbox_migrations").await,
+            1
+        );
         migrate(&sandbox.pool).await.unwrap();
         migrate_and_process(&sandbox, &sandbox.pool, Tables::default()).await;
     }
@@ -89,9 +118,16 @@ on_each_database! {
         assert_eq!(sandbox.claims_total().await, 0);
         Db::assert_clean(&sandbox.pool).await;
 
-        Db::run(&sandbox.pool, &format!("ALTER TABLE inbox_processed_messages {REJECT}")).await;
+        Db::run(
+            &sandbox.pool,
+            &format!("ALTER TABLE inbox_processed_messages {REJECT}"),
+        )
+        .await;
         let refused = builder(&sandbox.pool, &broker).build().await.unwrap_err();
-        assert!(matches!(refused.problems(), [one] if one.contains("trial claim")), "{refused}");
+        assert!(
+            matches!(refused.problems(), [one] if one.contains("trial claim")),
+            "{refused}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +140,11 @@ on_each_database! {
         };
         let mut holder = sandbox.pool.begin().await.unwrap();
         sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
-        builder(&sandbox.pool, &broker).migrate_on_start().build().await.unwrap();
+        builder(&sandbox.pool, &broker)
+            .migrate_on_start()
+            .build()
+            .await
+            .unwrap();
         holder.rollback().await.unwrap();
     }
 
@@ -117,13 +157,20 @@ on_each_database! {
         let running = Running::start(inbox);
         broker.publish("orders", order("m-1"));
         alert(&monitor, "inbox_outbox").await;
-        Db::run(&sandbox.pool, "ALTER TABLE inbox_outbox DROP COLUMN positive").await;
-        eventually("it is booked", || async { sandbox.ledger_total().await == 1 }).await;
+        Db::run(
+            &sandbox.pool,
+            "ALTER TABLE inbox_outbox DROP COLUMN positive",
+        )
+        .await;
+        eventually("it is booked", || async {
+            sandbox.ledger_total().await == 1
+        })
+        .await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(monitor.total().failures, 0);
     }
-}
+);
 
 mod postgres_only {
     use sqlx::Postgres;

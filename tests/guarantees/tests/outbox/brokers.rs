@@ -1,14 +1,12 @@
 //! An outbox belongs to one broker.
 
-use inbox_guarantees::on_each_database;
+use inbox_guarantees::on_each_database_tiered;
 use inbox_runtime::Inbox;
 use inbox_runtime::brokers::{MemoryBroker, Publisher as _};
 
 use crate::scene::{Scene, start};
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_relay_to_another_broker_is_rejected_until_an_operator_accepts_it() {
         let scene = Scene::<Db>::new().await;
@@ -17,19 +15,36 @@ on_each_database! {
         let (one, other) = (MemoryBroker::new(), MemoryBroker::new());
         let (first, second) = tokio::join!(relay(&one).build(), relay(&other).build());
         assert_ne!(first.is_ok(), second.is_ok(), "{first:?} {second:?}");
-        let (own, other) = if first.is_ok() { (one, other) } else { (other, one) };
+        let (own, other) = if first.is_ok() {
+            (one, other)
+        } else {
+            (other, one)
+        };
 
         // The other relay is rejected although no relay is running.
         scene.publish(&["a-1", "a-2"]).await;
         let rejected = relay(&other).build().await.unwrap_err().to_string();
-        assert!(rejected.contains(&format!("inbox outbox accept-broker '{}'", other.broker_name())), "{rejected}");
+        assert!(
+            rejected.contains(&format!(
+                "inbox outbox accept-broker '{}'",
+                other.broker_name()
+            )),
+            "{rejected}"
+        );
         let running = start(relay(&own)).await;
         scene.until_rows(2, "status = 'sent'").await;
         running.stop().await;
         assert_eq!(own.queue_state("events").ready, 2);
 
-        assert!(scene.outbox().await.accept_broker(&other.broker_name(), "ada").await.unwrap());
+        assert!(
+            scene
+                .outbox()
+                .await
+                .accept_broker(&other.broker_name(), "ada")
+                .await
+                .unwrap()
+        );
         relay(&other).build().await.unwrap();
         relay(&own).build().await.unwrap();
     }
-}
+);

@@ -48,26 +48,45 @@ async fn deliver<Db: TestDatabase>(
     counts
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    async fn announce(_: OrderPlaced, tx: &mut Tx<Db>, State(broken): State<Broken>) -> Result<(), HandlerError> {
+    async fn announce(
+        _: OrderPlaced,
+        tx: &mut Tx<Db>,
+        State(broken): State<Broken>,
+    ) -> Result<(), HandlerError> {
         tx.publish("charges", "charged").await?;
-        if broken.0.load(SeqCst) { Err(HandlerError::reject("broken")) } else { Ok(()) }
+        if broken.0.load(SeqCst) {
+            Err(HandlerError::reject("broken"))
+        } else {
+            Ok(())
+        }
     }
 
     #[inbox_handler(consumer = "billing", mode = "stored")]
-    async fn announce_stored(order: OrderPlaced, tx: &mut Tx<Db>, broken: State<Broken>) -> Result<(), HandlerError> {
+    async fn announce_stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        broken: State<Broken>,
+    ) -> Result<(), HandlerError> {
         announce(order, tx, broken).await
     }
 
     async fn admin(scene: &Scene<Db>) -> Admin<Db> {
-        Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap()
+        Admin::open(scene.sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn replaying_a_dead_letter_gives_new_ids_only_if_its_message_was_processed() {
         let (scene, broken) = (Scene::<Db>::new().await, Broken::default());
-        let inbox = || scene.inbox().register(announce::handler()).state(broken.clone());
+        let inbox = || {
+            scene
+                .inbox()
+                .register(announce::handler())
+                .state(broken.clone())
+        };
         assert_eq!(deliver(&scene, inbox(), &["m-1"]).await, (1, 1));
         broken.0.store(true, SeqCst);
         assert_eq!(deliver(&scene, inbox(), &["m-1"]).await, (1, 1));
@@ -97,18 +116,33 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn each_replay_of_a_stored_message_gives_new_ids() {
         let (scene, broken) = (Scene::<Db>::new().await, Broken::default());
-        let inbox = scene.inbox().register(announce_stored::handler()).state(broken.clone());
+        let inbox = scene
+            .inbox()
+            .register(announce_stored::handler())
+            .state(broken.clone());
         let running = start(inbox.relay(scene.post.clone())).await;
         scene.broker.publish("orders", order("m-1"));
         assert_eq!(sent(&scene).await, (1, 1));
 
         let (admin, all) = (admin(&scene).await, Filter::new().consumer("billing"));
-        let request = |id| ReplayRequest { id, by: "ada", reason: "the VAT was wrong" };
-        admin.messages().replay(&all, request("first"), |_| {}).await.unwrap();
+        let request = |id| ReplayRequest {
+            id,
+            by: "ada",
+            reason: "the VAT was wrong",
+        };
+        admin
+            .messages()
+            .replay(&all, request("first"), |_| {})
+            .await
+            .unwrap();
         assert_eq!(sent(&scene).await, (2, 2));
 
         broken.0.store(true, SeqCst);
-        admin.messages().replay(&all, request("ada's second"), |_| {}).await.unwrap();
+        admin
+            .messages()
+            .replay(&all, request("ada's second"), |_| {})
+            .await
+            .unwrap();
         assert_eq!(sent(&scene).await, (2, 2));
         broken.0.store(false, SeqCst);
         admin.dead_letters().replay(1, "ada").await.unwrap();
@@ -120,11 +154,18 @@ on_each_database! {
     #[inbox_handler(consumer = "stock")]
     async fn reserve(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
         Db::bill(tx, &order, id.as_str()).await?;
-        let reserved: i64 = sqlx::query_scalar("SELECT count(*) FROM ledger").fetch_one(&mut *tx).await?;
+        let reserved: i64 = sqlx::query_scalar("SELECT count(*) FROM ledger")
+            .fetch_one(&mut *tx)
+            .await?;
         if reserved == 2 {
-            tx.publish("stock", "sold out").message_type("SoldOut").await?;
+            tx.publish("stock", "sold out")
+                .message_type("SoldOut")
+                .await?;
         }
-        tx.publish("stock", &order).message_type("Reserved").await.map(drop)
+        tx.publish("stock", &order)
+            .message_type("Reserved")
+            .await
+            .map(drop)
     }
 
     #[inbox_handler(consumer = "shipping", on = "Reserved")]
@@ -136,10 +177,16 @@ on_each_database! {
     async fn a_conditional_message_does_not_shift_the_ids_of_other_types() {
         let scene = Scene::<Db>::new().await;
         for ids in [["m-1", "m-2"], ["m-2", "m-1"]] {
-            deliver(&scene, scene.inbox().register(reserve::handler()).concurrency(1), &ids).await;
+            deliver(
+                &scene,
+                scene.inbox().register(reserve::handler()).concurrency(1),
+                &ids,
+            )
+            .await;
             scene.run("DELETE FROM ledger").await;
         }
-        let shipping = Inbox::builder(scene.sandbox.another_pool(8).await).register(ship::handler());
+        let shipping =
+            Inbox::builder(scene.sandbox.another_pool(8).await).register(ship::handler());
         let shipping = shipping.ignore(["SoldOut"]).build().await.unwrap();
         for (_, message) in scene.post.arrived() {
             assert!(shipping.process(message).await.unwrap() <= Outcome::Processed);
@@ -156,17 +203,26 @@ on_each_database! {
     async fn derived(scene: &Scene<Db>, inbox: InboxBuilder<Db>) -> (String, String) {
         deliver(scene, inbox.register(publish_key::handler()), &["m-1"]).await;
         let (_, last) = scene.post.arrived().pop().unwrap();
-        (serde_json::from_slice(&last.payload).unwrap(), last.id.unwrap())
+        (
+            serde_json::from_slice(&last.payload).unwrap(),
+            last.id.unwrap(),
+        )
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn two_installations_share_keys_and_ids_only_if_they_are_given_one_namespace() {
         let (one, other) = (Scene::<Db>::new().await, Scene::<Db>::new().await);
-        let (first, second) = (derived(&one, one.inbox()).await, derived(&other, other.inbox()).await);
+        let (first, second) = (
+            derived(&one, one.inbox()).await,
+            derived(&other, other.inbox()).await,
+        );
         assert!(first.0 != second.0 && first.1 != second.1, "{first:?}");
 
         let namespace = Db::texts(&one.sandbox.pool, "SELECT namespace FROM inbox_namespace").await;
-        assert_eq!(derived(&other, other.inbox().namespace(&namespace[0])).await, first);
+        assert_eq!(
+            derived(&other, other.inbox().namespace(&namespace[0])).await,
+            first
+        );
 
         // As after copying only the schema.
         other.run("DELETE FROM inbox_namespace").await;
@@ -174,7 +230,7 @@ on_each_database! {
         assert!(third != first && third != second, "{third:?}");
         assert_eq!(derived(&other, other.inbox()).await, third);
     }
-}
+);
 
 #[inbox_handler(consumer = "billing")]
 async fn twice(_: OrderPlaced, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {

@@ -1,7 +1,7 @@
 //! A message that can never be sent stays in the outbox with its reason, and blocks at most its own key. An outage is
 //! never mistaken for such a failure.
 
-use inbox_guarantees::{TestDatabase as _, eventually, on_each_database};
+use inbox_guarantees::{TestDatabase as _, eventually, on_each_database_tiered};
 use inbox_runtime::AdminError;
 use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::handler::OnDeadLetter;
@@ -12,27 +12,49 @@ use sqlx::Sqlite;
 use crate::post::Fault;
 use crate::scene::{HOUR, Scene, several_polls, start, watch};
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_waits_for_its_dead_letter_until_that_is_retried_or_discarded() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-1", "b-1"], Fault::Invalid);
-        scene.publish(&["a-1", "a-2", "b-1", "b-2", "c-1", "x"]).await;
+        scene
+            .publish(&["a-1", "a-2", "b-1", "b-2", "c-1", "x"])
+            .await;
         let (running, monitor) = watch(scene.relay()).await;
         scene.post.expect(&["c-1", "x"]).await;
         scene.until_rows(2, "status = 'waiting'").await;
-        eventually("an alert is raised", || async { monitor.health().needs_attention() }).await;
+        eventually("an alert is raised", || async {
+            monitor.health().needs_attention()
+        })
+        .await;
         assert_eq!(monitor.relay().unwrap().broker, Condition::Up);
 
         let outbox = scene.outbox().await;
-        let dead = outbox.list(OutboxState::Dead, &Filter::new()).await.unwrap().entries;
-        let [a, b] = &dead[..] else { panic!("{dead:?}") };
+        let dead = outbox
+            .list(OutboxState::Dead, &Filter::new())
+            .await
+            .unwrap()
+            .entries;
+        let [a, b] = &dead[..] else {
+            panic!("{dead:?}")
+        };
         assert_eq!((a.held_key.as_deref(), a.attempts), (Some("a"), 1));
-        assert!(a.failure.as_ref().unwrap().ends_with("cannot be published: not this one"), "{a:?}");
+        assert!(
+            a.failure
+                .as_ref()
+                .unwrap()
+                .ends_with("cannot be published: not this one"),
+            "{a:?}"
+        );
         assert_eq!(outbox.get(b.id).await.unwrap().unwrap().payload, r#""b-1""#);
-        assert_eq!(outbox.list(OutboxState::Dead, &Filter::new().after(a.id)).await.unwrap().entries, dead[1..]);
+        assert_eq!(
+            outbox
+                .list(OutboxState::Dead, &Filter::new().after(a.id))
+                .await
+                .unwrap()
+                .entries,
+            dead[1..]
+        );
 
         scene.post.recover();
         several_polls().await;
@@ -41,8 +63,15 @@ on_each_database! {
         outbox.discard(b.id, "ada").await.unwrap();
         scene.post.expect(&["a-1", "a-2", "b-2", "c-1", "x"]).await;
         scene.until_rows(0, "status <> 'sent'").await;
-        for again in [outbox.retry(a.id, "ada").await, outbox.discard(a.id, "ada").await, outbox.discard(b.id, "ada").await] {
-            assert!(matches!(again, Err(AdminError::NotInOutbox { .. })), "{again:?}");
+        for again in [
+            outbox.retry(a.id, "ada").await,
+            outbox.discard(a.id, "ada").await,
+            outbox.discard(b.id, "ada").await,
+        ] {
+            assert!(
+                matches!(again, Err(AdminError::NotInOutbox { .. })),
+                "{again:?}"
+            );
         }
         running.stop().await;
     }
@@ -58,18 +87,33 @@ on_each_database! {
         scene.publish(&["a-5", "x"]).await;
         let next_week = Db::in_seconds(7 * 86_400);
         scene.run(&format!("UPDATE inbox_outbox SET status = 'waiting', next_attempt_at = {next_week} WHERE ordering_key IS NULL")).await;
-        scene.run("UPDATE inbox_outbox SET destination = 'Events' WHERE id = 4").await;
+        scene
+            .run("UPDATE inbox_outbox SET destination = 'Events' WHERE id = 4")
+            .await;
 
         scene.post.recover();
         let outbox = scene.outbox().await;
-        assert!(matches!(outbox.redirect("events", " ", "ada").await, Err(AdminError::InvalidText { .. })));
+        assert!(matches!(
+            outbox.redirect("events", " ", "ada").await,
+            Err(AdminError::InvalidText { .. })
+        ));
         assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 4);
         let running = start(scene.relay()).await;
-        scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "a-5", "x"]).await;
+        scene
+            .post
+            .expect(&["a-1", "a-2", "a-3", "a-4", "a-5", "x"])
+            .await;
         running.stop().await;
-        let with_key = scene.post.arrived().into_iter().filter(|(_, envelope)| envelope.key.is_some());
+        let with_key = scene
+            .post
+            .arrived()
+            .into_iter()
+            .filter(|(_, envelope)| envelope.key.is_some());
         let destinations = Vec::from_iter(with_key.map(|(destination, _)| destination));
-        assert_eq!(destinations, ["events", "right", "right", "Events", "right"]);
+        assert_eq!(
+            destinations,
+            ["events", "right", "right", "Events", "right"]
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -77,8 +121,13 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-1"], Fault::Unroutable);
         scene.publish(&["a-1", "a-2"]).await;
-        let long_ago = format!("UPDATE inbox_outbox SET unroutable_since = {} WHERE attempts > 0", Db::in_seconds(-7200));
-        let policy = RelayPolicy::default().unroutable_for(HOUR).on_dead_letter(OnDeadLetter::Continue);
+        let long_ago = format!(
+            "UPDATE inbox_outbox SET unroutable_since = {} WHERE attempts > 0",
+            Db::in_seconds(-7200)
+        );
+        let policy = RelayPolicy::default()
+            .unroutable_for(HOUR)
+            .on_dead_letter(OnDeadLetter::Continue);
         let running = start(scene.relay().relay_policy(policy)).await;
         scene.until_rows(1, "unroutable_since IS NOT NULL").await;
         running.stop().await;
@@ -92,14 +141,16 @@ on_each_database! {
         scene.until_rows(1, "unroutable_since IS NOT NULL").await;
         scene.run(&long_ago).await;
         scene.post.expect(&["a-2"]).await;
-        scene.until_rows(1, "status = 'dead' AND failure LIKE '%cannot route%'").await;
+        scene
+            .until_rows(1, "status = 'dead' AND failure LIKE '%cannot route%'")
+            .await;
 
         scene.post.recover();
         assert_eq!(scene.outbox().await.retry_all("ada").await.unwrap(), 1);
         scene.post.expect(&["a-2", "a-1"]).await;
         running.stop().await;
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_row_is_dead_lettered_with_a_reason_without_blocking_others() {

@@ -17,14 +17,24 @@ use crate::scene::{Scene, start};
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-on_each_database! {
+on_each_database!(
     /// Fails on the first attempt, and always for `m-2`.
     #[inbox_handler(consumer = "billing")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         let mut undone = tx.savepoint().await?;
         undone.publish("charges", "undone").await?;
         undone.rollback().await?;
-        let published = tx.publish("charges", &order).key("acc-1").message_type("Charged").header("tenant", "eu").await?;
+        let published = tx
+            .publish("charges", &order)
+            .key("acc-1")
+            .message_type("Charged")
+            .header("tenant", "eu")
+            .await?;
         bill!(Db, order, published, tx);
         match (id.as_str(), attempt.0) {
             ("m-2", _) => Err(HandlerError::reject("not for us")),
@@ -36,8 +46,16 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn only_the_attempt_that_commits_publishes_and_a_duplicate_does_not() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox().register(charge::handler()).relay(scene.post.clone())).await;
-        let first = order("m-1").correlation_id("cart-7").header("traceparent", TRACEPARENT);
+        let running = start(
+            scene
+                .inbox()
+                .register(charge::handler())
+                .relay(scene.post.clone()),
+        )
+        .await;
+        let first = order("m-1")
+            .correlation_id("cart-7")
+            .header("traceparent", TRACEPARENT);
         scene.broker.publish_repeated("orders", first, 2);
         scene.broker.publish("orders", order("m-2"));
         all_acked(&scene.broker).await;
@@ -45,14 +63,31 @@ on_each_database! {
         running.stop().await;
 
         assert_eq!(scene.count("inbox_outbox").await, 1);
-        let [(destination, sent)] = &scene.post.arrived()[..] else { panic!("{:?}", scene.post.arrived()) };
+        let [(destination, sent)] = &scene.post.arrived()[..] else {
+            panic!("{:?}", scene.post.arrived())
+        };
         let id = sent.id.as_deref().unwrap();
-        assert_eq!(Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger").await, [id]);
+        assert_eq!(
+            Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger").await,
+            [id]
+        );
         assert_eq!((id.len(), &id[14..15]), (36, "8"), "{id} is no UUIDv8");
-        assert_eq!((&**destination, &sent.payload), ("charges", &order("").payload));
-        let properties = [&sent.key, &sent.message_type, &sent.content_type, &sent.correlation_id];
-        assert_eq!(properties.map(Option::as_deref), ["acc-1", "Charged", "application/json", "cart-7"].map(Some));
-        let headers = ["tenant", CAUSATION_ID, "traceparent"].map(|name| sent.headers.get_str(name));
+        assert_eq!(
+            (&**destination, &sent.payload),
+            ("charges", &order("").payload)
+        );
+        let properties = [
+            &sent.key,
+            &sent.message_type,
+            &sent.content_type,
+            &sent.correlation_id,
+        ];
+        assert_eq!(
+            properties.map(Option::as_deref),
+            ["acc-1", "Charged", "application/json", "cart-7"].map(Some)
+        );
+        let headers =
+            ["tenant", CAUSATION_ID, "traceparent"].map(|name| sent.headers.get_str(name));
         assert_eq!(headers, ["eu", "m-1", TRACEPARENT].map(Some));
     }
 
@@ -71,7 +106,11 @@ on_each_database! {
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         for payload in &payloads {
             let key = "\0 is no text, and this is long ".repeat(20);
-            tx.publish_bytes("größe", payload.clone()).key(key).header("odd", &b"\xff\0"[..]).await.unwrap();
+            tx.publish_bytes("größe", payload.clone())
+                .key(key)
+                .header("odd", &b"\xff\0"[..])
+                .await
+                .unwrap();
         }
         tx.commit().await.unwrap();
 
@@ -80,9 +119,12 @@ on_each_database! {
         running.stop().await;
         let arrived = scene.post.arrived();
         assert!(arrived.iter().map(|(_, one)| &one.payload).eq(&payloads));
-        assert_eq!((&*arrived[0].0, arrived[0].1.headers.get("odd")), ("größe", Some(&b"\xff\0"[..])));
+        assert_eq!(
+            (&*arrived[0].0, arrived[0].1.headers.get("odd")),
+            ("größe", Some(&b"\xff\0"[..]))
+        );
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_without_a_cause_is_dated_when_it_is_due_unless_its_time_is_set() {

@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use futures_util::future::join_all;
-use inbox_guarantees::{TestDatabase, eventually, on_each_database, on_each_server};
+use inbox_guarantees::{TestDatabase, eventually, on_each_database_tiered, on_each_server_tiered};
 use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::{Publish as _, PurgePolicy, Retention};
@@ -18,9 +18,7 @@ fn names(keys: usize, each: usize) -> Vec<String> {
     (1..=each).flat_map(turn).collect()
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_confirmed_but_not_recorded_is_resent_by_the_next_relay_with_the_same_id() {
         let scene = Scene::<Db>::new().await;
@@ -41,22 +39,41 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unconfirmed_message_stays_and_blocks_only_its_own_key() {
-        join_all([Fault::Down, Fault::Refused, Fault::Unroutable, Fault::Panic].map(async |fault| {
-            let scene = Scene::<Db>::new().await;
-            scene.post.fail_these(&["a-2"], fault);
-            let running = start(scene.relay()).await;
-            scene.publish(&["a-1", "a-2", "a-3"]).await;
-            scene.post.until_tried("a-2", 2).await;
-            scene.publish(&["a-4", "b-1", "x"]).await;
-            scene.post.expect(&["a-1", "b-1", "x"]).await;
-            scene.until_rows(3, "status = 'waiting'").await;
-            let waiting = scene.outbox().await.list(OutboxState::Waiting, &Filter::new().limit(1)).await.unwrap().entries;
-            assert!(waiting[0].failure.as_ref().unwrap().contains("`events`"), "{waiting:?}");
-            scene.post.recover();
-            scene.post.expect(&["a-1", "a-2", "a-3", "a-4", "b-1", "x"]).await;
-            scene.until_rows(0, "status <> 'sent' OR held_key IS NOT NULL OR next_attempt_at IS NOT NULL").await;
-            running.stop().await;
-        }))
+        join_all(
+            [Fault::Down, Fault::Refused, Fault::Unroutable, Fault::Panic].map(async |fault| {
+                let scene = Scene::<Db>::new().await;
+                scene.post.fail_these(&["a-2"], fault);
+                let running = start(scene.relay()).await;
+                scene.publish(&["a-1", "a-2", "a-3"]).await;
+                scene.post.until_tried("a-2", 2).await;
+                scene.publish(&["a-4", "b-1", "x"]).await;
+                scene.post.expect(&["a-1", "b-1", "x"]).await;
+                scene.until_rows(3, "status = 'waiting'").await;
+                let waiting = scene
+                    .outbox()
+                    .await
+                    .list(OutboxState::Waiting, &Filter::new().limit(1))
+                    .await
+                    .unwrap()
+                    .entries;
+                assert!(
+                    waiting[0].failure.as_ref().unwrap().contains("`events`"),
+                    "{waiting:?}"
+                );
+                scene.post.recover();
+                scene
+                    .post
+                    .expect(&["a-1", "a-2", "a-3", "a-4", "b-1", "x"])
+                    .await;
+                scene
+                    .until_rows(
+                        0,
+                        "status <> 'sent' OR held_key IS NOT NULL OR next_attempt_at IS NOT NULL",
+                    )
+                    .await;
+                running.stop().await;
+            }),
+        )
         .await;
     }
 
@@ -76,9 +93,14 @@ on_each_database! {
         scene.until_rows(1, "status = 'sent'").await;
         assert_eq!(scene.post.names(), ["a-1", "c-1"]);
         scene.post.recover();
-        scene.until_rows(6, "status = 'sent' AND attempts = 0").await;
+        scene
+            .until_rows(6, "status = 'sent' AND attempts = 0")
+            .await;
         running.stop().await;
-        scene.post.expect(&["a-1", "a-2", "a-3", "b-1", "b-2", "c-1"]).await;
+        scene
+            .post
+            .expect(&["a-1", "a-2", "a-3", "b-1", "b-2", "c-1"])
+            .await;
         assert_eq!(scene.post.tries("a-1"), 1);
     }
 
@@ -90,7 +112,11 @@ on_each_database! {
         let large = |name: &str| format!("{name} {}", "x".repeat(1 << 20));
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         for number in 0..1100 {
-            let payload = if number < 20 { large("silent") } else { "silent".to_owned() };
+            let payload = if number < 20 {
+                large("silent")
+            } else {
+                "silent".to_owned()
+            };
             tx.publish("silent", &payload).delay(HOUR).await.unwrap();
         }
         tx.publish("events", "due").delay(HOUR).await.unwrap();
@@ -99,8 +125,15 @@ on_each_database! {
         write(&mut tx, "small").await;
         tx.commit().await.unwrap();
         let (first, second) = (Db::in_seconds(-20), Db::in_seconds(-10));
-        for (rows, due) in [("status = 'delayed'", second), ("destination = 'silent'", first)] {
-            scene.run(&format!("UPDATE inbox_outbox SET next_attempt_at = {due} WHERE {rows}")).await;
+        for (rows, due) in [
+            ("status = 'delayed'", second),
+            ("destination = 'silent'", first),
+        ] {
+            scene
+                .run(&format!(
+                    "UPDATE inbox_outbox SET next_attempt_at = {due} WHERE {rows}"
+                ))
+                .await;
         }
         scene.post.fail_these(&["silent"], Fault::Hanging);
         let running = start(scene.relay()).await;
@@ -115,7 +148,9 @@ on_each_database! {
         names.retain(|name| name.starts_with("a-"));
         assert_eq!(names, ["a-1", "a-2"]);
         let arrived = scene.post.arrived();
-        let large = arrived.iter().filter(|(_, one)| one.payload.len() > 1 << 20);
+        let large = arrived
+            .iter()
+            .filter(|(_, one)| one.payload.len() > 1 << 20);
         assert_eq!((arrived.len(), large.count()), (1104, 21));
     }
 
@@ -158,8 +193,15 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let running = start(scene.relay()).await;
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
-        tx.publish("events", "a-never").key("a").delay(HOUR).await.unwrap();
-        tx.publish("events", "soon").delay(SECOND / 5).await.unwrap();
+        tx.publish("events", "a-never")
+            .key("a")
+            .delay(HOUR)
+            .await
+            .unwrap();
+        tx.publish("events", "soon")
+            .delay(SECOND / 5)
+            .await
+            .unwrap();
         write(&mut tx, "a-1").await;
         tx.commit().await.unwrap();
         scene.post.expect(&["a-1", "soon"]).await;
@@ -202,13 +244,29 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["dead"], Fault::Invalid);
         scene.publish(&["old", "dead"]).await;
-        let running = start(scene.relay().retention(Retention::default().sent(HOUR).purge(PurgePolicy::default().interval(SECOND)))).await;
+        let running = start(
+            scene.relay().retention(
+                Retention::default()
+                    .sent(HOUR)
+                    .purge(PurgePolicy::default().interval(SECOND)),
+            ),
+        )
+        .await;
         scene.until_rows(0, "status = 'pending'").await;
         scene.publish(&["new"]).await;
         scene.until_rows(2, "status = 'sent'").await;
-        let (long_ago, old) = (Db::in_seconds(-7200), scene.post.arrived()[0].1.id.clone().unwrap());
-        scene.run(&format!("UPDATE inbox_outbox SET created_at = {long_ago}")).await;
-        scene.run(&format!("UPDATE inbox_outbox SET sent_at = {long_ago} WHERE message_id = '{old}'")).await;
+        let (long_ago, old) = (
+            Db::in_seconds(-7200),
+            scene.post.arrived()[0].1.id.clone().unwrap(),
+        );
+        scene
+            .run(&format!("UPDATE inbox_outbox SET created_at = {long_ago}"))
+            .await;
+        scene
+            .run(&format!(
+                "UPDATE inbox_outbox SET sent_at = {long_ago} WHERE message_id = '{old}'"
+            ))
+            .await;
         scene.until_rows(0, &format!("message_id = '{old}'")).await;
         running.stop().await;
         assert_eq!(scene.count("inbox_outbox").await, 2);
@@ -219,7 +277,10 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let (running, monitor) = watch(scene.relay()).await;
         scene.publish(&["x"]).await;
-        eventually("one is sent", || async { monitor.relay().unwrap().sent == 1 }).await;
+        eventually("one is sent", || async {
+            monitor.relay().unwrap().sent == 1
+        })
+        .await;
         assert!(monitor.health().is_ready() && !monitor.health().needs_attention());
 
         scene.post.fail(|_| Some(Fault::Down));
@@ -229,24 +290,33 @@ on_each_database! {
         tx.publish("events", "later").delay(HOUR).await.unwrap();
         tx.commit().await.unwrap();
         scene.until_rows(2, "status = 'waiting'").await;
-        scene.run(&format!("UPDATE inbox_outbox SET created_at = {} WHERE status = 'waiting'", Db::in_seconds(-600))).await;
+        scene
+            .run(&format!(
+                "UPDATE inbox_outbox SET created_at = {} WHERE status = 'waiting'",
+                Db::in_seconds(-600)
+            ))
+            .await;
         eventually("it is stuck", || async { monitor.health().is_outbox_stuck }).await;
         let status = monitor.relay().unwrap();
         let size = status.outbox;
-        assert_eq!([size.pending, size.delayed, size.waiting, size.dead], [0, 1, 2, 0]);
+        assert_eq!(
+            [size.pending, size.delayed, size.waiting, size.dead],
+            [0, 1, 2, 0]
+        );
         assert!((590..1200).contains(&size.lag.as_secs()), "{size:?}");
-        assert!(status.failures > 0 && matches!(status.broker, Condition::Down { .. }), "{status:?}");
+        assert!(
+            status.failures > 0 && matches!(status.broker, Condition::Down { .. }),
+            "{status:?}"
+        );
         assert!(monitor.health().is_ready() && monitor.health().needs_attention());
         running.stop().await;
     }
-}
+);
 
 mod overlapping {
     use super::*;
 
-    on_each_server! {
-        slow: mysql;
-
+    on_each_server_tiered!(
         #[tokio::test(flavor = "multi_thread")]
         async fn a_second_relay_skips_messages_in_flight_in_the_first_and_writers_do_not_wait() {
             let scene = Scene::<Db>::new().await;
@@ -295,10 +365,13 @@ mod overlapping {
             // Otherwise the relay would keep finding that row due.
             scene.until_rows(1, "next_attempt_at IS NOT NULL").await;
             scene.post.recover();
-            scene.post.expect(&["a-1", "a-late", "b-late", "b-1", "b-2"]).await;
+            scene
+                .post
+                .expect(&["a-1", "a-late", "b-late", "b-1", "b-2"])
+                .await;
             running.stop().await;
         }
-    }
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

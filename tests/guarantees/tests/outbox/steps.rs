@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::{
-    OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::handler::HandlerFn;
@@ -84,12 +84,15 @@ async fn process<Db: TestDatabase>(scene: &Scene<Db>, card: &Card, handler: Hand
     running.stop().await;
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     /// Bills the call's sequence number as the amount.
     #[inbox_handler(consumer = "billing")]
-    pub(super) async fn charge(mut order: OrderPlaced, steps: Steps<Db>, id: MessageId, State(card): State<Card>) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        mut order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        State(card): State<Card>,
+    ) -> Result<(), HandlerError> {
         order.amount = steps.run("charge", |key| card.charge(key)).await?;
         let mut tx = steps.begin().await;
         bill!(Db, order, id, tx);
@@ -98,9 +101,19 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing")]
-    async fn third_time_lucky(order: OrderPlaced, steps: Steps<Db>, id: MessageId, card: State<Card>, attempt: Attempt) -> Result<(), HandlerError> {
+    async fn third_time_lucky(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        card: State<Card>,
+        attempt: Attempt,
+    ) -> Result<(), HandlerError> {
         charge(order, steps, id, card).await?;
-        if attempt.0 < 3 { Err("not yet".into()) } else { Ok(()) }
+        if attempt.0 < 3 {
+            Err("not yet".into())
+        } else {
+            Ok(())
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -108,11 +121,17 @@ on_each_database! {
         let (scene, card) = with_card::<Db>().await;
         card.failures.store(1, SeqCst);
         process(&scene, &card, third_time_lucky::handler()).await;
-        let namespace = Db::texts(&scene.sandbox.pool, "SELECT namespace FROM inbox_namespace").await;
+        let namespace =
+            Db::texts(&scene.sandbox.pool, "SELECT namespace FROM inbox_namespace").await;
         let key = IdempotencyKey::new(&namespace[0], "billing", "m-1").step("charge");
         assert_eq!(*card.keys.lock().unwrap(), [&*key; 2]);
         assert_eq!(scene.sandbox.balance("acc-1").await, 2);
-        assert_eq!(scene.count("inbox_outbox WHERE headers LIKE '%causation-id%m-1%'").await, 1);
+        assert_eq!(
+            scene
+                .count("inbox_outbox WHERE headers LIKE '%causation-id%m-1%'")
+                .await,
+            1
+        );
 
         // A duplicate does not even read the stored result.
         scene.run("DELETE FROM inbox_steps").await;
@@ -129,14 +148,27 @@ on_each_database! {
         let running = start(inbox(&scene, &card, charge::handler())).await;
         card.until_called().await;
         // This insert would block if the claim were open.
-        let nonce = if <Db as sqlx::Database>::NAME == "MySQL" { (", claim_nonce", ", 1") } else { ("", "") };
-        let claim = format!("INSERT INTO inbox_processed_messages (message_id, consumer_name{}) VALUES ('m-1', 'billing'{})", nonce.0, nonce.1);
+        let nonce = if <Db as sqlx::Database>::NAME == "MySQL" {
+            (", claim_nonce", ", 1")
+        } else {
+            ("", "")
+        };
+        let claim = format!(
+            "INSERT INTO inbox_processed_messages (message_id, consumer_name{}) VALUES ('m-1', 'billing'{})",
+            nonce.0, nonce.1
+        );
         scene.run(&claim).await;
         assert_eq!(card.calls(), 1);
         drop(hold);
         all_acked(&scene.broker).await;
         running.stop().await;
-        assert_eq!((scene.sandbox.ledger_total().await, scene.sandbox.attempts("m-1").await), (0, 0));
+        assert_eq!(
+            (
+                scene.sandbox.ledger_total().await,
+                scene.sandbox.attempts("m-1").await
+            ),
+            (0, 0)
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -145,17 +177,32 @@ on_each_database! {
         let hold = card.hold();
         let first = start(inbox(&scene, &card, charge::handler()).lease(6 * SECOND)).await;
         card.until_called().await;
-        let leased = format!("SELECT count(*) FROM inbox_steps WHERE leased_until > {}", Db::in_seconds(0));
-        scene.run(&format!("UPDATE inbox_steps SET leased_until = {}", Db::in_seconds(-60))).await;
-        eventually("the lease is renewed", || async { Db::number(&scene.sandbox.pool, &leased).await == 1 }).await;
+        let leased = format!(
+            "SELECT count(*) FROM inbox_steps WHERE leased_until > {}",
+            Db::in_seconds(0)
+        );
+        scene
+            .run(&format!(
+                "UPDATE inbox_steps SET leased_until = {}",
+                Db::in_seconds(-60)
+            ))
+            .await;
+        eventually("the lease is renewed", || async {
+            Db::number(&scene.sandbox.pool, &leased).await == 1
+        })
+        .await;
 
         // Simulates a first copy on its last attempt after four crashes. Its open start must not count as a crash.
         scene.run("INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 0, 5, '')").await;
         let copies = inbox_runtime::brokers::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
-        let other = inbox_runtime::Inbox::builder(scene.sandbox.another_pool(5).await).source("orders", copies.queue("orders"));
+        let other = inbox_runtime::Inbox::builder(scene.sandbox.another_pool(5).await)
+            .source("orders", copies.queue("orders"));
         let (second, monitor) = watch(other.register(charge::handler()).state(card.clone())).await;
-        eventually("the copy waits", || async { monitor.total().in_progress_elsewhere > 0 }).await;
+        eventually("the copy waits", || async {
+            monitor.total().in_progress_elsewhere > 0
+        })
+        .await;
         drop(hold);
         tokio::join!(all_acked(&scene.broker), all_acked(&copies));
         tokio::join!(first.stop(), second.stop());
@@ -175,7 +222,9 @@ on_each_database! {
         let running = start(inbox(&scene, &card, charge::handler())).await;
         card.until_called().await;
         // The other process was alive after all, and stores its result.
-        scene.run("UPDATE inbox_steps SET signature = 'charge -> i64', result = '77'").await;
+        scene
+            .run("UPDATE inbox_steps SET signature = 'charge -> i64', result = '77'")
+            .await;
         drop(hold);
         all_acked(&scene.broker).await;
         running.stop().await;
@@ -183,10 +232,19 @@ on_each_database! {
     }
 
     #[inbox_handler(consumer = "billing")]
-    async fn rejects_the_first(order: OrderPlaced, steps: Steps<Db>, id: MessageId, card: State<Card>) -> Result<(), HandlerError> {
+    async fn rejects_the_first(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        card: State<Card>,
+    ) -> Result<(), HandlerError> {
         let is_first = order.account == "acc-1";
         charge(order, steps, id, card).await?;
-        if is_first { Err(HandlerError::reject("not this one")) } else { Ok(()) }
+        if is_first {
+            Err(HandlerError::reject("not this one"))
+        } else {
+            Ok(())
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -195,8 +253,12 @@ on_each_database! {
         process(&scene, &card, rejects_the_first::handler()).await;
         scene.run("DELETE FROM inbox_dead_letters").await;
         let other = String::from_utf8_lossy(&order("").payload).replace("acc-1", "acc-2");
-        scene.broker.publish("orders", inbox_runtime::Envelope::new(other).id("m-1"));
-        let running = start(inbox(&scene, &card, rejects_the_first::handler()).dead_letter_collisions()).await;
+        scene
+            .broker
+            .publish("orders", inbox_runtime::Envelope::new(other).id("m-1"));
+        let running =
+            start(inbox(&scene, &card, rejects_the_first::handler()).dead_letter_collisions())
+                .await;
         all_acked(&scene.broker).await;
         running.stop().await;
         assert!(scene.sandbox.dead_letter_texts().await[0].contains("different payload"));
@@ -206,7 +268,9 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn step_results_expire_with_the_retention_unless_a_dead_letter_needs_them() {
         let (scene, card) = with_card::<Db>().await;
-        scene.broker.publish("orders", inbox_runtime::Envelope::new("no JSON").id("dead"));
+        scene
+            .broker
+            .publish("orders", inbox_runtime::Envelope::new("no JSON").id("dead"));
         process(&scene, &card, charge::handler()).await;
         let long_ago = Db::in_seconds(-20 * 24 * 3600);
         for id in ["m-1", "dead"] {
@@ -215,45 +279,101 @@ on_each_database! {
                  VALUES ('{id}', 'billing', 'old', '1', '', {long_ago}, {long_ago})"
             )).await;
         }
-        let running = start(inbox(&scene, &card, charge::handler()).retention(Retention::default().purge(PurgePolicy::default().interval(SECOND)))).await;
-        eventually("one is purged", || async { scene.count("inbox_steps").await < 3 }).await;
+        let running = start(
+            inbox(&scene, &card, charge::handler())
+                .retention(Retention::default().purge(PurgePolicy::default().interval(SECOND))),
+        )
+        .await;
+        eventually("one is purged", || async {
+            scene.count("inbox_steps").await < 3
+        })
+        .await;
         running.stop().await;
-        assert_eq!(scene.count("inbox_steps WHERE message_id = 'dead' OR step = 'charge'").await, 2);
+        assert_eq!(
+            scene
+                .count("inbox_steps WHERE message_id = 'dead' OR step = 'charge'")
+                .await,
+            2
+        );
     }
 
     #[inbox_handler(consumer = "billing", mode = "stored")]
-    async fn charge_later(order: OrderPlaced, steps: Steps<Db>, id: MessageId, card: State<Card>) -> Result<(), HandlerError> {
+    async fn charge_later(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        card: State<Card>,
+    ) -> Result<(), HandlerError> {
         charge(order, steps, id, card).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn step_results_are_kept_while_their_message_can_be_replayed() {
         let (scene, card) = with_card::<Db>().await;
-        scene.broker.publish("orders", inbox_runtime::Envelope::new("no JSON").id("closed"));
-        let built = inbox(&scene, &card, charge_later::handler()).retention(Retention::default().purge(None)).build().await.unwrap();
+        scene.broker.publish(
+            "orders",
+            inbox_runtime::Envelope::new("no JSON").id("closed"),
+        );
+        let built = inbox(&scene, &card, charge_later::handler())
+            .retention(Retention::default().purge(None))
+            .build()
+            .await
+            .unwrap();
         let (admin, running) = (built.admin(), inbox_guarantees::Running::start(built));
-        eventually("both have ended", || async { scene.count("inbox_messages WHERE status IN ('done', 'dead')").await == 2 }).await;
+        eventually("both have ended", || async {
+            scene
+                .count("inbox_messages WHERE status IN ('done', 'dead')")
+                .await
+                == 2
+        })
+        .await;
         let long_ago = Db::in_seconds(-20 * 24 * 3600);
-        scene.run("DELETE FROM inbox_messages WHERE status = 'dead'").await;
-        scene.run(&format!("UPDATE inbox_dead_letters SET replayed_at = {long_ago}")).await;
-        scene.run(&format!("UPDATE inbox_steps SET written_at = {long_ago}")).await;
+        scene
+            .run("DELETE FROM inbox_messages WHERE status = 'dead'")
+            .await;
+        scene
+            .run(&format!(
+                "UPDATE inbox_dead_letters SET replayed_at = {long_ago}"
+            ))
+            .await;
+        scene
+            .run(&format!("UPDATE inbox_steps SET written_at = {long_ago}"))
+            .await;
         for id in ["closed", "gone"] {
             scene.run(&format!(
                 "INSERT INTO inbox_steps (message_id, consumer_name, step, result, leased_by, leased_until, written_at) \
                  VALUES ('{id}', 'billing', 'charge', '1', '', {long_ago}, {long_ago})"
             )).await;
         }
-        admin.purge(&Filter::new().all_consumers(), "ada", |_| {}).await.unwrap();
+        admin
+            .purge(&Filter::new().all_consumers(), "ada", |_| {})
+            .await
+            .unwrap();
 
-        let request = ReplayRequest { id: "ticket-7", by: "ada", reason: "the VAT was wrong" };
-        admin.messages().replay(&Filter::new().all_consumers(), request, |_| {}).await.unwrap();
-        eventually("it has run again", || async { scene.sandbox.ledger_total().await == 2 }).await;
+        let request = ReplayRequest {
+            id: "ticket-7",
+            by: "ada",
+            reason: "the VAT was wrong",
+        };
+        admin
+            .messages()
+            .replay(&Filter::new().all_consumers(), request, |_| {})
+            .await
+            .unwrap();
+        eventually("it has run again", || async {
+            scene.sandbox.ledger_total().await == 2
+        })
+        .await;
         running.stop().await;
         assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 2));
-        let kept = Db::texts(&scene.sandbox.pool, "SELECT message_id FROM inbox_steps ORDER BY message_id").await;
+        let kept = Db::texts(
+            &scene.sandbox.pool,
+            "SELECT message_id FROM inbox_steps ORDER BY message_id",
+        )
+        .await;
         assert_eq!(kept, ["closed", "m-1"]);
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_result_is_stored_even_if_the_connection_was_lost_during_the_call() {

@@ -7,12 +7,19 @@ use inbox_runtime::{Admin, AdminError, Place, Publish as _, Tables, Tenant, Tx, 
 use crate::post::Fault;
 use crate::scene::{Scene, start};
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
     async fn transfer(_: OrderPlaced, tx: &mut Tx<Db>) -> sqlx::Result<()> {
         tx.publish("events", "debited").key("1001").await?;
-        tx.publish("events", "credited").key("1001").header("x-tenant", "globex").await?;
-        tx.publish("events", "fee").key("1001").tables(&Tables::default()).tenant(&Tenant::new("bank").unwrap()).await?;
+        tx.publish("events", "credited")
+            .key("1001")
+            .header("x-tenant", "globex")
+            .await?;
+        tx.publish("events", "fee")
+            .key("1001")
+            .tables(&Tables::default())
+            .tenant(&Tenant::new("bank").unwrap())
+            .await?;
         Ok(())
     }
 
@@ -21,7 +28,11 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         for name in ["acme", "globex"] {
-            tx.publish("events", name).id("order-1001").header("x-tenant", name).await.unwrap();
+            tx.publish("events", name)
+                .id("order-1001")
+                .header("x-tenant", name)
+                .await
+                .unwrap();
         }
         tx.commit().await.unwrap();
         let running = start(scene.relay().tenant(Place::header("x-tenant"))).await;
@@ -35,25 +46,51 @@ on_each_database! {
     async fn ordering_keys_and_erasing_apply_within_a_tenant() {
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["debited"], Fault::Invalid);
-        scene.broker.publish("orders", order("m-1").header("x-tenant", "acme"));
-        let inbox = scene.inbox().tenant(Place::header("x-tenant")).register(transfer::handler());
+        scene
+            .broker
+            .publish("orders", order("m-1").header("x-tenant", "acme"));
+        let inbox = scene
+            .inbox()
+            .tenant(Place::header("x-tenant"))
+            .register(transfer::handler());
         let running = start(inbox.relay(scene.post.clone())).await;
         all_acked(&scene.broker).await;
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         for name in ["acme", "globex"] {
-            tx.publish("events", name).key("1001").tenant(&Tenant::new(name).unwrap()).await.unwrap();
+            tx.publish("events", name)
+                .key("1001")
+                .tenant(&Tenant::new(name).unwrap())
+                .await
+                .unwrap();
         }
         tx.commit().await.unwrap();
         scene.until_rows(3, "status = 'sent'").await;
         scene.until_rows(2, "held_key IS NOT NULL").await;
         scene.post.expect(&["credited", "fee", "globex"]).await;
 
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
-        let dead = admin.outbox().list(OutboxState::Dead, &Filter::new()).await.unwrap().entries.remove(0);
-        assert_eq!((dead.tenant.as_deref(), dead.held_key.as_deref()), (Some("acme"), Some("1001")));
-        let erase = async |tenant| admin.erase(&Filter::new().all_consumers().tenant(tenant), "ada").await;
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap();
+        let dead = admin
+            .outbox()
+            .list(OutboxState::Dead, &Filter::new())
+            .await
+            .unwrap()
+            .entries
+            .remove(0);
+        assert_eq!(
+            (dead.tenant.as_deref(), dead.held_key.as_deref()),
+            (Some("acme"), Some("1001"))
+        );
+        let erase = async |tenant| {
+            admin
+                .erase(&Filter::new().all_consumers().tenant(tenant), "ada")
+                .await
+        };
         assert_eq!(erase("globex").await.unwrap(), 2);
-        assert!(matches!(erase("acme").await, Err(AdminError::Unfinished { records }) if records.len() == 2));
+        assert!(
+            matches!(erase("acme").await, Err(AdminError::Unfinished { records }) if records.len() == 2)
+        );
 
         scene.post.recover();
         admin.outbox().retry(dead.id, "ada").await.unwrap();
@@ -62,4 +99,4 @@ on_each_database! {
         // This includes the fee, which was made from this tenant's message.
         assert_eq!(erase("acme").await.unwrap(), 3);
     }
-}
+);

@@ -2,7 +2,7 @@
 //!
 //! Each test uses a unique outbox name, because all tests can share one process.
 
-use inbox_guarantees::{OrderPlaced, eventually, on_each_database, order, unique};
+use inbox_guarantees::{OrderPlaced, eventually, on_each_database_tiered, order, unique};
 use inbox_runtime::{Publish as _, Tables, Tx, inbox_handler};
 use sqlx::Postgres;
 
@@ -17,9 +17,7 @@ async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Ta
     tables
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(_: OrderPlaced, tx: &mut Tx<Db>) -> sqlx::Result<()> {
         tx.publish("events", "charged").await.map(drop)
@@ -29,20 +27,26 @@ on_each_database! {
     async fn a_relay_sends_messages_from_its_own_process_without_polling() {
         let scene = Scene::<Db>::new().await;
         let tables = own_outbox(&scene).await;
-        let inbox = scene.inbox().register(charge::handler()).relay(scene.post.clone());
+        let inbox = scene
+            .inbox()
+            .register(charge::handler())
+            .relay(scene.post.clone());
         let running = start(inbox.tables(tables.clone()).poll_interval(HOUR)).await;
         several_polls().await;
         scene.broker.publish("orders", order("m-1"));
         scene.post.expect(&["charged"]).await;
 
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
-        tx.publish("events", "placed").tables(&tables).await.unwrap();
+        tx.publish("events", "placed")
+            .tables(&tables)
+            .await
+            .unwrap();
         several_polls().await;
         tx.commit().await.unwrap();
         scene.post.expect(&["charged", "placed"]).await;
         running.stop().await;
     }
-}
+);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_wakes_the_relay_of_another_process() {

@@ -7,19 +7,37 @@ use inbox_runtime::{Admin, AdminError, Tables};
 
 use crate::scene::{AUDIT, STORED, Scene, start};
 
-on_each_database! {
+on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_bulk_action_needs_a_consumer_and_leaves_the_others_alone() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored)))).await;
+        let running = start(
+            scene
+                .inbox(STORED)
+                .register(scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored))),
+        )
+        .await;
         scene.deliver(&["a-1"]).await;
         scene.until_rows(2, "status = 'done'").await;
 
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
-        let (letters, messages, unscoped) = (admin.dead_letters(), admin.messages(), Filter::new().message_ids(["a-1"]));
-        let request = |id| ReplayRequest { id, by: "ada", reason: "the VAT was wrong" };
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap();
+        let (letters, messages, unscoped) = (
+            admin.dead_letters(),
+            admin.messages(),
+            Filter::new().message_ids(["a-1"]),
+        );
+        let request = |id| ReplayRequest {
+            id,
+            by: "ada",
+            reason: "the VAT was wrong",
+        };
         for error in [
-            messages.replay(&unscoped, request("none"), drop).await.err(),
+            messages
+                .replay(&unscoped, request("none"), drop)
+                .await
+                .err(),
             messages.retry_now(&unscoped, "ada", drop).await.err(),
             letters.replay_all(&unscoped, "ada", drop).await.err(),
             letters.discard_all(&unscoped, "ada", drop).await.err(),
@@ -30,16 +48,37 @@ on_each_database! {
         }
 
         let billing = Filter::new().consumer("billing");
-        for (id, filter, booked) in [("one", &billing, (2, 1)), ("all", &unscoped.all_consumers(), (3, 2))] {
+        for (id, filter, booked) in [
+            ("one", &billing, (2, 1)),
+            ("all", &unscoped.all_consumers(), (3, 2)),
+        ] {
             messages.replay(filter, request(id), drop).await.unwrap();
             scene.until_rows(2, "status = 'done'").await;
-            assert_eq!((scene.booked("billing").await.len(), scene.booked("audit").await.len()), booked);
+            assert_eq!(
+                (
+                    scene.booked("billing").await.len(),
+                    scene.booked("audit").await.len()
+                ),
+                booked
+            );
         }
         running.stop().await;
 
-        scene.run(&format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-400 * 86_400))).await;
+        scene
+            .run(&format!(
+                "UPDATE inbox_processed_messages SET received_at = {}",
+                Db::in_seconds(-400 * 86_400)
+            ))
+            .await;
         admin.purge(&billing, "ada", drop).await.unwrap();
-        assert_eq!(scene.number("SELECT count(*) FROM inbox_processed_messages WHERE consumer_name = 'audit'").await, 1);
+        assert_eq!(
+            scene
+                .number(
+                    "SELECT count(*) FROM inbox_processed_messages WHERE consumer_name = 'audit'"
+                )
+                .await,
+            1
+        );
         assert_eq!(scene.sandbox.claims_total().await, 1);
     }
-}
+);

@@ -1,6 +1,6 @@
 //! Each consumer's record: its id rules, its retention, and whether it is paused.
 
-use inbox_guarantees::{accept_ids, all_acked, eventually, on_each_database};
+use inbox_guarantees::{accept_ids, all_acked, eventually, on_each_database_tiered};
 use inbox_runtime::brokers::Cron;
 use inbox_runtime::{HandlerError, Place, SourceConfig};
 
@@ -8,9 +8,7 @@ use crate::scene::{
     AUDIT, HOUR, INLINE, ORDERED, STORED, Scene, ids, message, several_polls, start, watch,
 };
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test]
     async fn deploys_that_keep_every_id_start_without_an_operator() {
         let scene = Scene::<Db>::new().await;
@@ -18,13 +16,32 @@ on_each_database! {
         let (first, second) = tokio::join!(original().build(), original().build());
         let admin = first.and(second).unwrap().admin();
 
-        let refunds = INLINE.on(&["Refunded"]).id(const { &Place::payload("/customer") });
-        original().register(scene.clerk.handler::<Db>(refunds)).build().await.unwrap();
-        scene.inbox(STORED.on(&["Paid", "Sent"])).retention(480 * HOUR).build().await.unwrap();
+        let refunds = INLINE
+            .on(&["Refunded"])
+            .id(const { &Place::payload("/customer") });
+        original()
+            .register(scene.clerk.handler::<Db>(refunds))
+            .build()
+            .await
+            .unwrap();
+        scene
+            .inbox(STORED.on(&["Paid", "Sent"]))
+            .retention(480 * HOUR)
+            .build()
+            .await
+            .unwrap();
         scene.worker(STORED).build().await.unwrap();
-        assert_eq!(admin.consumers().await.unwrap()[0].processed_retention, Some(480 * HOUR));
+        assert_eq!(
+            admin.consumers().await.unwrap()[0].processed_retention,
+            Some(480 * HOUR)
+        );
         scene.builder(INLINE.on(&["Paid"])).build().await.unwrap();
-        scene.builder(INLINE.on(&["Paid"])).source("renamed", scene.broker.queue("other")).build().await.unwrap();
+        scene
+            .builder(INLINE.on(&["Paid"]))
+            .source("renamed", scene.broker.queue("other"))
+            .build()
+            .await
+            .unwrap();
         original().build().await.unwrap();
     }
 
@@ -33,13 +50,28 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let admin = scene.inbox(INLINE).build().await.unwrap().admin();
         let record = admin.consumers().await.unwrap();
-        scene.run("CREATE TABLE older AS SELECT id_rules FROM inbox_consumers").await;
-        let changed = || scene.inbox(INLINE.id(const { &Place::payload("/customer") })).retention(480 * HOUR).build();
+        scene
+            .run("CREATE TABLE older AS SELECT id_rules FROM inbox_consumers")
+            .await;
+        let changed = || {
+            scene
+                .inbox(INLINE.id(const { &Place::payload("/customer") }))
+                .retention(480 * HOUR)
+                .build()
+        };
         let refused = changed().await.unwrap_err();
-        for part in ["id=cloudevents,property", "id=payload:/customer", "inbox consumers accept-ids billing "] {
+        for part in [
+            "id=cloudevents,property",
+            "id=payload:/customer",
+            "inbox consumers accept-ids billing ",
+        ] {
             assert!(refused.to_string().contains(part), "{refused}");
         }
-        assert_eq!(admin.consumers().await.unwrap(), record, "a rejected process writes nothing");
+        assert_eq!(
+            admin.consumers().await.unwrap(),
+            record,
+            "a rejected process writes nothing"
+        );
 
         // The second round follows the restore of an older backup.
         for _ in 0..2 {
@@ -48,10 +80,16 @@ on_each_database! {
             scene.inbox(INLINE).build().await.unwrap();
             changed().await.unwrap();
             scene.scoped(INLINE).build().await.unwrap_err();
-            scene.run("UPDATE inbox_consumers SET id_rules = (SELECT id_rules FROM older)").await;
+            scene
+                .run("UPDATE inbox_consumers SET id_rules = (SELECT id_rules FROM older)")
+                .await;
             assert_eq!(changed().await.unwrap_err(), refused);
         }
-        assert!(admin.audit_log(1).await.unwrap()[0].action.contains("accept the id rules"));
+        assert!(
+            admin.audit_log(1).await.unwrap()[0]
+                .action
+                .contains("accept the id rules")
+        );
     }
 
     #[tokio::test]
@@ -64,7 +102,12 @@ on_each_database! {
     #[tokio::test]
     async fn renaming_a_schedule_changes_the_ids_of_its_ticks() {
         let scene = Scene::<Db>::new().await;
-        let named = |name: &'static str| scene.builder(INLINE).source("clock", Cron::new(name, "0 3 * * *")).build();
+        let named = |name: &'static str| {
+            scene
+                .builder(INLINE)
+                .source("clock", Cron::new(name, "0 3 * * *"))
+                .build()
+        };
         named("settle").await.unwrap();
         let refused = named("settlement").await.unwrap_err().to_string();
         assert!(refused.contains("id=tick:settlement"), "{refused}");
@@ -78,7 +121,13 @@ on_each_database! {
         running.stop().await;
 
         let us = || SourceConfig::new(scene.broker.queue("us")).id_scope("us");
-        let refused = scene.scoped(INLINE).source("us", us()).build().await.unwrap_err().to_string();
+        let refused = scene
+            .scoped(INLINE)
+            .source("us", us())
+            .build()
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("scope=eu"), "{refused}");
         let running = start(scene.inbox(INLINE).source("us", us())).await;
         for queue in ["orders", "us"] {
@@ -92,11 +141,18 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_paused_stored_consumer_keeps_storing_and_resumes_in_order() {
         let scene = Scene::<Db>::new().await;
-        let inbox = || scene.inbox(ORDERED).register(scene.clerk.handler::<Db>(AUDIT));
+        let inbox = || {
+            scene
+                .inbox(ORDERED)
+                .register(scene.clerk.handler::<Db>(AUDIT))
+        };
         let admin = inbox().build().await.unwrap().admin();
         let (first, monitor) = watch(inbox()).await;
         assert!(admin.pause("billing", "ada").await.unwrap());
-        eventually("the pause is noticed", || async { monitor.health().paused_consumers == ["billing"] }).await;
+        eventually("the pause is noticed", || async {
+            monitor.health().paused_consumers == ["billing"]
+        })
+        .await;
         let second = start(scene.worker(ORDERED)).await;
 
         let ids = ids(3, 4);
@@ -116,13 +172,19 @@ on_each_database! {
     async fn a_paused_inline_consumer_nacks_its_deliveries_and_stays_paused_after_a_restart() {
         let scene = Scene::<Db>::new().await;
         let admin = scene.inbox(INLINE).build().await.unwrap().admin();
-        scene.clerk.fail(|_| Some(HandlerError::new("a bad deploy")));
+        scene
+            .clerk
+            .fail(|_| Some(HandlerError::new("a bad deploy")));
         let (old, monitor) = watch(scene.inbox(INLINE)).await;
         scene.publish(&["a-1", "b-1"]);
-        eventually("both have failed", || async { monitor.total().failures >= 2 }).await;
+        eventually("both have failed", || async {
+            monitor.total().failures >= 2
+        })
+        .await;
         admin.pause("billing", "ada").await.unwrap();
         eventually("the broker has both again", || async {
-            !monitor.health().paused_consumers.is_empty() && scene.broker.queue_state("orders").ready == 2
+            !monitor.health().paused_consumers.is_empty()
+                && scene.broker.queue_state("orders").ready == 2
         })
         .await;
         scene.clerk.repair();
@@ -130,9 +192,15 @@ on_each_database! {
         old.stop().await;
 
         let (new, monitor) = watch(scene.inbox(INLINE)).await;
-        eventually("the new version is ready", || async { monitor.health().is_ready() }).await;
+        eventually("the new version is ready", || async {
+            monitor.health().is_ready()
+        })
+        .await;
         several_polls().await;
-        assert_eq!(monitor.health().alerts(), ["the consumer `billing` is paused"]);
+        assert_eq!(
+            monitor.health().alerts(),
+            ["the consumer `billing` is paused"]
+        );
         assert_eq!(scene.broker.queue_state("orders").opened, 1);
         assert_eq!(scene.booked("billing").await, [""; 0]);
 
@@ -140,4 +208,4 @@ on_each_database! {
         scene.expect(&["a-1", "b-1"]).await;
         new.stop().await;
     }
-}
+);

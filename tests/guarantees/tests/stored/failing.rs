@@ -1,21 +1,26 @@
 //! A failed message waits in the database without blocking others.
 
-use inbox_guarantees::{TestDatabase as _, eventually, on_each_database, on_each_server};
+use inbox_guarantees::{
+    TestDatabase as _, eventually, on_each_database_tiered, on_each_server_tiered,
+};
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::{Envelope, HandlerError, RetryPolicy};
 
 use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start, watch};
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_scheduled_retry_holds_neither_a_delivery_nor_a_lease() {
         let scene = Scene::<Db>::new().await;
-        scene.clerk.fail(|run| (run.id == "updated").then(|| HandlerError::retry_after(HOUR, "not created yet")));
+        scene.clerk.fail(|run| {
+            (run.id == "updated").then(|| HandlerError::retry_after(HOUR, "not created yet"))
+        });
         let running = start(scene.inbox(STORED).concurrency(1)).await;
         scene.deliver(&["updated"]).await;
-        let waits = format!("status = 'pending' AND claimed_at IS NULL AND next_attempt_at > {}", Db::in_seconds(3500));
+        let waits = format!(
+            "status = 'pending' AND claimed_at IS NULL AND next_attempt_at > {}",
+            Db::in_seconds(3500)
+        );
         scene.until_rows(1, &waits).await;
         // Neither a copy nor another's success shortens the wait.
         scene.deliver(&["updated", "created"]).await;
@@ -26,8 +31,18 @@ on_each_database! {
         scene.clerk.repair();
         scene.run("UPDATE inbox_messages SET next_attempt_at = received_at WHERE message_id = 'updated'").await;
         scene.expect(&["created", "updated"]).await;
-        assert_eq!(scene.sandbox.attempts("updated").await, 0, "success forgets the failures");
-        assert!(scene.broker.settled().iter().all(|settled| settled.disposition == Disposition::Ack));
+        assert_eq!(
+            scene.sandbox.attempts("updated").await,
+            0,
+            "success forgets the failures"
+        );
+        assert!(
+            scene
+                .broker
+                .settled()
+                .iter()
+                .all(|settled| settled.disposition == Disposition::Ack)
+        );
         running.stop().await;
     }
 
@@ -35,8 +50,12 @@ on_each_database! {
     async fn a_failing_message_backs_off_until_it_is_a_dead_letter() {
         let scene = Scene::<Db>::new().await;
         let (good, first) = (ids(20, 1), SECOND / 10);
-        scene.clerk.fail(|run| (run.id == "bad").then(|| "never".into()));
-        let inbox = scene.inbox(STORED.max_attempts(5)).messages_per_transaction(1);
+        scene
+            .clerk
+            .fail(|run| (run.id == "bad").then(|| "never".into()));
+        let inbox = scene
+            .inbox(STORED.max_attempts(5))
+            .messages_per_transaction(1);
         let running = start(inbox.retry(RetryPolicy::default().first_delay(first))).await;
         scene.publish(&["bad"]);
         scene.publish(&good);
@@ -45,7 +64,11 @@ on_each_database! {
         assert_eq!(scene.clerk.attempts("bad"), [1, 2, 3, 4, 5]);
         for two in scene.clerk.runs_of("bad").windows(2) {
             let gap = two[1].at - two[0].at;
-            assert!(gap >= first - SECOND / 1000, "{gap:?} after attempt {}", two[0].attempt);
+            assert!(
+                gap >= first - SECOND / 1000,
+                "{gap:?} after attempt {}",
+                two[0].attempt
+            );
         }
         assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(scene.sandbox.claims("bad").await, 0);
@@ -57,28 +80,46 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         let ids = ids(17, 3);
         scene.store(ORDERED, &ids).await;
-        scene.run("UPDATE inbox_messages SET headers = '{' WHERE message_id = 'c0-1'").await;
+        scene
+            .run("UPDATE inbox_messages SET headers = '{' WHERE message_id = 'c0-1'")
+            .await;
         let running = start(scene.worker(ORDERED)).await;
         scene.expect_in_order(&ids[1..]).await;
         assert_eq!(scene.rows("status = 'dead'").await, 1);
         let texts = scene.sandbox.dead_letter_texts().await;
-        assert!(matches!(&texts[..], [text] if text.contains("headers")), "{texts:?}");
+        assert!(
+            matches!(&texts[..], [text] if text.contains("headers")),
+            "{texts:?}"
+        );
         running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_fails_on_everything_opens_the_breaker_and_the_database_keeps_the_rest() {
+    async fn a_handler_that_fails_on_everything_opens_the_breaker_and_the_database_keeps_the_rest()
+    {
         let scene = Scene::<Db>::new().await;
         scene.clerk.fail(|_| Some("a mistake in the deploy".into()));
-        let (running, monitor) = watch(scene.inbox(STORED.max_attempts(1)).concurrency(1).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3))).await;
+        let (running, monitor) = watch(
+            scene
+                .inbox(STORED.max_attempts(1))
+                .concurrency(1)
+                .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3)),
+        )
+        .await;
         scene.deliver(&ids(20, 1)).await;
-        eventually("the breaker opens", || async { monitor.health().consumers_with_open_breaker == ["billing"] }).await;
+        eventually("the breaker opens", || async {
+            monitor.health().consumers_with_open_breaker == ["billing"]
+        })
+        .await;
         // Storing a message does not count as a success of the handler.
         scene.deliver(&["a-1"]).await;
         several_polls().await;
         scene.clerk.repair();
         scene.until_rows(0, "status NOT IN ('done', 'dead')").await;
-        assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted"; 3]);
+        assert_eq!(
+            scene.sandbox.dead_letters().await,
+            ["attempts_exhausted"; 3]
+        );
         assert_eq!(scene.sandbox.ledger_total().await, 18);
         running.stop().await;
     }
@@ -87,24 +128,34 @@ on_each_database! {
     async fn a_key_that_no_message_has_opens_the_breaker_and_the_broker_keeps_the_rest() {
         let scene = Scene::<Db>::new().await;
         for id in ids(20, 1) {
-            scene.broker.publish("orders", Envelope::new(r#"{"renamed":"a"}"#).id(id));
+            scene
+                .broker
+                .publish("orders", Envelope::new(r#"{"renamed":"a"}"#).id(id));
         }
-        let (running, monitor) = watch(scene.inbox(ORDERED).concurrency(1).circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3).probe_interval(3600 * SECOND))).await;
-        eventually("the breaker opens", || async { monitor.health().consumers_with_open_breaker == ["billing"] }).await;
+        let (running, monitor) = watch(
+            scene.inbox(ORDERED).concurrency(1).circuit_breaker(
+                inbox_runtime::CircuitBreaker::default()
+                    .failure_threshold(3)
+                    .probe_interval(3600 * SECOND),
+            ),
+        )
+        .await;
+        eventually("the breaker opens", || async {
+            monitor.health().consumers_with_open_breaker == ["billing"]
+        })
+        .await;
         several_polls().await;
         running.stop().await;
         assert_eq!(scene.sandbox.dead_letters().await, ["no_ordering_key"; 3]);
         let queue = scene.broker.queue_state("orders");
         assert_eq!(queue.ready + queue.delayed, 17);
     }
-}
+);
 
 mod locked {
     use super::*;
 
-    on_each_server! {
-        slow: mysql;
-
+    on_each_server_tiered!(
         #[tokio::test(flavor = "multi_thread")]
         async fn a_row_locked_by_another_session_blocks_no_other_ordering_key() {
             let scene = Scene::<Db>::new().await;
@@ -114,8 +165,14 @@ mod locked {
             scene.lease_to_a_stranger("stale", -1).await;
             let mut holder = scene.sandbox.pool.begin().await.unwrap();
             for id in locked {
-                let row = scene.number(&format!("SELECT id FROM inbox_messages WHERE message_id = '{id}'")).await;
-                let lock = sqlx::AssertSqlSafe(format!("SELECT 1 FROM inbox_messages WHERE id = {row} FOR UPDATE"));
+                let row = scene
+                    .number(&format!(
+                        "SELECT id FROM inbox_messages WHERE message_id = '{id}'"
+                    ))
+                    .await;
+                let lock = sqlx::AssertSqlSafe(format!(
+                    "SELECT 1 FROM inbox_messages WHERE id = {row} FOR UPDATE"
+                ));
                 sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
             }
             let running = start(scene.worker(ORDERED).lease(2 * SECOND)).await;
@@ -125,5 +182,5 @@ mod locked {
             assert_eq!(scene.sandbox.ledger_total().await, 52);
             running.stop().await;
         }
-    }
+    );
 }

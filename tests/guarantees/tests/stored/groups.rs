@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use inbox_guarantees::on_each_database;
+use inbox_guarantees::on_each_database_tiered;
 use inbox_runtime::handler::{BatchLimits, HandlerSpec};
 use inbox_runtime::testing::FailPoint;
 
@@ -10,9 +10,7 @@ use crate::scene::{Gate, SECOND, STORED, Scene, ids, start};
 
 const IN_BATCHES: HandlerSpec = STORED.batch(BatchLimits::new(10).linger(SECOND));
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_batch_is_filled_and_only_the_failing_message_is_charged_an_attempt() {
         let scene = Scene::<Db>::new().await;
@@ -24,7 +22,10 @@ on_each_database! {
         scene.expect(&ids).await;
         scene.until_rows(1, "status = 'dead'").await;
         assert_eq!(scene.rows("status = 'done'").await, 29);
-        assert_eq!(scene.clerk.runs().iter().map(|run| run.batch).max(), Some(10));
+        assert_eq!(
+            scene.clerk.runs().iter().map(|run| run.batch).max(),
+            Some(10)
+        );
         assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
         running.stop().await;
     }
@@ -35,17 +36,31 @@ on_each_database! {
         let mut ids = ids(20, 6);
         scene.store(STORED, &ids).await;
         // Several, because those after the first are rolled back to a savepoint.
-        scene.clerk.fail(|run| run.id.starts_with("c13-").then(|| "never".into()));
+        scene
+            .clerk
+            .fail(|run| run.id.starts_with("c13-").then(|| "never".into()));
         let steps = Arc::new(Mutex::new(Vec::new()));
         let noted = Arc::clone(&steps);
-        let inbox = scene.worker(STORED.max_attempts(2)).concurrency(1).messages_per_transaction(8).skip_slow_start();
-        let running = start(inbox.on_fail_point(move |point, _| noted.lock().unwrap().push(point))).await;
+        let inbox = scene
+            .worker(STORED.max_attempts(2))
+            .concurrency(1)
+            .messages_per_transaction(8)
+            .skip_slow_start();
+        let running =
+            start(inbox.on_fail_point(move |point, _| noted.lock().unwrap().push(point))).await;
         ids.retain(|id| !id.starts_with("c13-"));
         scene.expect(&ids).await;
         scene.until_rows(6, "status = 'dead'").await;
         assert_eq!(scene.rows("status = 'done'").await, 114);
         running.stop().await;
-        assert!(steps.lock().unwrap().windows(2).any(|two| two == [FailPoint::AfterCommit; 2]), "none was shared");
+        assert!(
+            steps
+                .lock()
+                .unwrap()
+                .windows(2)
+                .any(|two| two == [FailPoint::AfterCommit; 2]),
+            "none was shared"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -54,7 +69,13 @@ on_each_database! {
         let mut ids = ids(10, 1);
         scene.store(IN_BATCHES, &ids).await;
         let gate = Gate::default();
-        let running = start(scene.worker(IN_BATCHES).concurrency(1).on_fail_point(gate.at(FailPoint::BeforeClaim))).await;
+        let running = start(
+            scene
+                .worker(IN_BATCHES)
+                .concurrency(1)
+                .on_fail_point(gate.at(FailPoint::BeforeClaim)),
+        )
+        .await;
         gate.until_reached().await;
         scene.lease_to_a_stranger(&ids.remove(4), 3600).await;
         drop(gate);
@@ -63,4 +84,4 @@ on_each_database! {
         assert_eq!(scene.sandbox.ledger_total().await, 9);
         assert!(scene.clerk.runs().iter().all(|run| run.attempt == 1));
     }
-}
+);

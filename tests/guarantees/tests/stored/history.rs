@@ -5,13 +5,17 @@ use sqlx::{Executor as _, Postgres};
 
 use crate::scene::{HOUR, ORDERED, STORED, Scene, ids, several_polls, start};
 
-on_each_server! {
+on_each_server!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_becomes_due_behind_the_last_lease_is_processed() {
         let scene = Scene::<Db>::new().await;
         let due_in = async |seconds| {
             let time = Db::in_seconds(seconds);
-            scene.run(&format!("UPDATE inbox_messages SET next_attempt_at = {time} WHERE message_id = 'late'")).await;
+            scene
+                .run(&format!(
+                    "UPDATE inbox_messages SET next_attempt_at = {time} WHERE message_id = 'late'"
+                ))
+                .await;
         };
         scene.store(STORED, &["late"]).await;
         due_in(3600).await;
@@ -23,7 +27,7 @@ on_each_server! {
         scene.expect(&["a-1", "late"]).await;
         running.stop().await;
     }
-}
+);
 
 /// The messages share an ordering key, so each needs its own lease, and becomes the head after its due time was passed.
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use inbox_guarantees::child::{Consumer, Orders, number, steps};
 use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_guarantees::{TestDatabase, environment, on_each_database, order};
+use inbox_guarantees::{TestDatabase, environment, on_each_database_tiered, order};
 use inbox_runtime::brokers::QueueKind;
 
 use crate::scene::{Scene, several_polls};
@@ -20,9 +20,7 @@ fn orders<Db: TestDatabase>(scene: &Scene<Db>, queue: &TestQueue) -> Orders {
     }
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn another_process_takes_over_from_a_killed_one() {
         let scene = Scene::<Db>::new().await;
@@ -33,12 +31,20 @@ on_each_database! {
                 queue.publish(order(&id)).await;
                 ids.push(id);
             }
-            let dying = Orders { die_at: Some(number(step)), ..orders(&scene, &queue) };
+            let dying = Orders {
+                die_at: Some(number(step)),
+                ..orders(&scene, &queue)
+            };
             Consumer::start(PROGRAM, &dying).until_dead().await;
             queue.until_consumed_by(0).await;
 
             let heir = Consumer::start(PROGRAM, &orders(&scene, &queue));
-            scene.until_rows(3, &format!("message_id LIKE '{step:?}%' AND status = 'done'")).await;
+            scene
+                .until_rows(
+                    3,
+                    &format!("message_id LIKE '{step:?}%' AND status = 'done'"),
+                )
+                .await;
             queue.until_consumed_by(1).await;
             several_polls().await;
             heir.stop().await;
@@ -55,7 +61,10 @@ on_each_database! {
         for id in ["a-1", "a-2", "a-3"] {
             queue.publish(order(id)).await;
         }
-        let orders = Orders { killer: Some("a-2".to_owned()), ..orders(&scene, &queue) };
+        let orders = Orders {
+            killer: Some("a-2".to_owned()),
+            ..orders(&scene, &queue)
+        };
         for deaths in 0.. {
             // As in inline mode, the first start is not recorded.
             assert!(deaths <= 4, "max_attempts is 3");
@@ -68,4 +77,4 @@ on_each_database! {
         assert_eq!(scene.booked("acc-1").await, ["a-1"]);
         assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted"]);
     }
-}
+);

@@ -31,13 +31,23 @@ async fn assert_left_to_the_stranger<Db: TestDatabase>(scene: &Scene<Db>, id: &s
     assert_eq!(scene.rows(&untouched).await, 1, "{id}");
 }
 
-on_each_database! {
+on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_outlives_its_lease_and_the_brokers_window_also_during_a_shutdown() {
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|_| true);
-        let impatient = scene.broker.queue("orders").with_capabilities(Capabilities::new().settle_window(HOUR / 30));
-        let running = start(scene.builder(STORED).source("orders", impatient).lease(LEASE).shutdown_timeout(HOUR)).await;
+        let impatient = scene
+            .broker
+            .queue("orders")
+            .with_capabilities(Capabilities::new().settle_window(HOUR / 30));
+        let running = start(
+            scene
+                .builder(STORED)
+                .source("orders", impatient)
+                .lease(LEASE)
+                .shutdown_timeout(HOUR),
+        )
+        .await;
         let rival = scene.worker(STORED).lease(LEASE).build().await.unwrap();
         scene.deliver(&["a-1"]).await;
         hold.until_it_has(1).await;
@@ -77,7 +87,12 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2"]).await;
         let gate = Gate::default();
-        let running = start(scene.worker(ORDERED).on_fail_point(gate.at(FailPoint::BeforeClaim))).await;
+        let running = start(
+            scene
+                .worker(ORDERED)
+                .on_fail_point(gate.at(FailPoint::BeforeClaim)),
+        )
+        .await;
         gate.until_reached().await;
         scene.lease_to_a_stranger("a-1", 3600).await;
         drop(gate);
@@ -85,13 +100,13 @@ on_each_database! {
         running.stop().await;
         assert_left_to_the_stranger(&scene, "a-1").await;
     }
-}
+);
 
 /// SQLite is excluded, because a running handler blocks all other writers.
 mod beside_a_handler {
     use super::*;
 
-    on_each_server! {
+    on_each_server!(
         #[tokio::test(flavor = "multi_thread")]
         async fn a_worker_that_lost_its_lease_leaves_no_effect_attempt_or_dead_letter() {
             let scene = Scene::<Db>::new().await;
@@ -124,8 +139,17 @@ mod beside_a_handler {
             scene.lease_to_a_stranger("lost", 3600).await;
             // One statement renews all leases of a process.
             let long_ago = Db::in_seconds(-3600);
-            scene.run(&format!("UPDATE inbox_messages SET claimed_at = {long_ago} WHERE message_id = 'kept'")).await;
-            scene.until_rows(1, &format!("message_id = 'kept' AND claimed_at > {long_ago}")).await;
+            scene
+                .run(&format!(
+                    "UPDATE inbox_messages SET claimed_at = {long_ago} WHERE message_id = 'kept'"
+                ))
+                .await;
+            scene
+                .until_rows(
+                    1,
+                    &format!("message_id = 'kept' AND claimed_at > {long_ago}"),
+                )
+                .await;
             assert_left_to_the_stranger(&scene, "lost").await;
         }
 
@@ -138,10 +162,15 @@ mod beside_a_handler {
             hold.until_it_has(1).await;
             scene.lease_to_a_stranger("a-1", -1).await;
             let winner = start(scene.worker(ORDERED).lease(SECOND)).await;
-            scene.until_rows(1, "status = 'processing' AND lost_leases > 0").await;
+            scene
+                .until_rows(1, "status = 'processing' AND lost_leases > 0")
+                .await;
             drop(hold);
             scene.expect_in_order(&["a-1", "a-2"]).await;
-            assert!(scene.clerk.runs_of("a-1").len() > 1, "the effect is the loser's");
+            assert!(
+                scene.clerk.runs_of("a-1").len() > 1,
+                "the effect is the loser's"
+            );
             tokio::join!(loser.stop(), winner.stop());
         }
 
@@ -158,11 +187,20 @@ mod beside_a_handler {
                 scene.deliver(&["c0-2"]).await;
                 outlast_the_lease().await;
                 drop(hold);
-                scene.expect_in_order(&["c0-1", "c0-2", "c1-1", "c2-1"]).await;
+                scene
+                    .expect_in_order(&["c0-1", "c0-2", "c1-1", "c2-1"])
+                    .await;
                 // There, overlapping handlers conflict on `inbox_attempts` in either mode, and only one succeeds.
-                let is_one_at_a_time = Db::NAME == Postgres::NAME && isolation == Isolation::Serializable;
-                let ran_once = ids.iter().filter(|id| scene.clerk.attempts(id) == [1]).count();
-                assert!(ran_once >= if is_one_at_a_time { 1 } else { 3 }, "{ran_once} ran once at {isolation:?}");
+                let is_one_at_a_time =
+                    Db::NAME == Postgres::NAME && isolation == Isolation::Serializable;
+                let ran_once = ids
+                    .iter()
+                    .filter(|id| scene.clerk.attempts(id) == [1])
+                    .count();
+                assert!(
+                    ran_once >= if is_one_at_a_time { 1 } else { 3 },
+                    "{ran_once} ran once at {isolation:?}"
+                );
                 running.stop().await;
             };
             tokio::join!(at(Isolation::RepeatableRead), at(Isolation::Serializable));
@@ -182,5 +220,5 @@ mod beside_a_handler {
             scene.expect(&ids).await;
             tokio::join!(one.stop(), other.stop());
         }
-    }
+    );
 }

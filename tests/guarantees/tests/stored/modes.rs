@@ -1,6 +1,6 @@
 //! Inline and stored handlers share deliveries, workers and message ids.
 
-use inbox_guarantees::{all_acked, eventually, on_each_database, on_each_server};
+use inbox_guarantees::{all_acked, eventually, on_each_database_tiered, on_each_server_tiered};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::{HandlerError, RetryPolicy};
@@ -10,14 +10,17 @@ use crate::scene::{
     AUDIT, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
 };
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delivery_is_acked_once_when_one_consumer_has_stored_it_and_the_other_processed_it() {
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|run| run.consumer == "audit");
-        let (running, monitor) = watch(scene.inbox(STORED).register(scene.clerk.handler::<Db>(AUDIT))).await;
+        let (running, monitor) = watch(
+            scene
+                .inbox(STORED)
+                .register(scene.clerk.handler::<Db>(AUDIT)),
+        )
+        .await;
         scene.publish(&["a-1"]);
         hold.until_it_has(1).await;
         several_polls().await;
@@ -49,7 +52,13 @@ on_each_database! {
     async fn a_message_is_stored_although_another_consumer_has_processed_it() {
         let scene = Scene::<Db>::new().await;
         for spec in [AUDIT, STORED] {
-            scene.inbox(spec).build().await.unwrap().run_until(scene.deliver(&["a-1"])).await;
+            scene
+                .inbox(spec)
+                .build()
+                .await
+                .unwrap()
+                .run_until(scene.deliver(&["a-1"]))
+                .await;
         }
         assert_eq!(scene.rows("consumer_name = 'billing'").await, 1);
     }
@@ -60,7 +69,13 @@ on_each_database! {
         scene.store(STORED, &["a-1"]).await;
         scene.run("UPDATE inbox_messages SET status = 'done'").await;
         scene.broker.publish_redelivered("orders", message("a-1"));
-        scene.inbox(INLINE).build().await.unwrap().run_until(all_acked(&scene.broker)).await;
+        scene
+            .inbox(INLINE)
+            .build()
+            .await
+            .unwrap()
+            .run_until(all_acked(&scene.broker))
+            .await;
         assert_eq!(scene.booked("billing").await, ["a-1"]);
     }
 
@@ -68,10 +83,23 @@ on_each_database! {
     async fn old_and_new_instances_running_together_process_each_message_once() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(12, 5);
-        scene.clerk.fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
+        scene
+            .clerk
+            .fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
         // The old instance parks failed messages.
-        let without_delays = scene.broker.queue("old").with_capabilities(Capabilities::new());
-        let old = scene.builder(INLINE).source("orders", without_delays).retry(RetryPolicy::default().first_delay(SECOND / 100).max_delay(SECOND / 10).max_delay_in_memory(SECOND / 1000));
+        let without_delays = scene
+            .broker
+            .queue("old")
+            .with_capabilities(Capabilities::new());
+        let old = scene
+            .builder(INLINE)
+            .source("orders", without_delays)
+            .retry(
+                RetryPolicy::default()
+                    .first_delay(SECOND / 100)
+                    .max_delay(SECOND / 10)
+                    .max_delay_in_memory(SECOND / 1000),
+            );
         let (old, new) = tokio::join!(start(old), start(scene.inbox(ORDERED)));
         for some in ids.chunks(4) {
             for id in some {
@@ -101,40 +129,54 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_switched_to_stored_drains_its_parked_messages() {
         let scene = Scene::<Db>::new().await;
-        scene.clerk.fail(|_| Some(HandlerError::retry_after(600 * SECOND, "not yet")));
-        let without_delays = scene.broker.queue("orders").with_capabilities(Capabilities::new());
+        scene
+            .clerk
+            .fail(|_| Some(HandlerError::retry_after(600 * SECOND, "not yet")));
+        let without_delays = scene
+            .broker
+            .queue("orders")
+            .with_capabilities(Capabilities::new());
         let old = start(scene.builder(INLINE).source("orders", without_delays)).await;
         scene.deliver(&["a-1"]).await;
         old.stop().await;
         scene.clerk.repair();
         let new = start(scene.inbox(ORDERED)).await;
         scene.deliver(&["a-1"]).await;
-        scene.run("UPDATE inbox_messages SET next_attempt_at = stored_at").await;
+        scene
+            .run("UPDATE inbox_messages SET next_attempt_at = stored_at")
+            .await;
         scene.expect(&["a-1"]).await;
         assert_eq!(scene.clerk.attempts("a-1"), [1, 2]);
         new.stop().await;
     }
-}
+);
 
 mod with_an_inline_consumer {
     use super::*;
 
-    on_each_server! {
-        slow: mysql;
-
+    on_each_server_tiered!(
         #[tokio::test(flavor = "multi_thread")]
         async fn stored_consumers_delay_neither_an_inline_one_nor_the_broker() {
             let scene = Scene::<Db>::new().await;
             let ids = ids(40, 1);
             let hold = scene.clerk.hold(|run| run.consumer != "audit");
-            let shipping = scene.clerk.handler::<Db>(HandlerSpec::new("shipping", "ship").mode(Mode::Stored));
-            let inbox = scene.inbox(STORED).register(shipping).register(scene.clerk.handler::<Db>(AUDIT));
+            let shipping = scene
+                .clerk
+                .handler::<Db>(HandlerSpec::new("shipping", "ship").mode(Mode::Stored));
+            let inbox = scene
+                .inbox(STORED)
+                .register(shipping)
+                .register(scene.clerk.handler::<Db>(AUDIT));
             let (running, monitor) = watch(inbox.concurrency(4).prefetch(8)).await;
             scene.deliver(&ids[..10]).await;
             hold.until_it_has(3).await;
             scene.deliver(&ids[10..]).await;
             assert_eq!(scene.booked("audit").await.len(), ids.len());
-            assert_eq!(monitor.total().failures, 0, "it took a timeout to free a worker");
+            assert_eq!(
+                monitor.total().failures,
+                0,
+                "it took a timeout to free a worker"
+            );
             drop(hold);
             scene.expect(&ids).await;
             running.stop().await;
@@ -152,7 +194,7 @@ mod with_an_inline_consumer {
             scene.expect_in_order(&["a-1", "a-2"]).await;
             running.stop().await;
         }
-    }
+    );
 
     /// A running handler holds the only write lock.
     #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! Messages with the same ordering key run in the order in which they were stored, without blocking other keys.
 
-use inbox_guarantees::{TestDatabase as _, on_each_database, on_each_server};
+use inbox_guarantees::{TestDatabase as _, on_each_database_tiered, on_each_server_tiered};
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
 use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter};
 use inbox_runtime::testing::FailPoint;
@@ -10,9 +10,7 @@ use crate::scene::{
     AUDIT, Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,
 };
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_message_runs_before_a_newer_head_that_is_pending_or_blocked() {
         let scene = Scene::<Db>::new().await;
@@ -24,30 +22,56 @@ on_each_database! {
         scene.clerk.repair();
         scene.store(ORDERED, &["b-2"]).await;
 
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
-        let request = ReplayRequest { id: "fix", by: "ada", reason: "a bug" };
-        admin.messages().replay(&Filter::new().all_consumers(), request, |_| {}).await.unwrap();
-        let head = admin.messages().blocked(&Filter::new()).await.unwrap().entries[0].head;
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap();
+        let request = ReplayRequest {
+            id: "fix",
+            by: "ada",
+            reason: "a bug",
+        };
+        admin
+            .messages()
+            .replay(&Filter::new().all_consumers(), request, |_| {})
+            .await
+            .unwrap();
+        let head = admin
+            .messages()
+            .blocked(&Filter::new())
+            .await
+            .unwrap()
+            .entries[0]
+            .head;
         admin.messages().resume(head, "ada").await.unwrap();
         let running = start(scene.worker(ORDERED)).await;
-        scene.expect_in_order(&["a-1", "a-1", "a-2", "b-1", "b-1", "b-2"]).await;
+        scene
+            .expect_in_order(&["a-1", "a-1", "a-2", "b-1", "b-1", "b-2"])
+            .await;
         running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_dead_lettered_head_blocks_its_ordering_key_only_for_its_consumer() {
         let scene = Scene::<Db>::new().await;
-        scene.clerk.fail(|run| match (run.consumer, run.id.as_str()) {
-            ("billing", "a-2") => Some(HandlerError::reject("not for us")),
-            ("billing", "b-1") => Some("never".into()),
-            _ => None,
-        });
-        let audit = scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored).order_by(const { &Place::payload("/customer") }));
+        scene
+            .clerk
+            .fail(|run| match (run.consumer, run.id.as_str()) {
+                ("billing", "a-2") => Some(HandlerError::reject("not for us")),
+                ("billing", "b-1") => Some("never".into()),
+                _ => None,
+            });
+        let audit = scene.clerk.handler::<Db>(
+            AUDIT
+                .mode(Mode::Stored)
+                .order_by(const { &Place::payload("/customer") }),
+        );
         let running = start(scene.inbox(ORDERED.max_attempts(2)).register(audit)).await;
         scene.deliver(&["a-1", "a-2", "a-3", "b-1", "c-1"]).await;
         scene.until_rows(2, "status = 'stopped'").await;
         scene.deliver(&["a-2", "a-4", "b-2", "c-2"]).await;
-        scene.until_rows(8, "consumer_name = 'audit' AND status = 'done'").await;
+        scene
+            .until_rows(8, "consumer_name = 'audit' AND status = 'done'")
+            .await;
         running.stop().await;
 
         scene.clerk.repair();
@@ -72,17 +96,34 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn keys_of_any_length_and_content_are_compared_as_bytes() {
         let scene = Scene::<Db>::new().await;
-        let long: String = std::iter::repeat_with(fastrand::alphanumeric).take(10_000).collect();
+        let long: String = std::iter::repeat_with(fastrand::alphanumeric)
+            .take(10_000)
+            .collect();
         let (long, longer) = (format!("{long}é"), format!("{long}éé"));
-        let alike = [("k", "K"), ("p", "p "), ("e", "é"), ("z\0a", "z\0b"), ("'\\\"{,}", "NULL"), (&long, &longer)];
-        scene.clerk.fail(|run| run.id.starts_with("head").then(|| HandlerError::reject("not for us")));
+        let alike = [
+            ("k", "K"),
+            ("p", "p "),
+            ("e", "é"),
+            ("z\0a", "z\0b"),
+            ("'\\\"{,}", "NULL"),
+            (&long, &longer),
+        ];
+        scene.clerk.fail(|run| {
+            run.id
+                .starts_with("head")
+                .then(|| HandlerError::reject("not for us"))
+        });
         let running = start(scene.inbox(STORED.order_by(&Place::KeyProperty))).await;
         for (n, (key, other)) in alike.into_iter().enumerate() {
             for (name, key) in [("head", key), ("behind", key), ("c0", other)] {
-                scene.deliver_one(message(&format!("{name}-{}", n + 1)).key(key)).await;
+                scene
+                    .deliver_one(message(&format!("{name}-{}", n + 1)).key(key))
+                    .await;
             }
         }
-        scene.until_rows(0, "status IN ('pending', 'processing')").await;
+        scene
+            .until_rows(0, "status IN ('pending', 'processing')")
+            .await;
         scene.expect(&ids(1, alike.len())).await;
         assert_eq!(scene.rows("status = 'waiting'").await, 6);
         running.stop().await;
@@ -91,8 +132,19 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_missing_key_is_a_dead_letter_that_names_the_pointer() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox(ORDERED).register(scene.clerk.handler::<Db>(AUDIT))).await;
-        for payload in ["{}", r#"{"customer":null}"#, r#"{"customer":[]}"#, "no JSON", "{}"] {
+        let running = start(
+            scene
+                .inbox(ORDERED)
+                .register(scene.clerk.handler::<Db>(AUDIT)),
+        )
+        .await;
+        for payload in [
+            "{}",
+            r#"{"customer":null}"#,
+            r#"{"customer":[]}"#,
+            "no JSON",
+            "{}",
+        ] {
             scene.deliver_one(Envelope::new(payload).id(payload)).await;
         }
         scene.deliver(&["a-1"]).await;
@@ -114,7 +166,9 @@ on_each_database! {
         async fn order_holds_through_random_failures_in_three_processes() {
             let scene = Scene::<Db>::new().await;
             let ids = ids(8, 20);
-            scene.clerk.fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
+            scene
+                .clerk
+                .fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
             let alone = start(scene.inbox(ORDERED).messages_per_transaction(1)).await;
             let sharing = start(scene.worker(ORDERED).skip_slow_start()).await;
             for some in ids.chunks(40) {
@@ -128,22 +182,21 @@ on_each_database! {
             tokio::join!(alone.stop(), sharing.stop());
         }
     }
-}
+);
 
 /// SQLite is excluded, because it has only one writer.
 mod races {
     use super::*;
 
-    on_each_server! {
-        slow: mysql;
-
+    on_each_server_tiered!(
         #[tokio::test(flavor = "multi_thread")]
         async fn a_slow_and_failing_head_delays_only_its_own_ordering_key() {
             for spec in [ORDERED, ORDERED.batch(BatchLimits::new(10))] {
                 let scene = Scene::<Db>::new().await;
                 let hold = scene.clerk.hold(|run| run.id == "e-1");
                 scene.clerk.fail(|run| {
-                    (run.id == "e-1" && run.attempt == 1).then(|| HandlerError::retry_after(SECOND / 2, "not yet"))
+                    (run.id == "e-1" && run.attempt == 1)
+                        .then(|| HandlerError::retry_after(SECOND / 2, "not yet"))
                 });
                 let running = start(scene.inbox(spec).concurrency(2)).await;
                 scene.deliver(&["e-1", "e-2", "e-3"]).await;
@@ -165,7 +218,12 @@ mod races {
             let scene = Scene::<Db>::new().await;
             scene.store(ORDERED, &["a-1"]).await;
             let (hold, gate) = (scene.clerk.hold(|_| true), Gate::default());
-            let running = start(scene.inbox(ORDERED).on_fail_point(gate.at(FailPoint::BeforeStore))).await;
+            let running = start(
+                scene
+                    .inbox(ORDERED)
+                    .on_fail_point(gate.at(FailPoint::BeforeStore)),
+            )
+            .await;
             hold.until_it_has(1).await;
             scene.publish(&["a-2"]);
             gate.until_reached().await;
@@ -183,7 +241,12 @@ mod races {
             let lock = "UPDATE accounts SET balance = 1 WHERE id = 'acc-2'";
             scene.with_the_receipt_of("a-1", lock).await;
             let one = start(scene.inbox(ORDERED).claim_timeout(HOUR / 60)).await;
-            let other = start(scene.builder(ORDERED).source("orders", scene.broker.queue("other"))).await;
+            let other = start(
+                scene
+                    .builder(ORDERED)
+                    .source("orders", scene.broker.queue("other")),
+            )
+            .await;
             let mut holder = scene.sandbox.pool.begin().await.unwrap();
             sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
             scene.publish(&["a-1"]);
@@ -196,5 +259,5 @@ mod races {
             scene.expect_in_order(&["a-1", "a-2"]).await;
             tokio::join!(one.stop(), other.stop());
         }
-    }
+    );
 }

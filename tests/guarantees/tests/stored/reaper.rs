@@ -1,6 +1,6 @@
 //! Any running process releases expired leases completely.
 
-use inbox_guarantees::{eventually, on_each_database};
+use inbox_guarantees::{eventually, on_each_database_tiered};
 use sqlx::{Database as _, Postgres};
 
 use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene, start};
@@ -8,11 +8,10 @@ use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene, start};
 const RELEASED: &str = "status = 'pending' AND claimed_at IS NULL AND claimed_by IS NULL AND claim_token IS NULL \
                         AND lost_leases = 1";
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_stale_lease_is_released_by_a_process_with_other_consumers_and_its_start_is_counted() {
+    async fn a_stale_lease_is_released_by_a_process_with_other_consumers_and_its_start_is_counted()
+    {
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2", "b-1"]).await;
         scene.lease_to_a_stranger("a-1", 1).await;
@@ -21,7 +20,12 @@ on_each_database! {
         let reaper = start(scene.inbox(AUDIT).lease(SECOND)).await;
         scene.until_rows(1, RELEASED).await;
         reaper.stop().await;
-        assert_eq!(scene.rows("message_id = 'b-1' AND claim_token = 'strange'").await, 1);
+        assert_eq!(
+            scene
+                .rows("message_id = 'b-1' AND claim_token = 'strange'")
+                .await,
+            1
+        );
 
         let running = start(scene.worker(ORDERED)).await;
         scene.expect_in_order(&["a-1", "a-2"]).await;
@@ -61,4 +65,4 @@ on_each_database! {
             }
         }
     }
-}
+);

@@ -10,16 +10,28 @@ fn another_payload(id: &str) -> Envelope {
     Envelope::new("another").id(id)
 }
 
-on_each_database! {
+on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_handler_gets_the_message_byte_for_byte() {
         let scene = Scene::<Db>::new().await;
         let running = start(scene.inbox(STORED.order_by(&Place::KeyProperty))).await;
         let sent = [
-            Envelope::new(Vec::from_iter(0..=u8::MAX)).id("bytes").message_type("Placed").key("k")
-                .content_type("image/png").correlation_id("c-1").header("twice", &b"a\0\xff"[..]).header("twice", ""),
-            Envelope::new(r#"{ "note": "a\u0000b" }"#).id("zeros").message_type("a\0b").key("a\0b"),
-            Envelope::new("").id("'\\\"{é,🦀}?$1").message_type("é".repeat(40_000)).key("k"),
+            Envelope::new(Vec::from_iter(0..=u8::MAX))
+                .id("bytes")
+                .message_type("Placed")
+                .key("k")
+                .content_type("image/png")
+                .correlation_id("c-1")
+                .header("twice", &b"a\0\xff"[..])
+                .header("twice", ""),
+            Envelope::new(r#"{ "note": "a\u0000b" }"#)
+                .id("zeros")
+                .message_type("a\0b")
+                .key("a\0b"),
+            Envelope::new("")
+                .id("'\\\"{é,🦀}?$1")
+                .message_type("é".repeat(40_000))
+                .key("k"),
             Envelope::new(vec![0xfe; 1 << 20]).id("large").key("k"),
         ];
         for envelope in &sent {
@@ -28,9 +40,17 @@ on_each_database! {
         let ids = sent.clone().map(|envelope| envelope.id.unwrap());
         scene.expect(&ids).await;
         for (id, envelope) in ids.iter().zip(sent) {
-            assert!(scene.clerk.runs_of(id)[0].envelope == envelope, "{id} has changed");
+            assert!(
+                scene.clerk.runs_of(id)[0].envelope == envelope,
+                "{id} has changed"
+            );
         }
-        assert_eq!(scene.rows("message_type = 'Placed' AND ordering_key = 'k' AND status = 'done'").await, 1);
+        assert_eq!(
+            scene
+                .rows("message_type = 'Placed' AND ordering_key = 'k' AND status = 'done'")
+                .await,
+            1
+        );
 
         scene.deliver_one(message("a\0b").key("k")).await;
         assert_eq!(scene.sandbox.dead_letters().await, ["invalid_id"]);
@@ -40,14 +60,25 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_ack_follows_the_commit() {
         let scene = Scene::<Db>::new().await;
-        for (point, id, rows) in [(FailPoint::BeforeStore, "a-1", 0), (FailPoint::AfterStore, "a-2", 1)] {
+        for (point, id, rows) in [
+            (FailPoint::BeforeStore, "a-1", 0),
+            (FailPoint::AfterStore, "a-2", 1),
+        ] {
             let gate = Gate::default();
             let running = start(scene.inbox(STORED).on_fail_point(gate.at(point))).await;
             scene.publish(&[id]);
             gate.until_reached().await;
             several_polls().await;
-            assert_eq!(scene.rows(&format!("message_id = '{id}'")).await, rows, "{point:?}");
-            assert_eq!(scene.broker.queue_state("orders").outstanding, 1, "{point:?}");
+            assert_eq!(
+                scene.rows(&format!("message_id = '{id}'")).await,
+                rows,
+                "{point:?}"
+            );
+            assert_eq!(
+                scene.broker.queue_state("orders").outstanding,
+                1,
+                "{point:?}"
+            );
             drop(gate);
             all_acked(&scene.broker).await;
             running.stop().await;
@@ -58,13 +89,24 @@ on_each_database! {
     async fn waiting_messages_are_stored_by_one_insert() {
         let scene = Scene::<Db>::new().await;
         let (gate, ids) = (Gate::default(), ids(5, 8));
-        let running = start(scene.inbox(ORDERED).prefetch(64).on_fail_point(gate.at(FailPoint::BeforeStore))).await;
+        let running = start(
+            scene
+                .inbox(ORDERED)
+                .prefetch(64)
+                .on_fail_point(gate.at(FailPoint::BeforeStore)),
+        )
+        .await;
         scene.publish(&ids);
-        eventually("all wait", || async { scene.broker.queue_state("orders").outstanding == ids.len() }).await;
+        eventually("all wait", || async {
+            scene.broker.queue_state("orders").outstanding == ids.len()
+        })
+        .await;
         drop(gate);
         scene.expect_in_order(&ids).await;
         // One insert for the messages at the gate, one for those queued behind it, and one for a possible straggler.
-        let inserts = scene.number("SELECT count(DISTINCT received_at) FROM inbox_messages").await;
+        let inserts = scene
+            .number("SELECT count(DISTINCT received_at) FROM inbox_messages")
+            .await;
         assert!(inserts <= 3, "{inserts} inserts");
         running.stop().await;
     }
@@ -75,7 +117,12 @@ on_each_database! {
             let scene = Scene::<Db>::new().await;
             let ids = ids(10, 3);
             let one = start(scene.inbox(spec)).await;
-            let other = start(scene.builder(spec).source("orders", scene.broker.queue("backwards"))).await;
+            let other = start(
+                scene
+                    .builder(spec)
+                    .source("orders", scene.broker.queue("backwards")),
+            )
+            .await;
             for (id, from_behind) in ids.iter().zip(ids.iter().rev()) {
                 scene.broker.publish_copies("orders", message(id), 2);
                 scene.broker.publish("backwards", message(from_behind));
@@ -107,13 +154,21 @@ on_each_database! {
             scene.deliver_one(another_payload(id)).await;
         }
         assert_eq!(scene.sandbox.dead_letters().await, ["collision"; 2]);
-        assert_eq!(scene.rows("claim_token = 'strange' AND status = 'processing'").await, 1);
+        assert_eq!(
+            scene
+                .rows("claim_token = 'strange' AND status = 'processing'")
+                .await,
+            1
+        );
         running.stop().await;
 
         scene.lease_to_a_stranger("open", -1).await;
         let running = start(scene.worker(STORED)).await;
         scene.expect(&["done", "open"]).await;
-        assert_eq!(scene.clerk.runs_of("open")[0].envelope.payload, message("open").payload);
+        assert_eq!(
+            scene.clerk.runs_of("open")[0].envelope.payload,
+            message("open").payload
+        );
         running.stop().await;
     }
 
@@ -121,7 +176,13 @@ on_each_database! {
     async fn two_payloads_under_one_id_collide_within_one_receipt_too() {
         let scene = Scene::<Db>::new().await;
         let gate = Gate::default();
-        let running = start(scene.inbox(STORED).dead_letter_collisions().on_fail_point(gate.at(FailPoint::BeforeStore))).await;
+        let running = start(
+            scene
+                .inbox(STORED)
+                .dead_letter_collisions()
+                .on_fail_point(gate.at(FailPoint::BeforeStore)),
+        )
+        .await;
         scene.publish(&["a-1"]);
         gate.until_reached().await;
         scene.publish(&["a-2"]);
@@ -149,23 +210,35 @@ on_each_database! {
         assert_eq!(scene.sandbox.dead_letters().await, ["rejected", "blocked"]);
         several_polls().await;
         running.stop().await;
-        assert_eq!(scene.sandbox.ledger_total().await + scene.sandbox.claims_total().await, 0);
+        assert_eq!(
+            scene.sandbox.ledger_total().await + scene.sandbox.claims_total().await,
+            0
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_the_database_rejects_blocks_only_its_own_ordering_key() {
         let scene = Scene::<Db>::new().await;
-        scene.with_the_receipt_of("a-2", "UPDATE accounts SET balance = NULL WHERE id = 'acc-2'").await;
+        scene
+            .with_the_receipt_of(
+                "a-2",
+                "UPDATE accounts SET balance = NULL WHERE id = 'acc-2'",
+            )
+            .await;
         scene.publish(&["a-1", "b-1", "a-2", "b-2", "a-3", "b-3"]);
         let (running, monitor) = watch(scene.inbox(ORDERED).prefetch(16)).await;
         scene.expect_in_order(&["a-1", "b-1", "b-2", "b-3"]).await;
         scene.publish(&["a-4", "b-4"]);
-        scene.expect_in_order(&["a-1", "b-1", "b-2", "b-3", "b-4"]).await;
+        scene
+            .expect_in_order(&["a-1", "b-1", "b-2", "b-3", "b-4"])
+            .await;
         assert!(monitor.total().infrastructure > 0);
 
         scene.run("DELETE FROM accounts WHERE id = 'acc-2'").await;
-        scene.expect_in_order(&["a-1", "a-2", "a-3", "a-4", "b-1", "b-2", "b-3", "b-4"]).await;
+        scene
+            .expect_in_order(&["a-1", "a-2", "a-3", "a-4", "b-1", "b-2", "b-3", "b-4"])
+            .await;
         all_acked(&scene.broker).await;
         running.stop().await;
     }
-}
+);

@@ -59,7 +59,7 @@ fn collision() -> Envelope {
     Envelope::new("{}").id("a-1")
 }
 
-on_each_database! {
+on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_canceled_and_discarded_rerun_leaves_its_message_processed() {
         let (scene, admin) = opened::<Db>().await;
@@ -69,8 +69,16 @@ on_each_database! {
         running.stop().await;
 
         rerun(&admin, "mistaken").await;
-        admin.messages().dead_letter(scene.number("SELECT id FROM inbox_messages").await, "ada").await.unwrap();
-        admin.dead_letters().discard(open_letter(&admin).await, "ada").await.unwrap();
+        admin
+            .messages()
+            .dead_letter(scene.number("SELECT id FROM inbox_messages").await, "ada")
+            .await
+            .unwrap();
+        admin
+            .dead_letters()
+            .discard(open_letter(&admin).await, "ada")
+            .await
+            .unwrap();
         let _running = start(scene.inbox(ORDERED)).await;
         scene.deliver(&["a-1"]).await;
         assert_eq!(bookings(&scene).await, 1);
@@ -85,15 +93,27 @@ on_each_database! {
         rerun(&admin, "after the purge").await;
         assert_eq!(bookings(&scene).await, 2);
         scene.clerk.repair();
-        admin.dead_letters().replay(open_letter(&admin).await, "ada").await.unwrap();
+        admin
+            .dead_letters()
+            .replay(open_letter(&admin).await, "ada")
+            .await
+            .unwrap();
         assert_eq!(bookings(&scene).await, 3);
         assert!(is_processed(&admin).await);
     }
 
     #[inbox_handler(consumer = "billing", mode = "stored")]
-    async fn ship(order: OrderPlaced, tx: &mut Tx<Db>, State(is_shipped): State<Arc<AtomicBool>>) -> Result<(), HandlerError> {
+    async fn ship(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        State(is_shipped): State<Arc<AtomicBool>>,
+    ) -> Result<(), HandlerError> {
         Db::bill(tx, &order, "shipped").await?;
-        if is_shipped.swap(true, SeqCst) { Err(HandlerError::reject("already shipped")) } else { Ok(()) }
+        if is_shipped.swap(true, SeqCst) {
+            Err(HandlerError::reject("already shipped"))
+        } else {
+            Ok(())
+        }
     }
 
     async fn refund(failed: FailedMessage<'_>, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
@@ -104,9 +124,19 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rejected_rerun_runs_no_hook_and_continues_when_it_is_replayed() {
         let (scene, is_shipped) = (Scene::on(Db::fresh(8).await), Arc::<AtomicBool>::default());
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await.unwrap();
-        let inbox = Inbox::builder(scene.sandbox.pool.clone()).register(ship::handler().dead_letter_hook(refund));
-        let _running = start(scene.receiving(inbox.state(Arc::clone(&is_shipped)).poll_interval(SECOND / 20))).await;
+        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
+            .await
+            .unwrap();
+        let inbox = Inbox::builder(scene.sandbox.pool.clone())
+            .register(ship::handler().dead_letter_hook(refund));
+        let _running = start(
+            scene.receiving(
+                inbox
+                    .state(Arc::clone(&is_shipped))
+                    .poll_interval(SECOND / 20),
+            ),
+        )
+        .await;
         scene.deliver_one(order("a-1")).await;
         assert_eq!(bookings(&scene).await, 1);
 
@@ -119,13 +149,18 @@ on_each_database! {
 
         let letter = open_letter(&admin).await;
         for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
-            assert_eq!(admin.dead_letters().replay(letter, "ada").await.unwrap(), outcome);
+            assert_eq!(
+                admin.dead_letters().replay(letter, "ada").await.unwrap(),
+                outcome
+            );
             assert_eq!(bookings(&scene).await, 2);
         }
 
         // Inline and serializable handlers leave the row to the ack, so a crash can bring it back.
         is_shipped.store(false, SeqCst);
-        scene.run("UPDATE inbox_messages SET status = 'pending', done_at = NULL").await;
+        scene
+            .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
+            .await;
         assert_eq!(bookings(&scene).await, 2);
     }
 
@@ -139,16 +174,28 @@ on_each_database! {
             scene.deliver_one(collision()).await;
 
             scene.clerk.fail(|_| Some("no".into()));
-            admin.dead_letters().force_replay(open_letter(&admin).await, "ada").await.unwrap();
+            admin
+                .dead_letters()
+                .force_replay(open_letter(&admin).await, "ada")
+                .await
+                .unwrap();
             assert_eq!(bookings(&scene).await, 1);
             assert_eq!(scene.clerk.attempts("a-1"), [1, 1, 2]);
-            admin.dead_letters().discard(open_letter(&admin).await, "ada").await.unwrap();
+            admin
+                .dead_letters()
+                .discard(open_letter(&admin).await, "ada")
+                .await
+                .unwrap();
 
             scene.clerk.repair();
             scene.deliver(&["a-1"]).await;
             assert_eq!(bookings(&scene).await, 1);
             assert!(is_processed(&admin).await);
-            assert_eq!(rerun(&admin, "ticket-1").await, 0, "the discarded payload would run");
+            assert_eq!(
+                rerun(&admin, "ticket-1").await,
+                0,
+                "the discarded payload would run"
+            );
         }
     }
 
@@ -159,10 +206,17 @@ on_each_database! {
         scene.deliver(&["a-1"]).await;
         scene.deliver_one(collision()).await;
         running.stop().await;
-        admin.dead_letters().force_replay(open_letter(&admin).await, "ada").await.unwrap();
+        admin
+            .dead_letters()
+            .force_replay(open_letter(&admin).await, "ada")
+            .await
+            .unwrap();
 
         let gate = Gate::default();
-        let (wait, has_claimed) = (gate.at(FailPoint::BeforeClaim), Arc::<AtomicBool>::default());
+        let (wait, has_claimed) = (
+            gate.at(FailPoint::BeforeClaim),
+            Arc::<AtomicBool>::default(),
+        );
         let seen = Arc::clone(&has_claimed);
         let running = start(scene.inbox(INLINE).on_fail_point(move |point, id| {
             wait(point, id);
@@ -172,10 +226,17 @@ on_each_database! {
         gate.until_reached().await;
         let later = Db::in_seconds(3600);
         scene.run(&format!("UPDATE inbox_messages SET status = 'pending', claim_token = NULL, next_attempt_at = {later}")).await;
-        admin.messages().dead_letter(scene.number("SELECT id FROM inbox_messages").await, "ada").await.unwrap();
+        admin
+            .messages()
+            .dead_letter(scene.number("SELECT id FROM inbox_messages").await, "ada")
+            .await
+            .unwrap();
         drop(gate);
-        eventually("the worker has claimed", || async { has_claimed.load(SeqCst) }).await;
+        eventually("the worker has claimed", || async {
+            has_claimed.load(SeqCst)
+        })
+        .await;
         running.stop().await;
         assert_eq!(bookings(&scene).await, 1);
     }
-}
+);

@@ -1,6 +1,6 @@
 //! A row runs only in a handler of its consumer that matches its source and type, whichever versions are running.
 
-use inbox_guarantees::{TestDatabase, all_acked, eventually, on_each_database};
+use inbox_guarantees::{TestDatabase, all_acked, eventually, on_each_database_tiered};
 use inbox_runtime::admin::{Filter, Reassignment};
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::{Admin, HandlerError, InboxBuilder, Place, SourceConfig};
@@ -83,24 +83,33 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_older_version_leaves_the_rows_of_a_new_source() {
         let scene = Scene::<Db>::new().await;
-        let specs = [STORED.from(&["orders"]).not_before(DUE), REFUND.from(&["it's $1"]).not_before(DUE)];
+        let specs = [
+            STORED.from(&["orders"]).not_before(DUE),
+            REFUND.from(&["it's $1"]).not_before(DUE),
+        ];
         let newer = || {
             let refunds = SourceConfig::new(scene.broker.queue("refunds")).id_scope("refunds");
-            scene.receiving(scene.with_handlers(&specs)).source("it's $1", refunds)
+            scene
+                .receiving(scene.with_handlers(&specs))
+                .source("it's $1", refunds)
         };
         let store = async |queue, id| {
             let running = start(newer()).await;
-            scene.broker.publish(queue, message(id).header("due", "2100-01-01T00:00:00Z"));
+            scene
+                .broker
+                .publish(queue, message(id).header("due", "2100-01-01T00:00:00Z"));
             all_acked(&scene.broker).await;
             running.stop().await;
         };
-        let older = [scene.inbox(STORED.from(&["orders"])), scene.inbox(INLINE), scene.worker(STORED)];
+        let older = [
+            scene.inbox(STORED.from(&["orders"])),
+            scene.inbox(INLINE),
+            scene.worker(STORED),
+        ];
         for (older, id) in older.into_iter().zip(["a-1", "b-1", "c-1"]) {
             store("refunds", id).await;
             store("orders", id).await;
@@ -108,7 +117,11 @@ on_each_database! {
             scene.run_until_left(older, 1).await;
             scene.run_until_left(newer(), 0).await;
         }
-        let refunds = Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger WHERE amount < 0 ORDER BY id").await;
+        let refunds = Db::texts(
+            &scene.sandbox.pool,
+            "SELECT msg_id FROM ledger WHERE amount < 0 ORDER BY id",
+        )
+        .await;
         assert_eq!(refunds, ["refunds/a-1", "refunds/b-1", "refunds/c-1"]);
         assert_eq!(scene.booked("billing").await.len(), 6);
     }
@@ -117,20 +130,45 @@ on_each_database! {
     async fn a_row_waits_for_a_version_that_takes_its_type() {
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2", "b-1", "c-1"]).await;
-        scene.run("UPDATE inbox_messages SET message_type = NULLIF(ordering_key, 'b')").await;
-        scene.run_until_left(scene.worker(ORDERED.on(&["c"])), 3).await;
+        scene
+            .run("UPDATE inbox_messages SET message_type = NULLIF(ordering_key, 'b')")
+            .await;
+        scene
+            .run_until_left(scene.worker(ORDERED.on(&["c"])), 3)
+            .await;
         scene.expect(&["c-1"]).await;
 
-        let untyped = Reassignment::new("billing", "orders").message_type("").to_type("a");
-        assert_eq!(scene.admin().await.messages().reassign(&untyped, "ada").await.unwrap(), 1);
-        scene.run_until_left(scene.worker(ORDERED.on(&["a"])), 0).await;
+        let untyped = Reassignment::new("billing", "orders")
+            .message_type("")
+            .to_type("a");
+        assert_eq!(
+            scene
+                .admin()
+                .await
+                .messages()
+                .reassign(&untyped, "ada")
+                .await
+                .unwrap(),
+            1
+        );
+        scene
+            .run_until_left(scene.worker(ORDERED.on(&["a"])), 0)
+            .await;
         scene.expect_in_order(&["a-1", "a-2", "b-1", "c-1"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_worker_must_name_its_sources() {
-        let error = Scene::<Db>::new().await.builder(STORED).build().await.unwrap_err();
-        assert!(error.to_string().contains("SourceConfig::without_broker()"), "{error}");
+        let error = Scene::<Db>::new()
+            .await
+            .builder(STORED)
+            .build()
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("SourceConfig::without_broker()"),
+            "{error}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -138,21 +176,44 @@ on_each_database! {
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2"]).await;
         scene.make_overdue().await;
-        let moved = scene.receiving(scene.with_handlers(&[ORDERED.from(&["invoices"]), AUDIT.from(&["orders"])]));
-        let running = start(moved.source("invoices", scene.broker.queue("invoices")).report_interval(SECOND)).await;
+        let moved = scene.receiving(
+            scene.with_handlers(&[ORDERED.from(&["invoices"]), AUDIT.from(&["orders"])]),
+        );
+        let running = start(
+            moved
+                .source("invoices", scene.broker.queue("invoices"))
+                .report_interval(SECOND),
+        )
+        .await;
         scene.broker.publish("invoices", message("b-1"));
         scene.expect(&["b-1"]).await;
         let admin = scene.admin().await;
-        let command = "`inbox waiting reassign --consumer billing --source orders --to-source NAME`";
+        let command =
+            "`inbox waiting reassign --consumer billing --source orders --to-source NAME`";
         eventually("the alert names the command", || async {
-            admin.status().await.unwrap().alerts.concat().contains(command)
+            admin
+                .status()
+                .await
+                .unwrap()
+                .alerts
+                .concat()
+                .contains(command)
         })
         .await;
 
         let (messages, from) = (admin.messages(), Reassignment::new("billing", "orders"));
-        let error = messages.reassign(&from.clone().to_source("invoice"), "ada").await.unwrap_err();
+        let error = messages
+            .reassign(&from.clone().to_source("invoice"), "ada")
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("`invoice`"), "{error}");
-        assert_eq!(messages.reassign(&from.to_source("invoices"), "ada").await.unwrap(), 2);
+        assert_eq!(
+            messages
+                .reassign(&from.to_source("invoices"), "ada")
+                .await
+                .unwrap(),
+            2
+        );
         scene.expect_in_order(&["a-1", "a-2", "b-1"]).await;
         running.stop().await;
         assert!(scene.sandbox.dead_letters().await.is_empty());
@@ -161,13 +222,30 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn each_consumer_gets_a_message_that_was_parked_before_it_was_identified() {
         let scene = Scene::<Db>::new().await;
-        let (billing, audit) = (STORED.on(&["both", "billing"]), AUDIT.on(&["both", "audit"]));
-        scene.park(&[billing.mode(Mode::Inline), audit], &["both-1", "billing-1", "audit-1", "ignored-1", "unknown-1"]).await;
+        let (billing, audit) = (
+            STORED.on(&["both", "billing"]),
+            AUDIT.on(&["both", "audit"]),
+        );
+        scene
+            .park(
+                &[billing.mode(Mode::Inline), audit],
+                &["both-1", "billing-1", "audit-1", "ignored-1", "unknown-1"],
+            )
+            .await;
 
         // Neither role knows which types the other takes.
-        scene.run_until_left(scene.transforming(&[audit], Transform::Up).ignore(["ignored"]), 5).await;
+        scene
+            .run_until_left(
+                scene
+                    .transforming(&[audit], Transform::Up)
+                    .ignore(["ignored"]),
+                5,
+            )
+            .await;
         assert!(scene.sandbox.dead_letters().await.is_empty());
-        scene.run_until_left(scene.transforming(&[billing], Transform::Up), 0).await;
+        scene
+            .run_until_left(scene.transforming(&[billing], Transform::Up), 0)
+            .await;
 
         scene.expect(&["both-1", "billing-1"]).await;
         let mut audited = scene.booked("audit").await;
@@ -179,8 +257,12 @@ on_each_database! {
 
         // The replay also asks the role that declined first.
         scene.replay_all().await;
-        scene.run_until_left(scene.transforming(&[STORED], Transform::Up), 1).await;
-        scene.run_until_left(scene.transforming(&[AUDIT], Transform::Up), 0).await;
+        scene
+            .run_until_left(scene.transforming(&[STORED], Transform::Up), 1)
+            .await;
+        scene
+            .run_until_left(scene.transforming(&[AUDIT], Transform::Up), 0)
+            .await;
         assert_eq!(scene.booked("audit").await[2..], ["unknown-1"]);
     }
 
@@ -188,13 +270,23 @@ on_each_database! {
     async fn a_row_that_fails_after_it_was_identified_waits_under_its_id() {
         let scene = Scene::<Db>::new().await;
         scene.park(&[INLINE], &["a-1"]).await;
-        scene.clerk.fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
+        scene
+            .clerk
+            .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
         let running = start(scene.transforming(&[INLINE], Transform::Up)).await;
         scene.until_rows(0, "recipients IS NOT NULL").await;
         scene.clerk.repair();
 
-        let row = scene.number("SELECT id FROM inbox_messages WHERE message_type = 'a'").await;
-        scene.admin().await.messages().dead_letter(row, "ada").await.unwrap();
+        let row = scene
+            .number("SELECT id FROM inbox_messages WHERE message_type = 'a'")
+            .await;
+        scene
+            .admin()
+            .await
+            .messages()
+            .dead_letter(row, "ada")
+            .await
+            .unwrap();
         scene.deliver(&["a-1"]).await;
         running.stop().await;
         assert!(scene.booked("billing").await.is_empty());
@@ -204,16 +296,37 @@ on_each_database! {
     async fn a_message_that_might_then_run_twice_is_not_reassigned() {
         let scene = Scene::<Db>::new().await;
         scene.store(STORED, &["a-1"]).await;
-        scene.run_until_left(scene.receiving(scene.with_handlers(&[STORED, AUDIT])), 0).await;
-        scene.run("UPDATE inbox_messages SET status = 'pending', done_at = NULL").await;
-        let (messages, from) = (scene.admin().await.messages(), Reassignment::new("billing", "orders"));
-        assert_eq!(messages.reassign(&from.clone().to_consumer("audit"), "ada").await.unwrap(), 0);
+        scene
+            .run_until_left(scene.receiving(scene.with_handlers(&[STORED, AUDIT])), 0)
+            .await;
+        scene
+            .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
+            .await;
+        let (messages, from) = (
+            scene.admin().await.messages(),
+            Reassignment::new("billing", "orders"),
+        );
+        assert_eq!(
+            messages
+                .reassign(&from.clone().to_consumer("audit"), "ada")
+                .await
+                .unwrap(),
+            0
+        );
         scene.run_until_left(scene.worker(STORED), 0).await;
 
         let us = SourceConfig::without_broker().id_scope("us");
-        scene.dead_letter(scene.inbox(INLINE.on(&["Old"])).source("us", us)).await;
+        scene
+            .dead_letter(scene.inbox(INLINE.on(&["Old"])).source("us", us))
+            .await;
         scene.replay_all().await;
-        assert_eq!(messages.reassign(&from.to_source("us"), "ada").await.unwrap(), 0);
+        assert_eq!(
+            messages
+                .reassign(&from.to_source("us"), "ada")
+                .await
+                .unwrap(),
+            0
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +335,9 @@ on_each_database! {
             let scene = Scene::<Db>::new().await;
             scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
             scene.replay_all().await;
-            scene.run_until_left(scene.receiving(scene.with_handlers(&[billing, AUDIT])), 0).await;
+            scene
+                .run_until_left(scene.receiving(scene.with_handlers(&[billing, AUDIT])), 0)
+                .await;
             assert_eq!(scene.booked("audit").await, ["a-1"]);
             assert_eq!(scene.booked("billing").await.len(), booked);
         }
@@ -232,22 +347,42 @@ on_each_database! {
     async fn the_rows_of_a_rejected_message_share_a_dead_letter_that_is_as_old_as_they_are() {
         let scene = Scene::<Db>::new().await;
         scene.park(&[INLINE, AUDIT], &["a-1"]).await;
-        scene.run(&format!("UPDATE inbox_messages SET delayed_since = {}", Db::in_seconds(-7200))).await;
-        scene.run_until_left(scene.transforming(&[INLINE, AUDIT], Transform::Rejecting), 0).await;
+        scene
+            .run(&format!(
+                "UPDATE inbox_messages SET delayed_since = {}",
+                Db::in_seconds(-7200)
+            ))
+            .await;
+        scene
+            .run_until_left(
+                scene.transforming(&[INLINE, AUDIT], Transform::Rejecting),
+                0,
+            )
+            .await;
         assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
-        let old = format!("SELECT count(*) FROM inbox_dead_letters WHERE first_failed_at < {}", Db::in_seconds(-3600));
+        let old = format!(
+            "SELECT count(*) FROM inbox_dead_letters WHERE first_failed_at < {}",
+            Db::in_seconds(-3600)
+        );
         assert_eq!(scene.number(&old).await, 1);
 
         scene.replay_all().await;
-        scene.run_until_left(scene.transforming(&[INLINE, AUDIT], Transform::Up), 0).await;
-        assert_eq!([scene.booked("billing").await, scene.booked("audit").await], [["a-1"]; 2]);
+        scene
+            .run_until_left(scene.transforming(&[INLINE, AUDIT], Transform::Up), 0)
+            .await;
+        assert_eq!(
+            [scene.booked("billing").await, scene.booked("audit").await],
+            [["a-1"]; 2]
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_row_keeps_its_type_when_its_transform_fails() {
         let scene = Scene::<Db>::new().await;
         let spec = [INLINE.on(&["a"])];
-        scene.clerk.fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
+        scene
+            .clerk
+            .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
         let running = start(scene.transforming(&[STORED.on(&["a"])], Transform::Up)).await;
         scene.deliver(&["a-1"]).await;
         scene.until_rows(1, "delayed_since IS NOT NULL").await;
@@ -259,13 +394,24 @@ on_each_database! {
         running.stop().await;
 
         scene.replay_all().await;
-        scene.run_until_left(scene.transforming(&spec, Transform::Up), 0).await;
+        scene
+            .run_until_left(scene.transforming(&spec, Transform::Up), 0)
+            .await;
         scene.expect(&["a-1"]).await;
 
         // Now that the message has a claim, the same failure makes its row a duplicate.
-        scene.run("UPDATE inbox_messages SET status = 'pending', done_at = NULL").await;
-        scene.run_until_left(scene.transforming(&spec, Transform::Rejecting), 0).await;
-        assert_eq!(scene.number("SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL").await, 0);
+        scene
+            .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
+            .await;
+        scene
+            .run_until_left(scene.transforming(&spec, Transform::Rejecting), 0)
+            .await;
+        assert_eq!(
+            scene
+                .number("SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL")
+                .await,
+            0
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -294,7 +440,9 @@ on_each_database! {
         scene.replay_all().await;
 
         // The worker finds this row and the replay in the same poll.
-        scene.run("UPDATE inbox_messages SET status = 'pending', done_at = NULL").await;
+        scene
+            .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
+            .await;
         scene.run_until_left(scene.worker(STORED), 1).await;
         scene.run_until_left(scene.scoped(STORED), 0).await;
         assert_eq!(scene.booked("billing").await, ["eu/a-1"]);
@@ -310,11 +458,23 @@ on_each_database! {
         scene.deliver(&["b-1"]).await;
 
         let renamed = Reassignment::new("billing", "orders").to_consumer("audit");
-        assert_eq!(scene.admin().await.messages().reassign(&renamed, "ada").await.unwrap(), 3);
-        eventually("every row has ended", || async { scene.rows("TRUE").await == 0 }).await;
+        assert_eq!(
+            scene
+                .admin()
+                .await
+                .messages()
+                .reassign(&renamed, "ada")
+                .await
+                .unwrap(),
+            3
+        );
+        eventually("every row has ended", || async {
+            scene.rows("TRUE").await == 0
+        })
+        .await;
         running.stop().await;
         let mut audited = scene.booked("audit").await;
         audited.sort();
         assert_eq!(audited, ["eu/a-1", "eu/b-1", "eu/b-2"]);
     }
-}
+);

@@ -1,6 +1,6 @@
 //! `build()` rejects invalid configurations of stored mode, and the configurations that it accepts work.
 
-use inbox_guarantees::{TestDatabase, environment, on_each_database, workers};
+use inbox_guarantees::{TestDatabase, environment, on_each_database_tiered, workers};
 use inbox_runtime::InboxBuilder;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{MySql, PgPool, Postgres, Sqlite};
@@ -59,16 +59,22 @@ async fn postgres_behind_a_pooler_stores_retries_reaps_and_keeps_the_order() {
     assert_eq!(monitor.total().infrastructure, 0);
 }
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_pool_needs_three_more_connections_than_workers_and_gets_them_back_clean() {
         let scene = Scene::<Db>::new().await;
         let (ids, workers) = (ids(10, 3), workers::<Db>(2));
         let needed = u32::try_from(workers).unwrap() + 3;
-        let on = |pool| scene.receiving(scene.builder_on(pool, ORDERED)).concurrency(workers);
-        assert_refused(on(scene.sandbox.another_pool(needed - 1).await), &["pool", &needed.to_string()]).await;
+        let on = |pool| {
+            scene
+                .receiving(scene.builder_on(pool, ORDERED))
+                .concurrency(workers)
+        };
+        assert_refused(
+            on(scene.sandbox.another_pool(needed - 1).await),
+            &["pool", &needed.to_string()],
+        )
+        .await;
 
         let pool = scene.sandbox.another_pool(needed).await;
         let running = start(on(pool.clone())).await;
@@ -77,4 +83,4 @@ on_each_database! {
         running.stop().await;
         Db::assert_clean(&pool).await;
     }
-}
+);

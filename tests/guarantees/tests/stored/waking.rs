@@ -2,21 +2,21 @@
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use inbox_guarantees::{Running, TestDatabase as _, eventually, on_each_database};
+use inbox_guarantees::{Running, TestDatabase as _, eventually, on_each_database_tiered};
 use sqlx::postgres::PgListener;
 use sqlx::{AssertSqlSafe, Executor as _, Postgres};
 
 use crate::clerk::Hold;
 use crate::scene::{DUE, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start};
 
-on_each_database! {
-    slow: mysql, sqlite;
-
+on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_process_needs_no_poll_for_its_receipts_their_successors_and_their_retries() {
         let scene = Scene::<Db>::new().await;
         let ids = ids(10, 3);
-        scene.clerk.fail(|run| (run.id == "c0-2" && run.attempt < 3).then(|| "not yet".into()));
+        scene
+            .clerk
+            .fail(|run| (run.id == "c0-2" && run.attempt < 3).then(|| "not yet".into()));
         let running = start(scene.inbox(ORDERED).poll_interval(HOUR)).await;
         several_polls().await;
         scene.publish(&ids);
@@ -28,7 +28,10 @@ on_each_database! {
     async fn a_delayed_message_and_its_ordering_key_wait_until_it_is_due() {
         let scene = Scene::<Db>::new().await;
         let running = start(scene.inbox(ORDERED.not_before(DUE)).poll_interval(HOUR)).await;
-        let (began, now) = (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
+        let (began, now) = (
+            Instant::now(),
+            SystemTime::now().duration_since(UNIX_EPOCH).unwrap(),
+        );
         let soon = (now.as_secs() + 2).to_string();
         for envelope in [
             message("a-1").header("due", "2001-01-01T00:00:00Z"),
@@ -42,7 +45,10 @@ on_each_database! {
         }
         scene.expect_in_order(&["a-1", "a-2", "a-3", "b-1"]).await;
         for id in ["a-2", "b-1"] {
-            assert!(scene.clerk.runs_of(id)[0].at >= began + SECOND, "{id} ran early");
+            assert!(
+                scene.clerk.runs_of(id)[0].at >= began + SECOND,
+                "{id} ran early"
+            );
         }
         running.stop().await;
     }
@@ -51,7 +57,11 @@ on_each_database! {
     async fn an_invalid_due_time_is_dead_lettered_with_the_header_name() {
         let scene = Scene::<Db>::new().await;
         let running = start(scene.inbox(STORED.not_before(DUE))).await;
-        for (id, time) in [("a-1", &b"tomorrow"[..]), ("a-2", b"\xff\0"), ("a-3", b"99999999999999999999999")] {
+        for (id, time) in [
+            ("a-1", &b"tomorrow"[..]),
+            ("a-2", b"\xff\0"),
+            ("a-3", b"99999999999999999999999"),
+        ] {
             scene.deliver_one(message(id).header("due", time)).await;
         }
         assert_eq!(scene.sandbox.dead_letters().await, ["invalid_time"; 3]);
@@ -60,12 +70,14 @@ on_each_database! {
         }
         // This time is out of the column's range. Whether stored or dead-lettered, the message is acked and does not
         // run.
-        scene.deliver_one(message("b-1").header("due", "9999-12-31T23:59:59-12:00")).await;
+        scene
+            .deliver_one(message("b-1").header("due", "9999-12-31T23:59:59-12:00"))
+            .await;
         several_polls().await;
         running.stop().await;
         assert_eq!(scene.sandbox.ledger_total().await, 0);
     }
-}
+);
 
 const LISTENERS: &str =
     "FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";

@@ -189,7 +189,7 @@ impl Prevention for sqlx::Sqlite {
 
 const ENDED: &str = "ended the inbox transaction itself";
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -227,7 +227,10 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn rollback_is_not_taken_for_success() {
-        of([swallow("ROLLBACK")]).await.after_rollback(0, &[ENDED]).await;
+        of([swallow("ROLLBACK")])
+            .await
+            .after_rollback(0, &[ENDED])
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -239,12 +242,18 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_error_of_a_write_after_rollback_is_reported() {
-        of([swallow("ROLLBACK"), run(LATE)]).await.after_rollback(1, &[<Db as Prevention>::TEXT]).await;
+        of([swallow("ROLLBACK"), run(LATE)])
+            .await
+            .after_rollback(1, &[<Db as Prevention>::TEXT])
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_transaction_begun_after_rollback_is_not_ours() {
-        of([swallow("ROLLBACK"), swallow("BEGIN")]).await.after_rollback(0, &[ENDED]).await;
+        of([swallow("ROLLBACK"), swallow("BEGIN")])
+            .await
+            .after_rollback(0, &[ENDED])
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -257,35 +266,47 @@ on_each_database! {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_transaction_of_the_handlers_own_after_rollback_stores_nothing() {
-        let steps = [swallow("ROLLBACK"), swallow("BEGIN"), swallow(LATE), swallow("COMMIT")];
+        let steps = [
+            swallow("ROLLBACK"),
+            swallow("BEGIN"),
+            swallow(LATE),
+            swallow("COMMIT"),
+        ];
         of(steps).await.after_rollback(1, &[ENDED]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn savepoints_that_the_handler_leaves_open_are_committed_with_it() {
-        of([run("SAVEPOINT a"), run("SAVEPOINT b")]).await.processed().await;
+        of([run("SAVEPOINT a"), run("SAVEPOINT b")])
+            .await
+            .processed()
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_forgotten_savepoint_is_reported_and_later_writes_are_not_silently_lost() {
         let script = Script::default().always("m-1", [run(LATE)]);
         let trial = Trial::of(Db::fresh(4).await, script, forgets::handler()).await;
-        trial.refused(&["a savepoint was neither released nor rolled back"]).await;
+        trial
+            .refused(&["a savepoint was neither released nor rolled back"])
+            .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_claim_that_another_process_committed_meanwhile_is_a_duplicate_and_not_the_handlers_commit() {
+    async fn a_claim_that_another_process_committed_meanwhile_is_a_duplicate_and_not_the_handlers_commit()
+     {
         let sandbox = Db::fresh(4).await;
         let script = Script::default().always(
             "m-1",
-            [swallow("ROLLBACK"), Step::Sleep(Duration::from_millis(400)), Step::Fail("lost")],
+            [
+                swallow("ROLLBACK"),
+                Step::Sleep(Duration::from_millis(400)),
+                Step::Fail("lost"),
+            ],
         );
         let trial = Trial::start(sandbox, script, charge::handler()).await;
         trial.stage.publish("m-1");
-        eventually("the rollback", || async {
-            !trial.answers().is_empty()
-        })
-        .await;
+        eventually("the rollback", || async { !trial.answers().is_empty() }).await;
         let elsewhere = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing'); \
                          INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 100, 'm-1'); \
                          UPDATE accounts SET balance = balance + 100 WHERE id = 'acc-1'";
@@ -296,7 +317,7 @@ on_each_database! {
         trial.sandbox.assert_stored_once("m-1").await;
         trial.common().await;
     }
-}
+);
 
 #[cfg(feature = "servers")]
 mod on_postgres {

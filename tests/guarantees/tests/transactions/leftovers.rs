@@ -40,7 +40,7 @@ impl Leftovers for Sqlite {
     const READ_ONLY: &str = "PRAGMA query_only = ON";
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -62,7 +62,10 @@ on_each_database! {
     ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         if id.as_str() == "m-1" {
-            for answers in ["SELECT id FROM accounts", "SELECT 1; SELECT 2; SELECT 3; SELECT 4"] {
+            for answers in [
+                "SELECT id FROM accounts",
+                "SELECT 1; SELECT 2; SELECT 3; SELECT 4",
+            ] {
                 let mut rows = sqlx::raw_sql(answers).fetch(&mut *tx);
                 let _ = rows.next().await;
             }
@@ -91,21 +94,29 @@ on_each_database! {
     async fn a_handler_that_ends_read_only_neither_partially_succeeds_nor_blocks_others() {
         let sandbox = Db::fresh(2).await;
         let runs = [vec![Step::Fail("out of stock")], vec![run(Db::READ_ONLY)]];
-        let stage = stage(&sandbox, Script::default().first("m-1", runs), charge::handler()).await;
+        let stage = stage(
+            &sandbox,
+            Script::default().first("m-1", runs),
+            charge::handler(),
+        )
+        .await;
         stage.deliver("m-1").await;
         stage.deliver("m-2").await;
         if sandbox.dead_letters().await.is_empty() {
             sandbox.assert_stored_once("m-1").await;
         } else {
             assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-            assert_eq!(sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await, 0);
+            assert_eq!(
+                sandbox.ledger_rows("m-1").await + sandbox.claims("m-1").await,
+                0
+            );
         }
         sandbox.assert_stored_once("m-2").await;
         assert_eq!(stage.script.runs("m-2"), 1);
         stage.stop().await;
         Db::assert_clean(&sandbox.pool).await;
     }
-}
+);
 
 /// Starts to read a COPY and leaves the rest of it in the connection.
 async fn half_read_copy(tx: &mut Tx<Postgres>) {

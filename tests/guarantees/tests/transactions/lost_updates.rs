@@ -31,26 +31,52 @@ async fn both_updates_count<H: Handler<Db: TestDatabase>>(handler: H) {
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
 }
 
-on_each_server! {
+on_each_server!(
     async fn add(order: &OrderPlaced, tx: &mut Tx<Db>, reads: &Reads) -> sqlx::Result<()> {
         let read = sqlx::query_scalar("SELECT balance FROM accounts WHERE id = 'acc-1'");
         let balance: i64 = read.fetch_one(&mut *tx).await?;
         reads.fetch_add(1, Ordering::SeqCst);
-        eventually("both have read", || ready(reads.load(Ordering::SeqCst) >= 2)).await;
+        eventually("both have read", || {
+            ready(reads.load(Ordering::SeqCst) >= 2)
+        })
+        .await;
         let write = with_placeholders::<Db>("UPDATE accounts SET balance = $1 WHERE id = 'acc-1'");
-        sqlx::query(write).bind(balance + order.amount).execute(tx).await.map(drop)
+        sqlx::query(write)
+            .bind(balance + order.amount)
+            .execute(tx)
+            .await
+            .map(drop)
     }
 
     // One attempt is enough, because conflicts cost none.
-    #[inbox_handler(consumer = "billing", isolation = "repeatable read", own_transaction = true, max_attempts = 1)]
-    async fn careful(order: OrderPlaced, tx: &mut Tx<Db>, State(reads): State<Reads>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "billing",
+        isolation = "repeatable read",
+        own_transaction = true,
+        max_attempts = 1
+    )]
+    async fn careful(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        State(reads): State<Reads>,
+    ) -> Result<(), HandlerError> {
         Ok(add(&order, tx, &reads).await?)
     }
 
-    #[inbox_handler(consumer = "billing", isolation = "repeatable read", own_transaction = true)]
-    async fn careless(order: OrderPlaced, tx: &mut Tx<Db>, State(reads): State<Reads>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "billing",
+        isolation = "repeatable read",
+        own_transaction = true
+    )]
+    async fn careless(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        State(reads): State<Reads>,
+    ) -> Result<(), HandlerError> {
         if add(&order, tx, &reads).await.is_err() {
-            let _ = sqlx::query("UPDATE accounts SET balance = balance + 1").execute(tx).await;
+            let _ = sqlx::query("UPDATE accounts SET balance = balance + 1")
+                .execute(tx)
+                .await;
         }
         Ok(())
     }
@@ -64,4 +90,4 @@ on_each_server! {
     async fn nothing_is_written_after_a_swallowed_conflict() {
         both_updates_count(careless::handler()).await;
     }
-}
+);

@@ -12,15 +12,23 @@ use inbox_runtime::{
 };
 use sqlx::Postgres;
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", on = "OrderPlaced", max_attempts = 1)]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     #[inbox_handler(consumer = "billing", on = "WithSteps", max_attempts = 1)]
-    async fn charge_after_steps(order: OrderPlaced, steps: Steps<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge_after_steps(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         if id.as_str() != "no-transaction" {
             let mut tx = steps.begin().await;
             bill!(Db, order, id, tx);
@@ -29,7 +37,15 @@ on_each_database! {
     }
 
     async fn note(tx: &mut Tx<Db>, text: &str) -> sqlx::Result<()> {
-        Db::bill(tx, &OrderPlaced { account: "acc-2".into(), amount: 0 }, text).await
+        Db::bill(
+            tx,
+            &OrderPlaced {
+                account: "acc-2".into(),
+                amount: 0,
+            },
+            text,
+        )
+        .await
     }
 
     async fn outer(mut call: HandlerCall<'_, Db>) -> Result<Handled<'_, Db>, HandlerError> {
@@ -48,7 +64,9 @@ on_each_database! {
 
     async fn inbox(pool: &sqlx::Pool<Db>, script: Script) -> Inbox<Db> {
         let builder = Inbox::builder(pool.clone()).state(script);
-        let builder = builder.register(charge::handler().middleware(inner)).register(charge_after_steps::handler());
+        let builder = builder
+            .register(charge::handler().middleware(inner))
+            .register(charge_after_steps::handler());
         builder.middleware(outer).build().await.unwrap()
     }
 
@@ -56,13 +74,23 @@ on_each_database! {
     async fn middleware_runs_in_order_around_each_handler_but_not_for_duplicates() {
         let sandbox = Db::fresh(5).await;
         let inbox = inbox(&sandbox.pool, Script::default()).await;
-        for (id, kind) in [("plain", "OrderPlaced"), ("steps", "WithSteps"), ("no-transaction", "WithSteps")] {
+        for (id, kind) in [
+            ("plain", "OrderPlaced"),
+            ("steps", "WithSteps"),
+            ("no-transaction", "WithSteps"),
+        ] {
             for outcome in [Outcome::Processed, Outcome::Duplicate] {
-                assert_eq!(inbox.process(order(id).message_type(kind)).await, Ok(outcome));
+                assert_eq!(
+                    inbox.process(order(id).message_type(kind)).await,
+                    Ok(outcome)
+                );
             }
         }
         let rows = Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
-        assert_eq!(rows.join(" "), "before inner plain after before steps after before after");
+        assert_eq!(
+            rows.join(" "),
+            "before inner plain after before steps after before after"
+        );
     }
 
     #[tokio::test]
@@ -72,17 +100,32 @@ on_each_database! {
         let inbox = inbox(&sandbox.pool, script.clone()).await;
         for kind in ["OrderPlaced", "WithSteps"] {
             let ends_transaction = (!Db::REFUSES_ROLLBACK).then(|| swallow("ROLLBACK"));
-            for (n, step) in [Step::Fail("no"), Step::Panic("no")].into_iter().chain(ends_transaction).enumerate() {
+            for (n, step) in [Step::Fail("no"), Step::Panic("no")]
+                .into_iter()
+                .chain(ends_transaction)
+                .enumerate()
+            {
                 let id = format!("{kind}-{n}");
                 drop(script.clone().always(&id, [step]));
-                assert_eq!(inbox.process(order(&id).message_type(kind)).await, Ok(Outcome::DeadLettered));
+                assert_eq!(
+                    inbox.process(order(&id).message_type(kind)).await,
+                    Ok(Outcome::DeadLettered)
+                );
             }
-            assert_eq!(inbox.process(Envelope::new("{").id(kind).message_type(kind)).await, Ok(Outcome::DeadLettered));
+            assert_eq!(
+                inbox
+                    .process(Envelope::new("{").id(kind).message_type(kind))
+                    .await,
+                Ok(Outcome::DeadLettered)
+            );
             assert_eq!(sandbox.dead_letters().await.last().unwrap(), "undecodable");
         }
-        assert_eq!((sandbox.ledger_total().await, sandbox.claims_total().await), (0, 0));
+        assert_eq!(
+            (sandbox.ledger_total().await, sandbox.claims_total().await),
+            (0, 0)
+        );
     }
-}
+);
 
 /// Changes only the rows that row-level security shows.
 async fn credit(tx: &mut Tx<Postgres>, amount: i64) -> sqlx::Result<()> {

@@ -7,14 +7,21 @@ use inbox_runtime::{
 };
 use sqlx::{Acquire, Pool, Postgres, Transaction};
 
-on_each_database! {
+on_each_database!(
     async fn save(tx: &mut Transaction<'_, Db>) -> sqlx::Result<()> {
-        sqlx::query("UPDATE accounts SET balance = balance + 1").execute(&mut **tx).await?;
+        sqlx::query("UPDATE accounts SET balance = balance + 1")
+            .execute(&mut **tx)
+            .await?;
         tx.publish("events", &1).await.map(drop)
     }
 
-    #[expect(clippy::manual_async_fn, reason = "sqlx documents this form for `Acquire` in a `Send` future")]
-    fn save_nested<'a, 'c>(db: impl Acquire<'c, Database = Db> + Send + 'a) -> impl Future<Output = sqlx::Result<()>> + Send + 'a {
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "sqlx documents this form for `Acquire` in a `Send` future"
+    )]
+    fn save_nested<'a, 'c>(
+        db: impl Acquire<'c, Database = Db> + Send + 'a,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send + 'a {
         async move {
             let mut tx = db.begin().await?;
             save(&mut tx).await?;
@@ -27,7 +34,9 @@ on_each_database! {
         save(&mut *tx.as_sqlx().await?).await?;
         tx.publish("events", &1).await?;
         save_nested(&mut *tx).await?;
-        succeeds.then_some(()).ok_or_else(|| HandlerError::reject("no"))
+        succeeds
+            .then_some(())
+            .ok_or_else(|| HandlerError::reject("no"))
     }
 
     #[inbox_handler(consumer = "billing")]
@@ -40,11 +49,24 @@ on_each_database! {
         let sandbox = Db::fresh(5).await;
         let mut runs = Vec::new();
         for handler in [charge::handler(), charge_after_steps::handler()] {
-            let builder = Inbox::builder(sandbox.pool.clone()).tables(Tables::default().prefix("own")).migrate_on_start();
-            let inbox = builder.register(handler).propagate_headers(["X-Tenant"]).build().await.unwrap();
-            let message = Envelope::new("true").id("m-1").header("x-tenant", "acme").header("x-other", "secret");
+            let builder = Inbox::builder(sandbox.pool.clone())
+                .tables(Tables::default().prefix("own"))
+                .migrate_on_start();
+            let inbox = builder
+                .register(handler)
+                .propagate_headers(["X-Tenant"])
+                .build()
+                .await
+                .unwrap();
+            let message = Envelope::new("true")
+                .id("m-1")
+                .header("x-tenant", "acme")
+                .header("x-other", "secret");
             assert_eq!(inbox.process(message).await, Ok(Outcome::Processed));
-            assert_eq!(inbox.process(Envelope::new("false").id("m-2")).await, Ok(Outcome::DeadLettered));
+            assert_eq!(
+                inbox.process(Envelope::new("false").id("m-2")).await,
+                Ok(Outcome::DeadLettered)
+            );
             assert_eq!(sandbox.balance("acc-1").await, 2);
             let ids = "SELECT DISTINCT message_id FROM own_outbox WHERE headers LIKE '%acme%' AND headers NOT LIKE '%secret%' ORDER BY 1";
             runs.push(Db::texts(&sandbox.pool, ids).await);
@@ -54,7 +76,7 @@ on_each_database! {
         assert_eq!(runs[0].len(), 3);
         assert_eq!(runs[0], runs[1]);
     }
-}
+);
 
 #[inbox_handler(consumer = "billing")]
 async fn elsewhere(

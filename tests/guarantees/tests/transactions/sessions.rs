@@ -9,7 +9,7 @@ use inbox_runtime::handler::Handler;
 use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{AssertSqlSafe, Pool};
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing", timeout = "20s")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -49,7 +49,10 @@ on_each_database! {
             run("INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-2', 1, 'taken back')"),
             run("INSERT INTO accounts (id, balance) VALUES ('acc-1', 0)"),
         ]);
-        let stage = Stage::start(&sandbox.pool, script, takes_back::handler(), |builder| builder).await;
+        let stage = Stage::start(&sandbox.pool, script, takes_back::handler(), |builder| {
+            builder
+        })
+        .await;
         stage.deliver("m-1").await;
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.ledger_total().await, 1);
@@ -60,14 +63,20 @@ on_each_database! {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_idle_worker_returns_its_connection() {
         let sandbox = Db::fresh(2).await;
-        let stage = Stage::start(&sandbox.pool, Script::default(), charge::handler(), |builder| builder).await;
+        let stage = Stage::start(
+            &sandbox.pool,
+            Script::default(),
+            charge::handler(),
+            |builder| builder,
+        )
+        .await;
         stage.deliver("m-1").await;
         idle(&sandbox.pool).await;
         stage.deliver("m-2").await;
         sandbox.assert_stored_once("m-2").await;
         stage.stop().await;
     }
-}
+);
 
 /// Returns how many more connections the pool can hand out.
 fn free<Db: TestDatabase>(pool: &Pool<Db>) -> usize {

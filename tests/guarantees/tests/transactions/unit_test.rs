@@ -17,7 +17,7 @@ use inbox_runtime::{
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<String>>>);
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
     async fn charge(order: OrderPlaced, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         if order.amount < 0 {
@@ -46,7 +46,8 @@ on_each_database! {
             headers.get_str("tenant").unwrap_or("none"),
             envelope.message_type.as_deref().unwrap_or("none"),
             envelope.payload.len(),
-            key.step("charge") == IdempotencyKey::new("shop", "all-of-it", id.as_str()).step("charge"),
+            key.step("charge")
+                == IdempotencyKey::new("shop", "all-of-it", id.as_str()).step("charge"),
         ));
         if attempt < 3 {
             return Err("not yet".into());
@@ -55,7 +56,10 @@ on_each_database! {
     }
 
     fn example(amount: i64) -> OrderPlaced {
-        OrderPlaced { account: "acc-1".to_owned(), amount }
+        OrderPlaced {
+            account: "acc-1".to_owned(),
+            amount,
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -65,10 +69,11 @@ on_each_database! {
         for _ in 0..3 {
             let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
             charge(example(100), &mut tx).await.unwrap();
-            let inside: i64 = sqlx::query_scalar::<Db, i64>("SELECT balance FROM accounts WHERE id = 'acc-1'")
-                .fetch_one(&mut tx)
-                .await
-                .unwrap();
+            let inside: i64 =
+                sqlx::query_scalar::<Db, i64>("SELECT balance FROM accounts WHERE id = 'acc-1'")
+                    .fetch_one(&mut tx)
+                    .await
+                    .unwrap();
             assert_eq!(inside, 100, "the test sees what the handler did");
             drop(tx);
             assert_eq!(sandbox.ledger_total().await, 0);
@@ -85,7 +90,10 @@ on_each_database! {
         assert!(refused.is_rejected());
         drop(tx);
         let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
-        sqlx::query::<Db>("SELECT no_such_column FROM ledger").execute(&mut tx).await.unwrap_err();
+        sqlx::query::<Db>("SELECT no_such_column FROM ledger")
+            .execute(&mut tx)
+            .await
+            .unwrap_err();
         drop(tx);
         // With a savepoint that was never closed.
         let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
@@ -115,11 +123,13 @@ on_each_database! {
         broker.publish("orders", order("m-1").header("tenant", "acme"));
         all_acked(&broker).await;
         running.stop().await;
-        let expected: Vec<_> = (1..=3).map(|attempt| format!("{attempt} m-1 acme OrderPlaced 32 true")).collect();
+        let expected: Vec<_> = (1..=3)
+            .map(|attempt| format!("{attempt} m-1 acme OrderPlaced 32 true"))
+            .collect();
         assert_eq!(*log.0.lock().unwrap(), expected);
         sandbox.assert_stored_once("m-1").await;
     }
-}
+);
 
 /// A custom extractor can be tested without a broker or a database.
 #[test]

@@ -4,15 +4,13 @@ use std::time::Duration;
 
 use inbox_guarantees::script::{Script, Stage, run};
 use inbox_guarantees::{
-    OrderPlaced, TestDatabase as _, bill, eventually, mysql_pool, on_each_server, unique,
+    OrderPlaced, TestDatabase as _, bill, eventually, mysql_pool, on_each_server_tiered, unique,
 };
 use inbox_runtime::{HandlerError, MessageId, PurgePolicy, Retention, State, Tx, inbox_handler};
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres};
 
-on_each_server! {
-    slow: mysql;
-
+on_each_server_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -23,7 +21,7 @@ on_each_server! {
         bill!(Db, order, id, tx);
         script.play(&id, tx).await
     }
-}
+);
 
 /// PostgreSQL 13 does not notice that the client of a running statement is gone.
 #[tokio::test(flavor = "multi_thread")]

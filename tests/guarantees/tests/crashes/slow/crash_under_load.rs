@@ -136,7 +136,7 @@ impl Shared for Sqlite {
     }
 }
 
-on_each_database! {
+on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn many_messages_in_processes_killed_at_random_moments_are_stored_once() {
         let (sandbox, said) = killed_at_random_moments::<Db>().await;
@@ -146,4 +146,4 @@ on_each_database! {
             "only {shared} transactions had several messages"
         );
     }
-}
+);

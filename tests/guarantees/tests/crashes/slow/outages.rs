@@ -115,7 +115,7 @@ async fn publish(queue: &TestQueue, half: usize) {
     }
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -139,8 +139,20 @@ on_each_database! {
     async fn while_the_database_refuses_connections_nothing_is_acked_or_counted() {
         let database = OwnDatabase::<Db>::start(3).await;
         let (memory, queue) = (MemoryBroker::new(), TestQueue::new(QueueKind::Quorum).await);
-        let one = inbox(&database, memory.queue("orders"), charge::handler(), Brake::default()).await;
-        let other = inbox(&database, queue.source(), charge::handler(), Brake::default()).await;
+        let one = inbox(
+            &database,
+            memory.queue("orders"),
+            charge::handler(),
+            Brake::default(),
+        )
+        .await;
+        let other = inbox(
+            &database,
+            queue.source(),
+            charge::handler(),
+            Brake::default(),
+        )
+        .await;
         database.stop().await;
         for n in 0..MESSAGES {
             memory.publish("orders", order(&format!("n-{n}")));
@@ -173,14 +185,23 @@ on_each_database! {
             running.stop().await;
         }
         assert_eq!(queue.left().await, 0);
-        assert_eq!(database.sandbox.balance("acc-1").await, 200 * i64::try_from(MESSAGES).unwrap());
+        assert_eq!(
+            database.sandbox.balance("acc-1").await,
+            200 * i64::try_from(MESSAGES).unwrap()
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn nothing_is_acked_while_the_database_hangs_and_processing_resumes_afterward() {
         let database = OwnDatabase::<Db>::start(3).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
-        let (inbox, record, commits) = inbox(&database, queue.source(), charge::handler(), Brake::default()).await;
+        let (inbox, record, commits) = inbox(
+            &database,
+            queue.source(),
+            charge::handler(),
+            Brake::default(),
+        )
+        .await;
         publish(&queue, 0).await;
         let running = Running::start(inbox);
         eventually("some are acked", || async { record.acks().len() >= 2 }).await;
@@ -193,7 +214,7 @@ on_each_database! {
         assert_eq!(queue.left().await, 0);
         assert_eq!(record.nacks(), 0, "held, not nacked");
     }
-}
+);
 
 /// A server whose COMMITs can be blocked.
 trait Stalling: Hosted {

@@ -102,9 +102,13 @@ impl Shop {
     }
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    pub(super) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    pub(super) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -134,7 +138,7 @@ on_each_database! {
         shop.has_recovered(&database.sandbox).await;
         shop.close(&database.sandbox).await;
     }
-}
+);
 
 /// Runs one shop through a broker outage. The barrier synchronizes the outage with the other shops.
 async fn without_the_broker<H: Handler>(handler: H, broker: &OwnServer, all: &Barrier)

@@ -109,9 +109,13 @@ fn ids(seed: u64) -> BTreeSet<String> {
     ids
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
@@ -144,7 +148,11 @@ on_each_database! {
                 ("ledger rows", "SELECT msg_id FROM ledger"),
             ] {
                 let stored = Db::texts(&sandbox.pool, sql).await;
-                assert_eq!(stored.len(), ids.len(), "{rows}, seed {seed}, {together} together");
+                assert_eq!(
+                    stored.len(),
+                    ids.len(),
+                    "{rows}, seed {seed}, {together} together"
+                );
                 let stored: BTreeSet<String> = stored.into_iter().collect();
                 let missing: Vec<_> = ids.difference(&stored).collect();
                 let foreign: Vec<_> = stored.difference(&ids).collect();
@@ -154,7 +162,11 @@ on_each_database! {
                 );
             }
             assert_eq!(sandbox.dead_letters().await, [""; 0]);
-            assert_eq!(broker.settled().len(), 2 * ids.len(), "each delivery is settled once");
+            assert_eq!(
+                broker.settled().len(),
+                2 * ids.len(),
+                "each delivery is settled once"
+            );
         }
     }
-}
+);

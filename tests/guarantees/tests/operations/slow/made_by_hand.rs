@@ -199,15 +199,23 @@ async fn make_tables<Db: ByHand>(sandbox: &Sandbox<Db>, changes: &[Change]) {
     .await;
 }
 
-on_each_database! {
+on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
     }
 
     async fn build(pool: &Pool<Db>, broker: &MemoryBroker) -> Result<Inbox<Db>, BuildError> {
-        Inbox::builder(pool.clone()).source("orders", broker.queue("orders")).register(charge::handler()).build().await
+        Inbox::builder(pool.clone())
+            .source("orders", broker.queue("orders"))
+            .register(charge::handler())
+            .build()
+            .await
     }
 
     /// Returns all problems as an error, unless there is exactly one and it contains `says`.
@@ -240,7 +248,11 @@ on_each_database! {
         let (log, _guard) = EventLog::of_thread();
         let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
         let slow = [Edit("(consumer_name, received_at)", "(received_at)")];
-        make_tables(&sandbox, &[HARMLESS_EVERYWHERE, Db::HARMLESS, &slow].concat()).await;
+        make_tables(
+            &sandbox,
+            &[HARMLESS_EVERYWHERE, Db::HARMLESS, &slow].concat(),
+        )
+        .await;
         let running = Running::start(build(&sandbox.pool, &broker).await.unwrap());
         let ids = ["m", "M", "1", "01"];
         for id in ids.repeat(2) {
@@ -249,9 +261,14 @@ on_each_database! {
         }
         running.stop().await;
         sandbox.assert_stored_exactly(ids.map(String::from)).await;
-        assert_eq!(log.text().matches("has no index on (").count(), 1, "{}", log.text());
+        assert_eq!(
+            log.text().matches("has no index on (").count(),
+            1,
+            "{}",
+            log.text()
+        );
     }
-}
+);
 
 #[tokio::test]
 async fn a_key_whose_creation_failed_is_rejected_on_postgres() {

@@ -39,7 +39,7 @@ async fn survives_a_crash<Db: TestDatabase>(
     assert_eq!(scene.rows("status <> 'done'").await, 0);
 }
 
-on_each_server! {
+on_each_server!(
     #[tokio::test(flavor = "multi_thread")]
     async fn processing_continues_in_order_after_a_database_crash() {
         let (server, scene) = on_its_own_server::<Db>().await;
@@ -63,4 +63,4 @@ on_each_server! {
         all_acked(&scene.broker).await;
         running.stop().await;
     }
-}
+);
