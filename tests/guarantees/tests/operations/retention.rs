@@ -1065,7 +1065,7 @@ async fn one_session_at_a_time_purges_on_mysql() {
     }
 }
 
-mod slow {
+mod slow_plans {
     use super::*;
 
     /// The purge uses the timestamp index regardless of statistics, and also in a generic plan.
