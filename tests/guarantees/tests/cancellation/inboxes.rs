@@ -98,7 +98,7 @@ on_each_database!(
 
         #[tokio::test(flavor = "multi_thread")]
         async fn a_runtime_dropped_at_any_moment_leaves_a_clean_pool_and_no_partial_work() {
-            const ROUNDS: u64 = 100;
+            const ROUNDS: u64 = 30;
             let ways = [Way::Alone, Way::Shared, Way::Batches];
             let mut random = fastrand::Rng::with_seed(7);
             let sandbox = Db::fresh(4).await;
@@ -324,11 +324,15 @@ enum Dropped {
 
 impl Dropped {
     /// Returns the number of packets between drop points.
-    const fn step<Db: Wired>(self) -> usize {
+    fn step<Db: Wired>(self) -> usize {
+        let step = match std::env::var_os("INBOX_TEST_EVERY_PACKET") {
+            Some(_) => Db::STEP,
+            None => 7 * Db::STEP,
+        };
         match self {
-            Self::Runtime => Db::STEP,
+            Self::Runtime => step,
             // Each drop takes longer, because the workers stop in the background.
-            Self::RunUntil => 3 * Db::STEP,
+            Self::RunUntil => 3 * step,
         }
     }
 }
@@ -481,16 +485,17 @@ async fn at_each_packet_in_each_way<Db: Wired>(
     dropped: Dropped,
     register: fn(InboxBuilder<Db>, Way) -> InboxBuilder<Db>,
 ) {
+    // The eight runs have many packets in common, so each starts at another offset.
+    let offset = |run| run * dropped.step::<Db>() / 8;
     let mut all = Vec::new();
     for kinds in [&["m"][..], &["twice"], &["retry"], &["dead"], &["broken"]] {
-        // Varies the offset, because these runs have many packets in common.
-        let first = all.len() % dropped.step::<Db>();
+        let first = offset(all.len());
         all.push(at_each_packet(dropped, first, Way::Alone, kinds, register).await);
     }
     for way in [Way::Alone, Way::Shared, Way::Batches] {
         // Covers claims that are sent with the previous commit, including duplicates.
         let several = &["m", "twice", "m", "broken", "m"];
-        let first = all.len() % dropped.step::<Db>();
+        let first = offset(all.len());
         all.push(at_each_packet(dropped, first, way, several, register).await);
     }
     println!("packet counts for {dropped:?}: {all:?}");

@@ -15,10 +15,10 @@ use inbox_runtime::testing::storage::{
     FailureText, Session, SessionConfig, TransactionOptions, inspect,
 };
 use inbox_runtime::{Envelope, MessageId};
-use sqlx::{MySql, Pool, Postgres, Sqlite};
+use sqlx::{Pool, Sqlite};
 
 use crate::assertions::{assert_consistent, assert_each_once};
-use crate::inboxes::Wired as _;
+use crate::inboxes::Wired;
 
 /// Polls `future` at most `polls` times. Then drops it, either immediately (`at_once`) or when it is next woken.
 pub(crate) async fn polled<F: Future>(polls: usize, at_once: bool, future: F) -> Option<F::Output> {
@@ -90,11 +90,10 @@ pub(crate) trait Answering: TestDatabase {
     }
 }
 
-impl Answering for MySql {}
 impl Answering for Sqlite {}
 
-impl Answering for Postgres {
-    // On a busy machine, PostgreSQL can respond before the client continues, so one poll would complete everything.
+impl<Db: Wired> Answering for Db {
+    // On a busy machine, a server can respond before the client continues, so one poll would complete everything.
     async fn unhurried(sandbox: &Sandbox<Self>) -> (Pool<Self>, Option<Tap>) {
         let tap = Tap::to(Self::server(sandbox), || Unhurried).await;
         (Self::through(sandbox, tap.address(), 3), Some(tap))

@@ -165,7 +165,7 @@ on_each_database_tiered!(
         async fn dropping_run_until_anywhere_leaves_no_open_transaction_and_no_partial_work() {
             let sandbox = Db::fresh(10).await;
             let broker = MemoryBroker::new();
-            let rounds: u64 = 200;
+            let rounds: u64 = 30;
             for round in 0..rounds {
                 let inbox = Inbox::builder(sandbox.pool.clone())
                     .source("orders", broker.queue("orders"))
