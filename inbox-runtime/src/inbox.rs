@@ -8,8 +8,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::{Admin, AdminError, DryRunReport, Filter, Progress, dry_run};
-use crate::db::{Ended, InboxDatabase};
+use crate::admin::Admin;
+use crate::db::InboxDatabase;
 use crate::dispatch::{
     BrokerReceiver, Dispatcher, Job, Outcome, ProcessError, ProcessRequest, Processor, Route, nack,
     run_worker,
@@ -181,64 +181,6 @@ impl<Db: InboxDatabase> Inbox<Db> {
     #[must_use]
     pub fn processor(&self) -> Processor<Db> {
         self.processor.clone()
-    }
-
-    /// Runs this inbox's handlers on processed stored messages and rolls back, to test a fix before a replay.
-    ///
-    /// The filter supports the same conditions as [`Messages::replay`](crate::admin::Messages::replay). `progress` is
-    /// called after each message. Nothing is consumed, counted or marked.
-    ///
-    /// **Effects outside the handler's transaction are not rolled back**: an email is sent, and a service is called.
-    /// [`Steps`](crate::Steps) return their stored results and make no calls.
-    ///
-    /// - Anything that would fail a real run is a failure, including a panic, a timeout and a deferred constraint.
-    /// - Each message runs alone, as a first attempt, on the current data. It does not see the writes of earlier ones.
-    /// - The handler takes real locks and uses up sequence numbers. On SQLite, workers wait for it.
-    /// - The database rejects a COMMIT by the handler. Behind a transaction pooler, a handler that has ended the
-    ///   transaction can still write afterward, as in a real run.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the filter is unsupported, or the database fails outside the handler. Messages that would
-    /// fail are listed in the report.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, its open transaction is rolled back.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use inbox_runtime::{AdminError, Inbox, InboxDatabase, admin::Filter};
-    /// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>) -> Result<(), AdminError> {
-    /// let filter = Filter::new().consumer("billing");
-    /// let report = inbox.dry_run(&filter, |progress| println!("{progress}")).await?;
-    /// println!("{} of {} would succeed", report.succeeded, report.tried);
-    /// # Ok(()) }
-    /// ```
-    pub async fn dry_run(
-        &self,
-        filter: &Filter,
-        progress: impl FnMut(Progress) + Send,
-    ) -> Result<DryRunReport, AdminError> {
-        dry_run(&self.cx, &self.routes(), filter, Ended::Done, progress).await
-    }
-
-    /// Does a [`dry_run`](Self::dry_run) on dead-lettered stored messages, to show what replaying them would do.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`dry_run`](Self::dry_run).
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, its open transaction is rolled back.
-    pub async fn dry_run_dead_letters(
-        &self,
-        filter: &Filter,
-        progress: impl FnMut(Progress) + Send,
-    ) -> Result<DryRunReport, AdminError> {
-        dry_run(&self.cx, &self.routes(), filter, Ended::Dead, progress).await
     }
 
     /// Receives and processes messages until `shutdown` completes, then shuts down gracefully.

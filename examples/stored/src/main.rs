@@ -27,7 +27,6 @@ use crate::service::{RENDERING, Rates, release, worker};
 
 const FIRST: Rates = &[("DE", 16)];
 const WITH_AUSTRIA: Rates = &[("DE", 16), ("AT", 20)];
-const HASTY_FIX: Rates = &[("DE", 19), ("AU", 20)];
 const RIGHT: Rates = &[("DE", 19), ("AT", 20)];
 
 /// Holds the database path in the child process that will be killed.
@@ -140,14 +139,9 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
 }
 
 async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
-    println!(
-        "\nThursday: Germany's rate is 19%, not 16%. A dry run tests each fix and rolls it back."
-    );
+    println!("\nThursday: Germany's rate is 19%, not 16%. A new release fixes it.");
     let orders = Filter::new().consumer("invoices");
-    let inbox = worker(&books.pool, HASTY_FIX).build().await?;
-    println!("The first fix: {}", inbox.dry_run(&orders, |_| {}).await?);
     let inbox = worker(&books.pool, RIGHT).build().await?;
-    println!("The second fix: {}.", inbox.dry_run(&orders, |_| {}).await?);
 
     let request = ReplayRequest {
         id: "tax-19",

@@ -6,7 +6,6 @@
 mod alerts;
 mod consumers;
 mod dead_letters;
-mod dry_run;
 mod erase;
 mod error;
 mod find;
@@ -24,8 +23,6 @@ mod validate;
 
 pub use consumers::ConsumerRecord;
 pub use dead_letters::{DeadLetters, ReplayOutcome};
-pub(crate) use dry_run::dry_run;
-pub use dry_run::{DryRunFailure, DryRunReport};
 pub use error::AdminError;
 pub use handle::{Admin, CheckReport};
 pub use messages::{Messages, ReplayReport};

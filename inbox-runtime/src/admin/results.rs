@@ -39,7 +39,7 @@ impl<T> Page<T> {
     }
 }
 
-/// The progress of a bulk action or a dry run. Displays as "500 of 2000".
+/// The progress of a bulk action. Displays as "500 of 2000".
 ///
 /// # Examples
 ///

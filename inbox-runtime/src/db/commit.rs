@@ -21,22 +21,6 @@ pub(crate) trait Committing: Claiming {
         next: Option<&Claims<'_>>,
     ) -> impl Future<Output = (CommitOutcome, NextClaimed)> + Send;
 
-    /// Makes a handler's COMMIT of the open transaction fail, on databases where the session does not already do so.
-    fn forbid_commit(
-        _conn: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        std::future::ready(Ok(()))
-    }
-
-    /// Runs the fence and checks deferred constraints, without committing. The error is the outcome that
-    /// [`fence_and_commit`](Self::fence_and_commit) would have returned.
-    fn fence_dry_run(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-        done: &CommitRequest<'_>,
-    ) -> impl Future<Output = Result<(), CommitOutcome>> + Send;
-
     /// Returns `true` if the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
     fn may_have_committed(state: &Self::State) -> bool;
 

@@ -130,7 +130,7 @@ pub(crate) use statistics::{StatisticsRows, TableSize};
 pub(crate) use steps::{StepLease, StepRows, StepState};
 pub use stored::{BlockedKey, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use stored::{
-    Ended, FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
+    FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
     Recipients, RowKey, Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions,
     Unidentified, WaitingMessage,
 };

@@ -347,25 +347,6 @@ impl<Db: InboxDatabase> Session<Db> {
         (outcome, self.claim_next(next, claimed).await)
     }
 
-    /// Like [`claim`](Self::claim), but the transaction cannot be committed.
-    pub(crate) async fn begin_dry_run(
-        &mut self,
-        claims: &Claims<'_>,
-    ) -> sqlx::Result<Vec<ClaimOutcome>> {
-        let outcomes = self.claim(claims).await?;
-        Db::forbid_commit(self.tx.conn()).await?;
-        Ok(outcomes)
-    }
-
-    /// Checks whether [`fence_and_commit`](Self::fence_and_commit) would succeed. Only a rollback may follow.
-    pub(crate) async fn fence_dry_run(
-        &mut self,
-        done: &CommitRequest<'_>,
-    ) -> Result<(), CommitOutcome> {
-        let (conn, statements, state) = self.parts();
-        Db::fence_dry_run(conn, statements, state, done).await
-    }
-
     /// Returns `true` if a canceled [`fence_and_commit`](Self::fence_and_commit) may have sent COMMIT.
     pub(crate) fn may_have_committed(&self) -> bool {
         Db::may_have_committed(&self.state)

@@ -7,7 +7,7 @@ use super::transaction::commit;
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
 use crate::db::{
-    BlockedKey, Ended, InboxDatabase, Reassignment, Scan, StoredEntry, StoredMessage, WaitingEntry,
+    BlockedKey, InboxDatabase, Reassignment, Scan, StoredEntry, StoredMessage, WaitingEntry,
 };
 pub use replay::ReplayReport;
 
@@ -15,7 +15,7 @@ pub use replay::ReplayReport;
 const WAITING: &[&str] = &["consumer", "tenant", "message_ids", "id"];
 
 /// The filter conditions that select processed or dead stored messages.
-pub(super) const STORED: &[&str] = &[
+const STORED: &[&str] = &[
     "consumer",
     "tenant",
     "message_type",
@@ -369,7 +369,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     pub async fn processed(&self, filter: &Filter) -> Result<Vec<StoredEntry>, AdminError> {
         check_filter(filter, "listing processed messages", &[STORED, &["limit"]])?;
         let filter = &self.admin.resolve_ids(filter).await?;
-        let scan = Scan::new(filter, Ended::Done);
+        let scan = Scan::new(filter);
         self.admin
             .read_messages(|rows, _| Box::pin(rows.latest(&scan, filter.page_size())))
             .await
@@ -385,7 +385,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     pub async fn count_processed(&self, filter: &Filter) -> Result<u64, AdminError> {
         check_filter(filter, "counting processed messages", &[STORED])?;
         let filter = &self.admin.resolve_ids(filter).await?;
-        let mut scan = Scan::new(filter, Ended::Done);
+        let mut scan = Scan::new(filter);
         self.admin
             .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
             .await

@@ -9,9 +9,7 @@ use crate::admin::validate::{
     MAX_NAME_BYTES, check_filter, check_name, check_names_consumers, check_text,
 };
 use crate::admin::{AdminError, Filter, Progress};
-use crate::db::{
-    Ended, FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Session,
-};
+use crate::db::{FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey, Scan, Session};
 
 /// The number of messages queued per transaction.
 const BATCH_SIZE: usize = 500;
@@ -81,8 +79,6 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// use inbox_runtime::admin::{Filter, ReplayRequest};
     ///
     /// let filter = Filter::new().consumer("billing").since(deployed_at);
-    /// println!("{}", inbox.dry_run(&filter, |_| {}).await?); // 300 of 300 would succeed
-    ///
     /// let request = ReplayRequest { id: "ticket-4711", by: "ada", reason: "the VAT was wrong" };
     /// inbox.admin().messages().replay(&filter, request, |progress| println!("{progress}")).await?;
     /// # Ok(()) }
@@ -126,7 +122,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         mut progress: impl FnMut(Progress) + Send,
     ) -> Result<ReplayReport, AdminError> {
         let (admin, subject) = (&self.admin, &format!("replay {:?}", request.id));
-        let (mut scan, mut total) = (Scan::new(filter, Ended::Done), 0);
+        let (mut scan, mut total) = (Scan::new(filter), 0);
         if let Some(record) = &record {
             scan.continue_replay(record);
             total = record.messages;

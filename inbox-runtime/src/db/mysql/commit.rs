@@ -7,7 +7,7 @@ use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
 use crate::db::claim::{Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
-use crate::db::driver::{run, uneven_depth};
+use crate::db::driver::uneven_depth;
 use crate::db::durability::Replicating;
 use crate::db::stored::{FinalStatus, StoredRows};
 use crate::db::{attempts, response};
@@ -53,17 +53,6 @@ impl Committing for MySql {
             (_, Some(error)) => CommitOutcome::Unknown(error),
         };
         (outcome, None)
-    }
-
-    async fn fence_dry_run(
-        conn: &mut MySqlConnection,
-        _statements: &Statements,
-        state: &mut State,
-        _done: &CommitRequest<'_>,
-    ) -> Result<(), CommitOutcome> {
-        let xid = open_transaction(conn, state).await?;
-        let ended = run::<Self>(conn, format!("XA END {xid}")).await;
-        ended.map_err(fence_failed)
     }
 
     fn may_have_committed(state: &State) -> bool {

@@ -233,12 +233,12 @@ async fn check_transaction(
     let begin = MySql::begin_text(statements, &options);
     let xid = Xid::new();
     let transaction = format!("{begin}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
-    let dry_run = async {
+    let trial = async {
         let settings = PoolSettings::read(conn, statements.flavor).await?;
         let ran = run::<MySql>(conn, transaction).await;
         ran.and(run::<MySql>(conn, settings.restore).await)
     };
-    match dry_run.await {
+    match trial.await {
         Err(refusal) if number(&refusal).is_some() => Ok(Some(Finding::problem(format!(
             "the server rejected the XA transaction that handlers run in, or its settings ({refusal}); connect \
              directly to a MariaDB or MySQL server that is not part of a Galera cluster"

@@ -19,11 +19,6 @@ use crate::db::dialect::{Hex, time_literal};
 use crate::db::driver::{run, uneven_depth};
 use crate::db::response::encode;
 
-/// COMMIT runs the query of a WITH HOLD cursor, and rolls back if it fails. `concat` keeps this query from failing
-/// earlier, during planning.
-const FORBID_COMMIT: &str =
-    "DECLARE inbox_dry_run CURSOR WITH HOLD FOR SELECT concat('a handler must not COMMIT')::int";
-
 impl Committing for Postgres {
     async fn fence_and_commit(
         conn: &mut PgConnection,
@@ -90,32 +85,6 @@ impl Committing for Postgres {
             Some(error) => CommitOutcome::Unknown(error),
         };
         (outcome, None)
-    }
-
-    async fn forbid_commit(conn: &mut PgConnection) -> sqlx::Result<()> {
-        run::<Self>(conn, FORBID_COMMIT).await
-    }
-
-    async fn fence_dry_run(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
-        _done: &CommitRequest<'_>,
-    ) -> Result<(), CommitOutcome> {
-        if let Some(depth) = uneven_depth::<Self>(conn) {
-            return Err(CommitOutcome::Uneven(depth));
-        }
-        let transaction = state.transaction;
-        let mut pipeline = Pipeline::new(statements, state);
-        pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
-        let fenced = pipeline.run(conn).await;
-        fenced.map_err(|error| match fence_failed(statements, error) {
-            // No COMMIT was sent.
-            CommitOutcome::Unknown(error) => CommitOutcome::Unproven(error),
-            outcome => outcome,
-        })?;
-        let checked = run::<Self>(conn, "SET CONSTRAINTS ALL IMMEDIATE").await;
-        checked.map_err(CommitOutcome::Refused)
     }
 
     fn may_have_committed(state: &State) -> bool {

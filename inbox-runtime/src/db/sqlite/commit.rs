@@ -5,11 +5,11 @@ use inbox_core::__private::{Backend as _, ErrorClass};
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
-use super::errors::{ERROR, READONLY, is_from_commit_hook, is_known_rollback, result_code};
+use super::errors::{ERROR, READONLY, is_known_rollback, result_code};
 use super::session::State;
 use crate::db::claim::{Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
-use crate::db::driver::{run, uneven_depth};
+use crate::db::driver::uneven_depth;
 use crate::db::durability::Replicating;
 use crate::db::session::Sessions as _;
 use crate::db::stored::{FinalStatus, StoredRows};
@@ -59,24 +59,6 @@ impl Committing for Sqlite {
             Err(error) => CommitOutcome::Unknown(error),
         };
         (outcome, None)
-    }
-
-    async fn fence_dry_run(
-        conn: &mut SqliteConnection,
-        _statements: &Statements,
-        state: &mut State,
-        _done: &CommitRequest<'_>,
-    ) -> Result<(), CommitOutcome> {
-        fence(conn, state).await?;
-        // Only a COMMIT checks deferred foreign keys. If they hold, the commit hook turns it into a rollback.
-        state.set_hooks(conn).await.map_err(CommitOutcome::Failed)?;
-        match run::<Self>(conn, "COMMIT").await {
-            Err(error) if !is_from_commit_hook(&error) => Err(CommitOutcome::Refused(error)),
-            // The driver still counts a transaction, and needs one to roll back.
-            _ => run::<Self>(conn, "BEGIN")
-                .await
-                .map_err(CommitOutcome::Failed),
-        }
     }
 
     fn may_have_committed(state: &State) -> bool {

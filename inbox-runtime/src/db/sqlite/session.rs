@@ -37,7 +37,7 @@ struct Flags {
 }
 
 impl State {
-    pub(super) async fn set_hooks(&self, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    async fn set_hooks(&self, conn: &mut SqliteConnection) -> sqlx::Result<()> {
         let mut handle = conn.lock_handle().await?;
         let flags = Arc::clone(&self.flags);
         handle.set_commit_hook(move || {

@@ -35,7 +35,7 @@ pub(crate) use receipt::{NewMessage, StoreOutcome, StoredCopy};
 pub use replay::{ReplayRecord, ReplayRequest};
 pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;
-pub(crate) use scan::{Ended, RowKey, Scan};
+pub(crate) use scan::{RowKey, Scan};
 pub(crate) use subscriptions::Subscriptions;
 pub(crate) use unidentified::{Recipients, Unidentified};
 pub use waiting::{StoredMessage, WaitingEntry, WaitingState};

@@ -1,12 +1,9 @@
-//! Scans the processed or dead stored messages that match a filter, in bounded batches.
+//! Scans the processed stored messages that match a filter, in bounded batches.
 
 use std::time::SystemTime;
 
-use inbox_core::InvalidDocument;
-
 use super::rows::StoredRows;
-use crate::db::content::Received;
-use crate::db::dialect::{Dialect, has_id};
+use crate::db::dialect::Dialect;
 use crate::db::driver::{Query, Row};
 use crate::db::erase::HAS_PAYLOAD;
 use crate::db::filter::Filter;
@@ -22,20 +19,10 @@ const KEY: &str = "id, consumer_name, message_id, ordering_key";
 /// The time of receipt. A row that started as a parked message or a dead letter has no `received_at`.
 const RECEIVED: &str = "COALESCE(received_at, stored_at)";
 
-/// The final state of the messages to scan.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ended {
-    /// They were processed.
-    Done,
-    /// They are dead letters, whether or not they block their ordering keys.
-    Dead,
-}
-
 /// A cursor over the matching messages, in the order of receipt.
 #[derive(Debug, Clone)]
 pub(crate) struct Scan<'a> {
     filter: &'a Filter,
-    ended: Ended,
     pub(super) ended_by: Option<SystemTime>,
     /// The last row that was already visited.
     pub(super) after: i64,
@@ -44,10 +31,9 @@ pub(crate) struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    pub(crate) const fn new(filter: &'a Filter, ended: Ended) -> Self {
+    pub(crate) const fn new(filter: &'a Filter) -> Self {
         Self {
             filter,
-            ended,
             ended_by: filter.as_of,
             after: 0,
             through: i64::MAX,
@@ -67,12 +53,8 @@ impl<'a> Scan<'a> {
     /// Selects `columns` of the remaining rows. `rest` is the SQL that follows the conditions.
     fn query<Db: Dialect>(&self, columns: &str, table: &str, rest: &str) -> Query<'a, Db> {
         let (filter, after, through) = (self.filter, self.after, self.through);
-        let status = match self.ended {
-            Ended::Done => "'done'",
-            Ended::Dead => "'dead', 'stopped'",
-        };
         let mut conditions =
-            format!("status IN ({status}) AND {HAS_PAYLOAD} AND id > {after} AND id <= {through}");
+            format!("status = 'done' AND {HAS_PAYLOAD} AND id > {after} AND id <= {through}");
         let received = Db::epoch_microseconds(RECEIVED);
         // `next_attempt_at` is set together with the status, whereas `done_at` can be set later.
         let ended = Db::epoch_microseconds("next_attempt_at");
@@ -133,14 +115,6 @@ pub struct StoredEntry {
     pub message_type: Option<String>,
     /// When the message was received, by the database's clock.
     pub received_at: SystemTime,
-}
-
-/// The parts of a stored message that a handler receives.
-#[derive(Debug)]
-pub(crate) struct StoredContent {
-    pub(crate) source: String,
-    /// The message, or an error if its stored headers were corrupted.
-    pub(crate) received: Result<Received, InvalidDocument>,
 }
 
 /// These methods take no locks.
@@ -211,29 +185,5 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             }
             after = window.through;
         }
-    }
-
-    /// Returns the messages of those rows that still exist.
-    pub(crate) async fn contents(
-        &mut self,
-        keys: &[RowKey],
-    ) -> sqlx::Result<Vec<(RowKey, StoredContent)>> {
-        let select = Query::<Db>::new(format!(
-            "SELECT {KEY}, source, headers, payload, message_type FROM {} WHERE {} ORDER BY id",
-            self.table,
-            has_id(keys.iter().map(|key| key.id))
-        ));
-        let mut contents = Vec::new();
-        for row in select.uncached().all(self.conn).await? {
-            let source = row.text(4)?;
-            let received = Received::from_document(&row.text(5)?, row.bytes(6)?);
-            let recorded_type = row.optional_text(7)?.map(Box::from);
-            let received = received.map(|received| Received {
-                recorded_type,
-                ..received
-            });
-            contents.push((RowKey::read(&row)?, StoredContent { source, received }));
-        }
-        Ok(contents)
     }
 }

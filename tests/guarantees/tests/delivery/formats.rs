@@ -165,7 +165,6 @@ on_each_database!(
             with.build().await.unwrap(),
             Filter::new().consumer("billing"),
         );
-        assert_eq!(with.dry_run(&filter, |_| {}).await.unwrap().succeeded, 1);
         let request = inbox_runtime::admin::ReplayRequest {
             id: "again",
             by: "ada",

@@ -102,20 +102,6 @@ on_each_database_tiered!(
         assert_eq!(ledger(&sandbox).await, ["b:1", "b:2"]);
         inbox.advance(Duration::from_hours(2)).await;
         assert_eq!(ledger(&sandbox).await, ["a:1", "a:2", "b:1", "b:2"]);
-
-        let next_version = builder(&sandbox)
-            .tables(inbox.tables())
-            .register(charge::handler());
-        let next_version = next_version
-            .source("test", SourceConfig::without_broker())
-            .build()
-            .await
-            .unwrap();
-        let report = next_version
-            .dry_run(&Filter::new().tenant("b"), drop)
-            .await
-            .unwrap();
-        assert_eq!(report.to_string(), "2 of 2 would succeed");
     }
 );
 

@@ -1,9 +1,9 @@
-//! Operating on stored messages: resume, skip, replay, dry run and retention.
+//! Operating on stored messages: resume, skip, replay and retention.
 
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
+use inbox_guarantees::script::{Script, Stage, Step};
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
     on_each_database_tiered, order,
@@ -571,114 +571,10 @@ on_each_database_tiered!(
         );
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_dry_run_finds_failing_messages_and_changes_nothing() {
-        let sandbox = Db::fresh(8).await;
-        let write = || swallow("UPDATE accounts SET balance = 7");
-        let mut cases = vec![
-            ("fails", vec![Step::Fail("no\x1b[2J")], "no"),
-            ("panics", vec![Step::Panic("a bug")], "panicked: a bug"),
-            ("commits", vec![run("COMMIT")], "database"),
-            ("undecodable", vec![], "decode"),
-            ("foreign", vec![], "no handler"),
-        ];
-        if Db::NAME != "MySQL" {
-            let table = "CREATE TABLE cards (account TEXT REFERENCES accounts (id) DEFERRABLE INITIALLY DEFERRED)";
-            Db::run(&sandbox.pool, table).await;
-            cases.push((
-                "deferred",
-                vec![run("INSERT INTO cards VALUES ('nobody')")],
-                "COMMIT was refused",
-            ));
-            cases.push((
-                "escapes",
-                vec![swallow("COMMIT"), write()],
-                "ended the inbox transaction",
-            ));
-        }
-        if Db::NAME == "PostgreSQL" {
-            cases.push((
-                "swallows",
-                vec![swallow("SELECT 1 / 0")],
-                "division by zero",
-            ));
-        }
-        done(
-            &sandbox,
-            ["good", "stopped"]
-                .into_iter()
-                .chain(cases.iter().map(|case| case.0)),
-        )
-        .await;
-        done(&sandbox, (0..39).map(|n| n.to_string())).await;
-        set(&sandbox, "undecodable", "payload = '?'").await;
-        set(&sandbox, "foreign", "consumer_name = 'mail'").await;
-        set(&sandbox, "stopped", "status = 'stopped'").await;
-        let claims = sandbox.claims_total().await;
-        let script = cases.iter().fold(Script::default(), |script, case| {
-            script.always(case.0, case.1.clone())
-        });
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", SourceConfig::without_broker())
-            .register(charge::handler())
-            .state(script)
-            .build()
-            .await
-            .unwrap();
-
-        let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
-        let (failed, first) = (cases.len(), r#""fails" (consumer `billing`): no\u{1b}[2J"#);
-        let begins = format!(
-            "40 of {} would succeed, {failed} would fail:\n  {first}\n",
-            40 + failed
-        );
-        assert!(report.to_string().starts_with(&begins), "{report}");
-        for (found, (id, _, says)) in report.failures.iter().zip(cases) {
-            assert!(
-                found.message_id == id && found.failure.contains(says),
-                "{id}: {report}"
-            );
-        }
-        let dead =
-            tokio::spawn(async move { inbox.dry_run_dead_letters(&Filter::new(), |_| {}).await });
-        assert_eq!(
-            dead.await.unwrap().unwrap().to_string(),
-            "1 of 1 would succeed"
-        );
-        assert_eq!(
-            (sandbox.ledger_total().await, sandbox.balance("acc-1").await),
-            (0, 0)
-        );
-        assert_eq!(sandbox.claims_total().await, claims);
-        Db::assert_clean(&sandbox.pool).await;
-    }
-
     #[inbox_handler(consumer = "billing", mode = "stored", timeout = "50ms")]
     async fn hang(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         std::future::pending().await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_dry_run_continues_after_a_timeout() {
-        let sandbox = Db::fresh(8).await;
-        done(&sandbox, ["a", "b"]).await;
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", SourceConfig::without_broker())
-            .register(hang::handler())
-            .build()
-            .await
-            .unwrap();
-        let report = inbox.dry_run(&Filter::new(), |_| {}).await.unwrap();
-        assert_eq!(
-            report
-                .to_string()
-                .matches("did not finish within 50ms")
-                .count(),
-            2,
-            "{report}"
-        );
-        assert_eq!(sandbox.ledger_total().await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -733,9 +629,9 @@ on_each_database_tiered!(
 );
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
+async fn a_replay_works_behind_a_transaction_pooler() {
     let sandbox = Postgres::fresh(2).await;
-    done(&sandbox, ["commits", "good"]).await;
+    done(&sandbox, ["a", "b"]).await;
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
     let pooler = pooler.database(sandbox.pool.connect_options().get_database().unwrap());
     let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
@@ -743,15 +639,8 @@ async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
         .source("orders", SourceConfig::without_broker())
         .behind_transaction_pooler()
         .register(postgres::charge::handler())
-        .state(Script::default().once("commits", [run("COMMIT")]));
+        .state(Script::default());
     let (inbox, all) = (inbox.build().await.unwrap(), Filter::new().all_consumers());
-    let report = inbox.dry_run(&all, |_| {}).await.unwrap();
-    assert_eq!(
-        (report.succeeded, sandbox.ledger_total().await),
-        (1, 0),
-        "{report}"
-    );
-
     let admin = Admin::open_behind_transaction_pooler(pool, &Tables::default()).await;
     admin
         .unwrap()
@@ -763,6 +652,6 @@ async fn dry_run_and_replay_work_behind_a_transaction_pooler() {
     ledger(&sandbox).await;
     running.stop().await;
     sandbox
-        .assert_stored_exactly(["commits", "good"].map(String::from))
+        .assert_stored_exactly(["a", "b"].map(String::from))
         .await;
 }

@@ -527,7 +527,7 @@ async fn stored(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_from_a_stored_handler_does_not_block_storing_and_a_dry_run_makes_no_call() {
+async fn a_call_from_a_stored_handler_does_not_block_storing() {
     let (scene, card) = with_card::<Sqlite>().await;
     let hold = card.hold();
     let running = start(inbox(&scene, &card, stored::handler())).await;
@@ -541,22 +541,6 @@ async fn a_call_from_a_stored_handler_does_not_block_storing_and_a_dry_run_makes
     .await;
     running.stop().await;
 
-    scene
-        .run("DELETE FROM inbox_steps WHERE message_id = 'm-2'")
-        .await;
-    let repaired = inbox(&scene, &card, stored::handler())
-        .build()
-        .await
-        .unwrap();
-    let report = repaired
-        .dry_run(&Filter::new().consumer("billing"), |_| {})
-        .await
-        .unwrap()
-        .to_string();
-    assert!(
-        report.contains("1 of 2") && report.contains("a dry run makes no call"),
-        "{report}"
-    );
     assert_eq!((card.calls(), scene.count("inbox_outbox").await), (2, 2));
 }
 
