@@ -10,7 +10,6 @@ mod isolation;
 mod middleware;
 mod outcome;
 mod registration;
-mod signature;
 mod spec;
 mod state;
 mod steps;

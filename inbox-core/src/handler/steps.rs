@@ -3,6 +3,7 @@
 //! [`Steps`] only sends requests. The worker that runs the handler reads and writes the results, and decides whether
 //! the handler continues.
 
+use std::any::type_name;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::future::pending;
@@ -14,13 +15,9 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 
 use super::extract::IdempotencyKey;
-use super::signature::signature;
 use crate::database::Database;
 use crate::message::{MessageId, without_values};
 use crate::tx::Tx;
-
-/// A signature is truncated to this length to fit its column.
-const MAX_SIGNATURE_BYTES: usize = 4000;
 
 /// A handle for calling external services and storing their results. A handler takes it instead of a transaction.
 ///
@@ -65,8 +62,6 @@ enum Link<Db: Database> {
 /// The stored result of a step.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StepResult {
-    /// The names of the called function and its result type.
-    pub signature: String,
     /// The result, as JSON.
     pub json: Vec<u8>,
 }
@@ -74,7 +69,7 @@ pub struct StepResult {
 /// Omits the result, which may contain personal data.
 impl fmt::Debug for StepResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StepResult").field(&self.signature).finish()
+        f.debug_struct("StepResult").finish_non_exhaustive()
     }
 }
 
@@ -104,8 +99,7 @@ impl<Db: Database> Steps<Db> {
     /// run concurrently, for example with `tokio::join!`.
     ///
     /// The attempt fails, and this method does not return, if `name` is invalid or used twice, or if the stored result
-    /// came from a different function or has a different type. Functions and types are compared by name, ignoring their
-    /// modules.
+    /// cannot be deserialized as `T`.
     ///
     /// # Errors
     ///
@@ -134,7 +128,66 @@ impl<Db: Database> Steps<Db> {
         T: Serialize + DeserializeOwned,
         Call: Future<Output = Result<T, E>>,
     {
-        self.step(name, signature::<Call, T>(), call).await
+        let Link::Worker(worker) = &self.link else {
+            return call(self.key.step(name)).await;
+        };
+        let fail = |problem: String| {
+            ask(worker, move |_| {
+                StepRequest::Fail(format!("the step {name:?} {problem}"))
+            })
+        };
+        if MessageId::new(name).is_err() {
+            return fail(
+                "needs a name of 1 to 255 bytes that is not blank and does not contain U+0000"
+                    .to_owned(),
+            )
+            .await;
+        }
+        let Some(guard) = NameGuard::new(&self.names, name) else {
+            return fail(
+                "is run twice; give each call a unique name, and in a loop include the item's id in it"
+                    .to_owned(),
+            )
+            .await;
+        };
+        let result = match ask(worker, |reply| StepRequest::Start(name.to_owned(), reply)).await {
+            Some(stored) => stored,
+            None => {
+                let json = serde_json::to_vec(&call(self.key.step(name)).await?);
+                let json = match json {
+                    Ok(json) => json,
+                    Err(error) => {
+                        return fail(format!(
+                            "has a result that cannot be stored as JSON: {error}"
+                        ))
+                        .await;
+                    }
+                };
+                ask(worker, |reply| {
+                    StepRequest::Store(name.to_owned(), StepResult { json }, reply)
+                })
+                .await
+            }
+        };
+        guard.keep();
+        if result.json.is_empty() {
+            let problem = "has a result that an operator erased; discard the message, or delete the step's row in the \
+                steps table to repeat the call with the same key";
+            return fail(problem.to_owned()).await;
+        }
+        // Even the first attempt decodes the stored result, so that all attempts see the same value.
+        match serde_json::from_slice(&result.json) {
+            Ok(result) => Ok(result),
+            Err(error) => {
+                let problem = format!(
+                    "has a stored result that cannot be read as `{}`: {}; revert the code change, or delete the \
+                     step's row in the steps table to repeat the call with the same key",
+                    type_name::<T>(),
+                    without_values(&error)
+                );
+                fail(problem).await
+            }
+        }
     }
 
     /// Runs a step like [`run`](Self::run), but also stores an error, so that a failed call is not repeated.
@@ -172,8 +225,7 @@ impl<Db: Database> Steps<Db> {
         Call: Future<Output = Result<T, E>>,
     {
         let call = |key| async { Ok(call(key).await) };
-        self.step(name, signature::<Call, Result<T, E>>(), call)
-            .await?
+        self.run(name, call).await?
     }
 
     /// Ends the steps and begins the transaction, which contains the message's claim.
@@ -232,86 +284,6 @@ impl<Db: Database> Steps<Db> {
     fn new(key: IdempotencyKey, link: Link<Db>) -> Self {
         let names = Mutex::default();
         Self { key, names, link }
-    }
-
-    async fn step<T, E, Call>(
-        &self,
-        name: &str,
-        mut signature: String,
-        call: impl FnOnce(String) -> Call,
-    ) -> Result<T, E>
-    where
-        T: Serialize + DeserializeOwned,
-        Call: Future<Output = Result<T, E>>,
-    {
-        let Link::Worker(worker) = &self.link else {
-            return call(self.key.step(name)).await;
-        };
-        let fail = |problem: String| {
-            ask(worker, move |_| {
-                StepRequest::Fail(format!("the step {name:?} {problem}"))
-            })
-        };
-        if MessageId::new(name).is_err() {
-            return fail(
-                "needs a name of 1 to 255 bytes that is not blank and does not contain U+0000"
-                    .to_owned(),
-            )
-            .await;
-        }
-        let Some(guard) = NameGuard::new(&self.names, name) else {
-            return fail(
-                "is run twice; give each call a unique name, and in a loop include the item's id in it"
-                    .to_owned(),
-            )
-            .await;
-        };
-        signature.truncate(signature.floor_char_boundary(MAX_SIGNATURE_BYTES));
-        let result = match ask(worker, |reply| StepRequest::Start(name.to_owned(), reply)).await {
-            Some(stored) => stored,
-            None => {
-                let json = serde_json::to_vec(&call(self.key.step(name)).await?);
-                let json = match json {
-                    Ok(json) => json,
-                    Err(error) => {
-                        return fail(format!(
-                            "has a result that cannot be stored as JSON: {error}"
-                        ))
-                        .await;
-                    }
-                };
-                let result = StepResult {
-                    signature: signature.clone(),
-                    json,
-                };
-                ask(worker, |reply| {
-                    StepRequest::Store(name.to_owned(), result, reply)
-                })
-                .await
-            }
-        };
-        guard.keep();
-        if result.json.is_empty() {
-            let problem = "has a result that an operator erased; discard the message, or delete the step's row in the \
-                steps table to repeat the call with the same key";
-            return fail(problem.to_owned()).await;
-        }
-        // Even the first attempt decodes the stored result, so that all attempts see the same value.
-        let problem = match serde_json::from_slice(&result.json) {
-            Ok(_) if result.signature != signature => {
-                format!("was `{}`, and is now `{signature}`", result.signature)
-            }
-            Ok(result) => return Ok(result),
-            Err(error) => format!(
-                "has a stored result from `{}` that `{signature}` cannot read: {}",
-                result.signature,
-                without_values(&error)
-            ),
-        };
-        fail(format!(
-            "{problem}; revert the code change, or delete the step's row in the steps table to repeat the call with the same key"
-        ))
-        .await
     }
 }
 

@@ -175,7 +175,6 @@ CREATE TABLE IF NOT EXISTS inbox_steps (
     message_id    VARBINARY(255) NOT NULL,
     consumer_name VARBINARY(255) NOT NULL,
     step          VARBINARY(255) NOT NULL,
-    signature     TEXT,
     result        LONGBLOB,
     payload_hash  VARBINARY(8),
     leased_by     VARCHAR(32) NOT NULL,

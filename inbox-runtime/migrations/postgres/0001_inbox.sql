@@ -202,7 +202,6 @@ CREATE TABLE inbox_steps (
     message_id    text COLLATE "C" NOT NULL,
     consumer_name text COLLATE "C" NOT NULL,
     step          text COLLATE "C" NOT NULL,
-    signature     text,
     result        bytea,
     payload_hash  bytea,
     leased_by     text NOT NULL,

@@ -177,7 +177,6 @@ CREATE TABLE inbox_steps (
     message_id    TEXT NOT NULL,
     consumer_name TEXT NOT NULL,
     step          TEXT NOT NULL,
-    signature     TEXT,
     result        BLOB,
     payload_hash  BLOB,
     leased_by     TEXT NOT NULL,

@@ -65,7 +65,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Returns a step's stored result, if it has one.
-    pub(crate) async fn result(&mut self, step: &str) -> sqlx::Result<Option<StepResult>> {
+    async fn result(&mut self, step: &str) -> sqlx::Result<Option<StepResult>> {
         Ok(match self.state(step).await? {
             StepState::Completed { result, .. } => Some(result),
             _ => None,
@@ -85,16 +85,16 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     /// Returns the state of a step that this attempt has not leased.
     async fn state(&mut self, step: &str) -> sqlx::Result<StepState> {
         let select = format!(
-            "SELECT signature, result, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND result IS NOT NULL",
+            "SELECT result, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND result IS NOT NULL",
             self.table
         );
         let Some(row) = self.query(select).id(step).optional(self.conn).await? else {
             return Ok(StepState::Busy);
         };
-        let (signature, json) = (row.text(0)?, row.bytes(1)?);
+        let json = row.bytes(0)?;
         Ok(StepState::Completed {
-            result: StepResult { signature, json },
-            payload_hash: row.optional_bytes(2)?,
+            result: StepResult { json },
+            payload_hash: row.optional_bytes(1)?,
         })
     }
 
@@ -127,7 +127,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     ) -> sqlx::Result<StepResult> {
         self.lock(step, lease).await?;
         let update = format!(
-            "UPDATE {} SET signature = $4, result = $5, payload_hash = $6, written_at = {} \
+            "UPDATE {} SET result = $4, payload_hash = $5, written_at = {} \
              WHERE {BY_KEY} AND step = $3 AND result IS NULL",
             self.table,
             Db::CURRENT_TIME
@@ -135,7 +135,6 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         let update = self
             .query(update)
             .id(step)
-            .text(&*result.signature)
             .bytes(&result.json)
             .bytes(payload_hash.as_bytes());
         if update.execute(self.conn).await? > 0 {

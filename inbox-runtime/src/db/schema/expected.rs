@@ -203,7 +203,6 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
             ("message_id", MESSAGE_ID, Always),
             ("consumer_name", CONSUMER, Always),
             ("step", Id(MAX_ID_BYTES), Always),
-            ("signature", NOTE, Sometimes),
             ("result", PAYLOAD, Sometimes),
             ("payload_hash", Bytes(8), Sometimes),
             ("leased_by", Text(32), Always),

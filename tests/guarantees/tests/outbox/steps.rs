@@ -39,10 +39,6 @@ impl Card {
         }
     }
 
-    async fn refund(&self, key: String) -> Result<i64, String> {
-        self.charge(key).await
-    }
-
     fn calls(&self) -> i64 {
         self.keys.lock().unwrap().len().try_into().unwrap()
     }
@@ -222,9 +218,7 @@ on_each_database_tiered!(
         let running = start(inbox(&scene, &card, charge::handler())).await;
         card.until_called().await;
         // The other process was alive after all, and stores its result.
-        scene
-            .run("UPDATE inbox_steps SET signature = 'charge -> i64', result = '77'")
-            .await;
+        scene.run("UPDATE inbox_steps SET result = '77'").await;
         drop(hold);
         all_acked(&scene.broker).await;
         running.stop().await;
@@ -428,7 +422,6 @@ async fn variants(
 ) -> Result<(), HandlerError> {
     let charge = |key| card.charge(key);
     match id.as_str() {
-        "other-function" => _ = steps.run("charge", |key| card.refund(key)).await,
         "other-type" => _ = steps.run_caching_error("charge", charge).await,
         "twice" => {
             _ = (
@@ -455,18 +448,14 @@ async fn variants(
 async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
     let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
     let cases = [
-        (
-            "other-function",
-            "was `charge -> i64`, and is now `refund -> i64`",
-        ),
-        ("other-type", "`charge -> Result<i64, String>` cannot read"),
+        ("other-type", "has a stored result that cannot be read as"),
         ("twice", "is run twice"),
         ("blank", "needs a name"),
         ("panic", "panicked: in a step"),
         ("slow", "did not finish within 2s"),
     ];
     for (id, _) in cases {
-        scene.run(&format!("INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', 'charge -> i64', x'37', NULL, '', '', '2100')")).await;
+        scene.run(&format!("INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', x'37', NULL, '', '', '2100')")).await;
         scene.broker.publish("orders", order(id));
     }
     process(&scene, &card, variants::handler()).await;
@@ -584,4 +573,37 @@ async fn a_unit_test_calls_a_handler_with_steps_and_inspects_its_transaction() {
         .unwrap();
     drop(tx);
     assert_eq!((booked, scene.sandbox.ledger_total().await), (1, 0));
+}
+
+/// The first attempt stands for one release, and the second for the next, which has renamed the result's type.
+#[inbox_handler(consumer = "billing", max_attempts = 2)]
+async fn upgraded(
+    mut order: OrderPlaced,
+    steps: Steps<Sqlite>,
+    id: MessageId,
+    State(card): State<Card>,
+    attempt: Attempt,
+) -> Result<(), HandlerError> {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Charge(i64);
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Receipt(i64);
+
+    if attempt.0 == 1 {
+        let call = |key| async { card.charge(key).await.map(Charge) };
+        steps.run("charge", call).await?;
+        return Err("not yet".into());
+    }
+    let call = |key| async { card.charge(key).await.map(Receipt) };
+    order.amount = steps.run("charge", call).await?.0;
+    let mut tx = steps.begin().await;
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_result_is_loaded_after_its_type_was_renamed() {
+    let (scene, card) = with_card::<Sqlite>().await;
+    process(&scene, &card, upgraded::handler()).await;
+    assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 1));
 }
