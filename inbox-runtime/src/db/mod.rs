@@ -136,7 +136,6 @@ pub(crate) use stored::{
 };
 pub use stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
 pub(crate) use tenant::UNKNOWN_TENANT;
-pub(crate) use tenant::id_and_tenant;
 pub(crate) use testing::TestRows;
 pub(crate) use trial::trial_claim;
 pub use worker_session::{Session, SessionConfig};

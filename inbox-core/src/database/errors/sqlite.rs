@@ -74,8 +74,7 @@ pub fn is_known_rollback(error: &sqlx::Error) -> bool {
     matches!(result_code(error), Some(BUSY | LOCKED | FULL | CONSTRAINT))
 }
 
-#[must_use]
-pub fn is_from_commit_hook(error: &sqlx::Error) -> bool {
+fn is_from_commit_hook(error: &sqlx::Error) -> bool {
     error.as_database_error().and_then(extended_code) == Some(CONSTRAINT_COMMITHOOK)
 }
 

@@ -45,11 +45,6 @@ impl<'a> Scan<'a> {
         self.ended_by = Some(self.ended_by.map_or(time, |before| before.min(time)));
     }
 
-    /// Excludes this row and all earlier ones.
-    pub(crate) const fn continue_after(&mut self, row: &RowKey) {
-        self.after = row.id;
-    }
-
     /// Selects `columns` of the remaining rows. `rest` is the SQL that follows the conditions.
     fn query<Db: Dialect>(&self, columns: &str, table: &str, rest: &str) -> Query<'a, Db> {
         let (filter, after, through) = (self.filter, self.after, self.through);
