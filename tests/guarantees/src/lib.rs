@@ -1,5 +1,5 @@
 //! Support code for the guarantee tests: a database per test, a ledger that records handlers' effects, brokers, proxies
-//! and a running inbox.
+//! and a running inbox. Start with [`Sandbox`], the fixture that all tests share.
 //!
 //! The helpers panic if an operation fails or a wait times out, which fails the test.
 //!
@@ -54,5 +54,5 @@ pub use event_log::EventLog;
 pub use id_rules::accept_ids;
 pub use inbox_conformance::recorded;
 pub use orders::{OrderPlaced, from_orders, order};
-pub use running::Running;
+pub use running::{BuilderExt, Running};
 pub use waiting::{all_acked, eventually, wait_for};

@@ -8,14 +8,12 @@ use std::time::{Duration, Instant};
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
 use inbox_runtime::handler::Handler;
-use inbox_runtime::{
-    HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, RetryPolicy, Tx,
-};
+use inbox_runtime::{HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, Tx};
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Pool, Postgres, Row as _, Sqlite};
 
 use crate::dispatch::Serve as _;
 use crate::orders::order;
-use crate::running::Running;
+use crate::running::{BuilderExt as _, Running};
 use crate::waiting::all_acked;
 
 /// An action that a handler takes after billing its message.
@@ -238,13 +236,13 @@ impl Stage {
             .serve(handler)
             .state(script.clone())
             .concurrency(1)
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)));
-        let inbox = configure(builder).build().await.expect("the inbox");
+            .fast_retries();
+        let running = configure(builder).start().await;
         Self {
             broker,
             script,
-            monitor: inbox.monitor(),
-            running: Running::start(inbox),
+            monitor: running.monitor(),
+            running,
         }
     }
 

@@ -164,7 +164,8 @@ async fn by_hand(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     let counting = Region::new(ALLOCATOR);
     let mut conn = pool.acquire().await.unwrap();
     for message in messages {
-        once(&mut conn, &message).await.unwrap();
+        // Boxed like the future of `bill!`, whose allocation is not the library's.
+        Box::pin(once(&mut conn, &message)).await.unwrap();
     }
     drop(conn);
     allocations(&counting)

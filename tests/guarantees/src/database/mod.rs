@@ -2,10 +2,12 @@
 
 mod each;
 mod mysql;
+mod operations;
 mod postgres;
 mod sandbox;
 mod sqlite;
 
 pub use mysql::mysql_pool;
-pub use sandbox::{DROP_INBOX_TABLES, Sandbox, TestDatabase, with_placeholders, workers};
+pub use operations::{TestDatabase, with_placeholders, workers};
+pub use sandbox::{DROP_INBOX_TABLES, Sandbox};
 pub use sqlite::sqlite_pool;

@@ -5,12 +5,17 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
+use inbox_runtime::Tx;
+use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::TimeLimit;
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions, MySqlRow};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, MySql, Pool, Row as _};
 
-use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
+use super::operations::{TestDatabase, bill_order};
+use super::sandbox::{LEDGER, Sandbox, TemporaryFolder};
 use crate::environment::{environment, unique};
+use crate::orders::OrderPlaced;
 use crate::waiting::{LIMIT, eventually};
 
 impl Sandbox<MySql> {
@@ -36,6 +41,7 @@ impl Sandbox<MySql> {
         Self {
             pool,
             url,
+            broker: MemoryBroker::new(),
             folder: TemporaryFolder(None),
         }
     }
@@ -56,6 +62,7 @@ pub async fn mysql_pool(options: MySqlConnectOptions, connections: u32) -> Pool<
         .expect("no connection to the test database")
 }
 
+#[async_trait]
 impl TestDatabase for MySql {
     const NUMBERS_PLACEHOLDERS: bool = false;
     const REFUSES_ROLLBACK: bool = true;
@@ -69,7 +76,15 @@ impl TestDatabase for MySql {
         Sandbox::on_mysql_server(&environment("MYSQL_URL"), connections).await
     }
 
-    same_on_each_database!();
+    async fn bill(tx: &mut Tx<Self>, order: &OrderPlaced, id: &str) -> Result<(), sqlx::Error> {
+        bill_order!(tx, order, id)
+    }
+
+    async fn run(pool: &Pool<Self>, sql: &str) {
+        pool.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"));
+    }
 
     async fn until_one_waits(pool: &Pool<Self>) {
         // The server's lock list is a cache that frequent polling keeps stale. Only a lock wait takes this long.

@@ -2,12 +2,17 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
+use inbox_runtime::Tx;
+use inbox_runtime::brokers::MemoryBroker;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres, Row as _};
 
-use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
+use super::operations::{TestDatabase, bill_order};
+use super::sandbox::{LEDGER, Sandbox, TemporaryFolder};
 use crate::citus::{self, Layout};
 use crate::environment::{environment, unique};
+use crate::orders::OrderPlaced;
 use crate::waiting::eventually;
 
 impl Sandbox<Postgres> {
@@ -52,6 +57,7 @@ impl Sandbox<Postgres> {
         Self {
             pool,
             url,
+            broker: MemoryBroker::new(),
             folder: TemporaryFolder(None),
         }
     }
@@ -103,6 +109,7 @@ const LEFT_OPEN: &str = "
     UNION ALL SELECT concat(name, ' = ', setting) FROM pg_settings
         WHERE source = 'session' AND setting IS DISTINCT FROM reset_val";
 
+#[async_trait]
 impl TestDatabase for Postgres {
     fn in_seconds(seconds: i64) -> String {
         format!("now() + interval '{seconds} seconds'")
@@ -127,7 +134,15 @@ impl TestDatabase for Postgres {
         Sandbox::on_server(&admin, &app, connections).await
     }
 
-    same_on_each_database!();
+    async fn bill(tx: &mut Tx<Self>, order: &OrderPlaced, id: &str) -> Result<(), sqlx::Error> {
+        bill_order!(tx, order, id)
+    }
+
+    async fn run(pool: &Pool<Self>, sql: &str) {
+        pool.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"));
+    }
 
     async fn until_one_waits(pool: &Pool<Self>) {
         let sessions = match Layout::from_environment() {

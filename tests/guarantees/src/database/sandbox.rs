@@ -1,64 +1,31 @@
-//! The operations that tests need from every database, and the ledger that records handlers' effects.
+//! The fixture that all tests share.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use inbox_runtime::testing::storage::max_concurrency;
-use inbox_runtime::{InboxDatabase, Tx};
-use sqlx::{AssertSqlSafe, Pool};
+use inbox_runtime::adapter::{Capabilities, Disposition};
+use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::{Admin, Envelope, Inbox, InboxBuilder, Tables};
+use sqlx::Pool;
 
-use crate::orders::OrderPlaced;
+use super::operations::TestDatabase;
+use crate::waiting::{all_acked, eventually};
 
-/// A database that tests can create from scratch.
-pub trait TestDatabase: InboxDatabase {
-    /// Whether placeholders are `$1`, `$2`, .. instead of `?`.
-    const NUMBERS_PLACEHOLDERS: bool = true;
+/// The name of the usual source, and of its queue.
+const ORDERS: &str = "orders";
 
-    /// Whether the database rejects a handler's ROLLBACK and leaves the transaction open.
-    const REFUSES_ROLLBACK: bool = false;
-
-    /// The character that quotes an identifier.
-    const QUOTE: char = '"';
-
-    /// Returns SQL for the time `seconds` from now, in the format of the inbox's columns.
-    fn in_seconds(seconds: i64) -> String;
-
-    /// Creates a database with an empty ledger and inbox tables, and a pool of size `connections`.
-    fn fresh(connections: u32) -> impl Future<Output = Sandbox<Self>> + Send;
-
-    /// Inserts a ledger row and adds the amount to the account, as most test handlers do.
-    fn bill(
-        tx: &mut Tx<Self>,
-        order: &OrderPlaced,
-        id: &str,
-    ) -> impl Future<Output = Result<(), sqlx::Error>> + Send;
-
-    /// Runs SQL outside any inbox.
-    fn run(pool: &Pool<Self>, sql: &str) -> impl Future<Output = ()> + Send;
-
-    /// Waits until a session of this database is blocked on a lock. SQLite cannot report that, so it sleeps instead.
-    fn until_one_waits(pool: &Pool<Self>) -> impl Future<Output = ()> + Send;
-
-    /// Runs a query that returns one integer. NULL becomes 0.
-    fn number(pool: &Pool<Self>, sql: &str) -> impl Future<Output = i64> + Send;
-
-    /// Returns the first column of every row, as text.
-    fn texts(pool: &Pool<Self>, sql: &str) -> impl Future<Output = Vec<String>> + Send;
-
-    /// Returns the first column of every row, as bytes.
-    fn bytes(pool: &Pool<Self>, sql: &str) -> impl Future<Output = Vec<Vec<u8>>> + Send;
-
-    /// Asserts that every pooled connection is outside a transaction, can write, and has its initial settings.
-    fn assert_clean(pool: &Pool<Self>) -> impl Future<Output = ()> + Send;
-}
-
-/// The database of one test.
+/// The fixture of one test: a database with the inbox's tables and a ledger, and an in-memory broker.
+///
+/// Create it with [`TestDatabase::fresh`]. Its builders have the library's defaults, so a test shows every setting that
+/// it depends on. `CONTRIBUTING.md` has an example.
 #[derive(Debug)]
 pub struct Sandbox<Db: TestDatabase> {
     /// A pool connected to the database.
     pub pool: Pool<Db>,
     /// The database's URL or file path, for other processes.
     pub url: String,
+    /// The broker. The sandbox's methods use its queue `orders`.
+    pub broker: MemoryBroker,
     pub(super) folder: TemporaryFolder,
 }
 
@@ -86,7 +53,103 @@ pub(super) const LEDGER: &str = "
     CREATE TABLE accounts (id VARCHAR(255) PRIMARY KEY, balance BIGINT NOT NULL);
     INSERT INTO accounts (id, balance) VALUES ('acc-1', 0), ('acc-2', 0);";
 
+/// Inboxes and messages.
 impl<Db: TestDatabase> Sandbox<Db> {
+    /// Returns a builder without a source.
+    pub fn builder(&self) -> InboxBuilder<Db> {
+        Inbox::builder(self.pool.clone())
+    }
+
+    /// Returns a builder whose source `orders` receives the messages of [`publish`](Self::publish).
+    pub fn inbox(&self) -> InboxBuilder<Db> {
+        self.inbox_on(self.pool.clone())
+    }
+
+    /// Like [`inbox`](Self::inbox), with another pool, such as one that connects through a proxy.
+    pub fn inbox_on(&self, pool: Pool<Db>) -> InboxBuilder<Db> {
+        Inbox::builder(pool).source(ORDERS, self.broker.queue(ORDERS))
+    }
+
+    /// Like [`inbox`](Self::inbox), with a source that has only these capabilities.
+    ///
+    /// With `Capabilities::new()`, the source cannot delay messages, so long retries are parked.
+    pub fn inbox_with(&self, capabilities: Capabilities) -> InboxBuilder<Db> {
+        let source = self.broker.queue(ORDERS).with_capabilities(capabilities);
+        self.builder().source(ORDERS, source)
+    }
+
+    /// Opens an [`Admin`] without an inbox, as the CLI does.
+    pub async fn admin(&self) -> Admin<Db> {
+        Admin::open(self.pool.clone(), &Tables::default())
+            .await
+            .expect("failed to open the admin")
+    }
+
+    /// Publishes a message.
+    pub fn publish(&self, message: Envelope) {
+        self.broker.publish(ORDERS, message);
+    }
+
+    /// Publishes a message, and waits until all messages are acked.
+    pub async fn deliver(&self, message: Envelope) {
+        self.publish(message);
+        self.until_acked().await;
+    }
+
+    /// Waits until all messages are acked, in every queue.
+    pub async fn until_acked(&self) {
+        all_acked(&self.broker).await;
+    }
+
+    /// Counts the acks of one message.
+    #[must_use]
+    pub fn acks(&self, id: &str) -> usize {
+        let settled = self.broker.settled().into_iter();
+        settled
+            .filter(|one| one.message_id.as_deref() == Some(id))
+            .filter(|one| one.disposition == Disposition::Ack)
+            .count()
+    }
+}
+
+/// Direct access to the database.
+impl<Db: TestDatabase> Sandbox<Db> {
+    /// Runs SQL outside any inbox.
+    pub async fn run(&self, sql: &str) {
+        Db::run(&self.pool, sql).await;
+    }
+
+    /// Runs a query that returns one integer. NULL becomes 0.
+    pub async fn number(&self, sql: &str) -> i64 {
+        Db::number(&self.pool, sql).await
+    }
+
+    /// Returns the first column of every row, as text.
+    pub async fn texts(&self, sql: &str) -> Vec<String> {
+        Db::texts(&self.pool, sql).await
+    }
+
+    /// Counts rows. `rows` is the SQL after FROM.
+    pub async fn count(&self, rows: &str) -> i64 {
+        self.number(&format!("SELECT count(*) FROM {rows}")).await
+    }
+
+    /// Waits until [`count`](Self::count) returns `count`.
+    pub async fn until_count(&self, count: i64, rows: &str) {
+        eventually(&format!("{count} rows in {rows}"), || async {
+            self.count(rows).await == count
+        })
+        .await;
+    }
+
+    /// Returns another pool with the options of [`pool`](Self::pool), which connects on first use.
+    #[must_use]
+    pub fn lazy_pool(&self, connections: u32) -> Pool<Db> {
+        let address = Clone::clone(&*self.pool.connect_options());
+        let options = self.pool.options().clone().max_connections(connections);
+        options.connect_lazy_with(address)
+    }
+
     /// Opens another pool on the same database, as a second process would.
     pub async fn another_pool(&self, connections: u32) -> Pool<Db> {
         let options = self.pool.connect_options();
@@ -102,27 +165,33 @@ impl<Db: TestDatabase> Sandbox<Db> {
     pub fn keep(&mut self) {
         self.folder.0 = None;
     }
+}
+
+/// The handlers' effects and the inbox's records.
+impl<Db: TestDatabase> Sandbox<Db> {
+    /// Returns the message id of each ledger row, oldest first.
+    pub async fn ledger(&self) -> Vec<String> {
+        self.texts("SELECT msg_id FROM ledger ORDER BY id").await
+    }
 
     /// Counts the ledger rows of one message.
     pub async fn ledger_rows(&self, id: &str) -> i64 {
-        Db::number(
-            &self.pool,
-            &format!("SELECT count(*) FROM ledger WHERE msg_id = '{id}'"),
-        )
+        self.number(&format!(
+            "SELECT count(*) FROM ledger WHERE msg_id = '{id}'"
+        ))
         .await
     }
 
     /// Counts all ledger rows.
     pub async fn ledger_total(&self) -> i64 {
-        Db::number(&self.pool, "SELECT count(*) FROM ledger").await
+        self.number("SELECT count(*) FROM ledger").await
     }
 
     /// Returns the balance of an account.
     pub async fn balance(&self, account: &str) -> i64 {
-        Db::number(
-            &self.pool,
-            &format!("SELECT balance FROM accounts WHERE id = '{account}'"),
-        )
+        self.number(&format!(
+            "SELECT balance FROM accounts WHERE id = '{account}'"
+        ))
         .await
     }
 
@@ -130,38 +199,32 @@ impl<Db: TestDatabase> Sandbox<Db> {
     pub async fn claims(&self, id: &str) -> i64 {
         let sql =
             format!("SELECT count(*) FROM inbox_processed_messages WHERE message_id = '{id}'");
-        Db::number(&self.pool, &sql).await
+        self.number(&sql).await
     }
 
     /// Counts all claims.
     pub async fn claims_total(&self) -> i64 {
-        Db::number(&self.pool, "SELECT count(*) FROM inbox_processed_messages").await
+        self.number("SELECT count(*) FROM inbox_processed_messages")
+            .await
     }
 
     /// Returns the reasons of all dead letters, oldest first.
     pub async fn dead_letters(&self) -> Vec<String> {
-        Db::texts(
-            &self.pool,
-            "SELECT reason FROM inbox_dead_letters WHERE discarded_at IS NULL ORDER BY id",
-        )
-        .await
+        self.texts("SELECT reason FROM inbox_dead_letters WHERE discarded_at IS NULL ORDER BY id")
+            .await
     }
 
     /// Returns the failure texts of all dead letters, oldest first.
     pub async fn dead_letter_texts(&self) -> Vec<String> {
-        Db::texts(
-            &self.pool,
-            "SELECT failure FROM inbox_dead_letters WHERE discarded_at IS NULL ORDER BY id",
-        )
-        .await
+        self.texts("SELECT failure FROM inbox_dead_letters WHERE discarded_at IS NULL ORDER BY id")
+            .await
     }
 
     /// Returns the number of failed attempts recorded for one message.
     pub async fn attempts(&self, id: &str) -> i64 {
-        Db::number(
-            &self.pool,
-            &format!("SELECT sum(attempts) FROM inbox_attempts WHERE message_id = '{id}'"),
-        )
+        self.number(&format!(
+            "SELECT sum(attempts) FROM inbox_attempts WHERE message_id = '{id}'"
+        ))
         .await
     }
 
@@ -173,7 +236,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
             "SELECT msg_id FROM ledger",
             "SELECT message_id FROM inbox_processed_messages",
         ] {
-            let mut stored = Db::texts(&self.pool, sql).await;
+            let mut stored = self.texts(sql).await;
             stored.sort();
             assert_eq!(stored, ids, "{sql}");
         }
@@ -183,7 +246,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
     async fn assert_balanced(&self) {
         let difference = "SELECT balance - (SELECT COALESCE(sum(amount), 0) FROM ledger WHERE account = 'acc-1') \
                           FROM accounts WHERE id = 'acc-1'";
-        let difference = Db::number(&self.pool, difference).await;
+        let difference = self.number(difference).await;
         assert_eq!(difference, 0, "balance and ledger disagree");
     }
 
@@ -194,55 +257,3 @@ impl<Db: TestDatabase> Sandbox<Db> {
         self.assert_balanced().await;
     }
 }
-
-/// Returns `wanted`, capped at the database's maximum concurrency.
-#[must_use]
-pub fn workers<Db: InboxDatabase>(wanted: usize) -> usize {
-    max_concurrency::<Db>().map_or(wanted, |most| wanted.min(most))
-}
-
-/// Converts the placeholders `$1`, `$2`, .. to the database's syntax. They must appear in order.
-#[must_use]
-pub fn with_placeholders<Db: TestDatabase>(sql: &str) -> AssertSqlSafe<String> {
-    AssertSqlSafe(if Db::NUMBERS_PLACEHOLDERS {
-        sql.to_owned()
-    } else {
-        (1..=9).fold(sql.to_owned(), |sql, number| {
-            sql.replace(&format!("${number}"), "?")
-        })
-    })
-}
-
-/// Implements the shared methods of [`TestDatabase`]. This is a macro because queries need a concrete database.
-macro_rules! same_on_each_database {
-    () => {
-        async fn bill(
-            tx: &mut inbox_runtime::Tx<Self>,
-            order: &$crate::orders::OrderPlaced,
-            id: &str,
-        ) -> Result<(), sqlx::Error> {
-            use $crate::database::sandbox::with_placeholders;
-            let row = "INSERT INTO ledger (account, amount, msg_id) VALUES ($1, $2, $3)";
-            sqlx::query(with_placeholders::<Self>(row))
-                .bind(&order.account)
-                .bind(order.amount)
-                .bind(id)
-                .execute(&mut *tx)
-                .await?;
-            let sum = "UPDATE accounts SET balance = balance + $1 WHERE id = $2";
-            sqlx::query(with_placeholders::<Self>(sum))
-                .bind(order.amount)
-                .bind(&order.account)
-                .execute(&mut *tx)
-                .await?;
-            Ok(())
-        }
-
-        async fn run(pool: &Pool<Self>, sql: &str) {
-            pool.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
-                .await
-                .unwrap_or_else(|error| panic!("{sql}: {error}"));
-        }
-    };
-}
-pub(super) use same_on_each_database;

@@ -3,11 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use async_trait::async_trait;
+use inbox_runtime::Tx;
+use inbox_runtime::brokers::MemoryBroker;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Sqlite};
 
-use super::sandbox::{LEDGER, Sandbox, TemporaryFolder, TestDatabase, same_on_each_database};
+use super::operations::{TestDatabase, bill_order};
+use super::sandbox::{LEDGER, Sandbox, TemporaryFolder};
 use crate::environment::unique;
+use crate::orders::OrderPlaced;
 
 impl Sandbox<Sqlite> {
     /// Creates an empty database in `folder`. Dropping the sandbox deletes the directory `around`.
@@ -22,6 +27,7 @@ impl Sandbox<Sqlite> {
         Self {
             pool,
             url: file.display().to_string(),
+            broker: MemoryBroker::new(),
             folder: TemporaryFolder(Some(around)),
         }
     }
@@ -41,6 +47,7 @@ pub async fn sqlite_pool(file: &Path, connections: u32) -> Pool<Sqlite> {
         .expect("no connection to the test database")
 }
 
+#[async_trait]
 impl TestDatabase for Sqlite {
     fn in_seconds(seconds: i64) -> String {
         format!("strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '{seconds:+} seconds')")
@@ -51,7 +58,15 @@ impl TestDatabase for Sqlite {
         Sandbox::in_folder(&folder, folder.clone(), connections).await
     }
 
-    same_on_each_database!();
+    async fn bill(tx: &mut Tx<Self>, order: &OrderPlaced, id: &str) -> Result<(), sqlx::Error> {
+        bill_order!(tx, order, id)
+    }
+
+    async fn run(pool: &Pool<Self>, sql: &str) {
+        pool.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
+            .await
+            .unwrap_or_else(|error| panic!("{sql}: {error}"));
+    }
 
     async fn until_one_waits(_pool: &Pool<Self>) {
         tokio::time::sleep(Duration::from_millis(300)).await;
