@@ -1,4 +1,4 @@
-//! Runs user code with a timeout, catches its panics, and classifies its result.
+//! Runs user code with a timeout, catches its panics, and turns its errors into a [`Failure`].
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::__private::chain;
-use inbox_core::{CallError, ErrorAction, Response};
+use inbox_core::{CallError, ErrorAction, HandlerError, Response};
 
 use super::context::Context;
 use super::failure::{Failure, FailureKind};
@@ -55,7 +55,7 @@ pub(super) async fn supervise<Db: InboxDatabase, T>(
     }
 }
 
-/// Classifies the result of a call. Also catches panics in the `Display` of the handler's error.
+/// Interprets the result of a call. Also catches panics in the `Display` of the handler's error.
 pub(super) fn interpret<Db: InboxDatabase>(
     cx: &Context<Db>,
     ended: Result<Returned, Interrupted>,
@@ -71,7 +71,7 @@ pub(super) fn interpret<Db: InboxDatabase>(
     Err(match ended {
         Ok(Ok(returned)) => return Ok(returned),
         Ok(Err(error)) => catch_unwind(AssertUnwindSafe(move || {
-            classify(cx, &error, session, messages)
+            interpret_error(cx, &error, session, messages)
         }))
         .unwrap_or_else(|panic| panicked(panic_text(&*panic))),
         Err(Interrupted::Panicked(text)) => panicked(text),
@@ -80,7 +80,7 @@ pub(super) fn interpret<Db: InboxDatabase>(
     })
 }
 
-fn classify<Db: InboxDatabase>(
+fn interpret_error<Db: InboxDatabase>(
     cx: &Context<Db>,
     error: &CallError,
     session: &Session<Db>,
@@ -99,21 +99,26 @@ fn classify<Db: InboxDatabase>(
         CallError::Handler(error) => {
             // Middleware sees the errors of decoders and extractors as a `HandlerError`.
             if let Some(inner) = chain(error.inner()).find_map(|error| error.downcast_ref()) {
-                return classify(cx, inner, session, messages);
+                return interpret_error(cx, inner, session, messages);
             }
-            let kind = match cx.classifiers.action(error) {
-                ErrorAction::Retry => FailureKind::Handler(None),
-                ErrorAction::RetryAfter(delay) => FailureKind::Handler(Some(delay)),
-                ErrorAction::Postpone(delay) => FailureKind::Postponed(delay),
-                ErrorAction::Reject => FailureKind::Rejected,
-            };
             Failure {
                 cause: session.error_class(Some(error)),
-                ..Failure::new(kind, error.inner())
+                ..failure_of(cx, error)
             }
         }
         other => Failure::new(FailureKind::Configuration, other),
     })
+}
+
+/// Describes an error that user code returned, according to the application's rules for its error types.
+pub(super) fn failure_of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerError) -> Failure {
+    let kind = match cx.classifiers.action(error) {
+        ErrorAction::Retry => FailureKind::Handler(None),
+        ErrorAction::RetryAfter(delay) => FailureKind::Handler(Some(delay)),
+        ErrorAction::Postpone(delay) => FailureKind::Postponed(delay),
+        ErrorAction::Reject => FailureKind::Rejected,
+    };
+    Failure::new(kind, error.inner())
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> String {

@@ -1,12 +1,12 @@
-//! The reasons why a transaction can end early, which the stages pass to `recover`.
+//! The reasons why a transaction can end early, and the one function that classifies failures.
 
 use std::fmt;
 use std::time::Duration;
 
 use inbox_core::__private::ErrorClass;
-use inbox_core::HandlerSpec;
+use inbox_core::{HandlerError, HandlerSpec};
 
-use super::outcome::Retry;
+use super::outcome::{Fault, Retry};
 use crate::db::{FailureText, InboxDatabase, Session};
 
 pub(super) enum Abort<Db: InboxDatabase> {
@@ -67,6 +67,41 @@ pub(super) enum FailureKind {
     Infrastructure,
 }
 
+/// The meaning of a failure, which is the same for handlers, steps, dead-letter hooks and transforms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Class {
+    /// Neither the message nor the application's code is responsible.
+    Infrastructure(Fault),
+    /// The code failed, but may succeed later. It may have requested a delay.
+    Retryable(Option<Duration>),
+    /// The code failed, and will probably fail again.
+    Permanent,
+    Undecodable,
+    Rejected,
+    Postponed(Duration),
+}
+
+/// Classifies a failure. The database's error takes precedence over the application's.
+pub(super) fn classify(kind: FailureKind, cause: Option<ErrorClass>) -> Class {
+    match (cause, kind) {
+        (Some(ErrorClass::Connection), _) => Class::Infrastructure(Fault::Connection),
+        (Some(ErrorClass::Transient), _) => Class::Infrastructure(Fault::Conflict),
+        (Some(ErrorClass::Outage), _) => Class::Infrastructure(Fault::Outage),
+        (Some(ErrorClass::InboxTable), _) => Class::Infrastructure(Fault::InboxTable),
+        (Some(ErrorClass::Schema), _) => Class::Infrastructure(Fault::Schema),
+        (_, FailureKind::Infrastructure) => Class::Infrastructure(Fault::OwnStatement),
+        (_, FailureKind::Configuration) => Class::Infrastructure(Fault::Configuration),
+        (_, FailureKind::Rejected) => Class::Rejected,
+        (_, FailureKind::Undecodable) => Class::Undecodable,
+        (_, FailureKind::Postponed(delay)) => Class::Postponed(delay.min(HandlerError::MAX_DELAY)),
+        (_, FailureKind::Handler(Some(delay))) => {
+            Class::Retryable(Some(delay.min(HandlerError::MAX_DELAY)))
+        }
+        (_, FailureKind::Bug) | (Some(ErrorClass::Statement), _) => Class::Permanent,
+        (_, FailureKind::Handler(None)) => Class::Retryable(None),
+    }
+}
+
 impl Failure {
     pub(super) fn new(kind: FailureKind, error: &(dyn std::error::Error + 'static)) -> Self {
         Self {
@@ -102,6 +137,47 @@ impl Failure {
             kind: FailureKind::Handler(None),
             text: FailureText::new(text),
             cause: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Class::{Infrastructure, Permanent, Postponed, Rejected, Retryable, Undecodable};
+    use ErrorClass::{Connection, InboxTable, Other, Outage, Schema, Statement, Transient};
+    use FailureKind as Kind;
+
+    use super::*;
+
+    #[test]
+    #[rustfmt::skip]
+    fn a_failure_is_classified_by_its_kind_unless_the_database_is_at_fault() {
+        let (minute, max) = (Some(Duration::from_mins(1)), HandlerError::MAX_DELAY);
+        let table = [
+            (Kind::Handler(None),                None,            Retryable(None)),
+            (Kind::Handler(None),                Some(Other),     Retryable(None)),
+            (Kind::Handler(None),                Some(Statement), Permanent),
+            (Kind::Handler(minute),              Some(Statement), Retryable(minute)),
+            (Kind::Handler(Some(Duration::MAX)), None,            Retryable(Some(max))),
+            (Kind::Bug,                          None,            Permanent),
+            (Kind::Rejected,                     Some(Statement), Rejected),
+            (Kind::Undecodable,                  None,            Undecodable),
+            (Kind::Postponed(Duration::MAX),     Some(Statement), Postponed(max)),
+            (Kind::Configuration,                None,            Infrastructure(Fault::Configuration)),
+            (Kind::Infrastructure,               Some(Statement), Infrastructure(Fault::OwnStatement)),
+        ];
+        let faults = [
+            (Connection, Fault::Connection),
+            (Transient,  Fault::Conflict),
+            (Outage,     Fault::Outage),
+            (InboxTable, Fault::InboxTable),
+            (Schema,     Fault::Schema),
+        ];
+        for (kind, cause, class) in table {
+            assert_eq!(classify(kind, cause), class, "{kind:?}, {cause:?}");
+            for (cause, fault) in faults {
+                assert_eq!(classify(kind, Some(cause)), Infrastructure(fault), "{kind:?}, {cause:?}");
+            }
         }
     }
 }

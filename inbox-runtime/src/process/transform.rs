@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use inbox_core::__private::{restore_unsigned, take_unsigned};
-use inbox_core::{Envelope, ErrorAction, HandlerError};
+use inbox_core::Envelope;
 
-use super::call::{Interrupted, supervise};
+use super::call::{Interrupted, failure_of, supervise};
 use super::context::Context;
+use super::failure::{Class, Failure, classify};
 use crate::backoff;
-use crate::db::{FailureText, InboxDatabase, Received};
+use crate::db::{InboxDatabase, Received};
 use crate::settings::Format;
 
 /// The start of the alert about a message that cannot be transformed yet.
@@ -21,11 +22,30 @@ const MAX_DELAY: Duration = Duration::from_secs(45);
 
 #[derive(Clone)]
 pub(crate) enum TransformError {
+    /// The message is dead-lettered deliberately.
     Never(String),
+    /// The message is dead-lettered, although the transform is at fault.
+    Bug(String),
     NotNow {
         why: String,
         delay: Option<Duration>,
     },
+}
+
+/// A transform has no attempts to count, so its message either waits or is dead-lettered immediately.
+impl From<Failure> for TransformError {
+    fn from(failure: Failure) -> Self {
+        let why = failure.text.as_str().to_owned();
+        match classify(failure.kind, failure.cause) {
+            Class::Rejected => Self::Never(format!("the transform rejected the message: {why}")),
+            Class::Permanent | Class::Undecodable => Self::Bug(why),
+            Class::Infrastructure(_) | Class::Retryable(None) => Self::not_now(why),
+            Class::Retryable(Some(delay)) | Class::Postponed(delay) => Self::NotNow {
+                why,
+                delay: Some(delay.max(MIN_DELAY)),
+            },
+        }
+    }
 }
 
 impl TransformError {
@@ -36,22 +56,8 @@ impl TransformError {
         }
     }
 
-    fn of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerError) -> Self {
-        let why = FailureText::of_error(error.inner()).as_str().to_owned();
-        match cx.classifiers.action(error) {
-            ErrorAction::Reject => {
-                Self::Never(format!("the transform rejected the message: {why}"))
-            }
-            ErrorAction::Retry => Self::not_now(why),
-            ErrorAction::RetryAfter(delay) | ErrorAction::Postpone(delay) => Self::NotNow {
-                why,
-                delay: Some(delay.clamp(MIN_DELAY, HandlerError::MAX_DELAY)),
-            },
-        }
-    }
-
     pub(crate) fn text(&self) -> &str {
-        let (Self::Never(why) | Self::NotNow { why, .. }) = self;
+        let (Self::Never(why) | Self::Bug(why) | Self::NotNow { why, .. }) = self;
         why
     }
 
@@ -119,7 +125,7 @@ impl Format {
                 let unsigned = take_unsigned(&mut envelope);
                 envelope = transform(envelope)
                     .await
-                    .map_err(|error| TransformError::of(cx, &error))?;
+                    .map_err(|error| failure_of(cx, &error))?;
                 restore_unsigned(&mut envelope, unsigned);
             }
             Ok(Box::new(self.resolve(envelope)))
@@ -128,13 +134,13 @@ impl Format {
             .await
             .map_err(|why| match why {
                 Interrupted::Panicked(text) => {
-                    TransformError::Never(format!("the transform panicked: {text}"))
+                    Failure::bug(format!("the transform panicked: {text}"))
                 }
-                Interrupted::TimedOut => TransformError::not_now(format!(
+                Interrupted::TimedOut => Failure::of_handler(format!(
                     "it took longer than its timeout of {:?}",
                     self.timeout
                 )),
-                Interrupted::Aborted => TransformError::not_now("the inbox has shut down"),
+                Interrupted::Aborted => Failure::of_handler("the inbox has shut down"),
             })?
     }
 }

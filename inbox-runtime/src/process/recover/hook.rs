@@ -2,7 +2,7 @@
 //!
 //! The claim has already been deleted by then, so no mistake of the hook can make the message count as processed.
 
-use inbox_core::__private::{ErrorClass, with_middleware};
+use inbox_core::__private::with_middleware;
 use inbox_core::{CallError, DeadLetterHook, FailedMessage, Isolation};
 
 use crate::backoff;
@@ -12,14 +12,14 @@ use crate::db::{
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
 use crate::process::context::Context;
-use crate::process::failure::Failure;
+use crate::process::failure::{Class, Failure, classify};
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::outcome::{Fault, Retry};
+use crate::process::outcome::Retry;
 use crate::process::report::statement;
 use crate::process::stages::{Fence, outcome_of_timeout};
 
-/// The number of immediate runs for a hook that meets a conflict, an outage or a lost connection.
+/// The number of immediate runs for a hook that meets an infrastructure failure.
 const MAX_RUNS: u32 = 5;
 
 /// After this many crashes beyond the handler's last attempt, the dead letter is stored without the hook.
@@ -132,7 +132,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
             }
             Err(Unhandled::Failed(failure)) if !failure.spoils_session() => {
                 conn.roll_back(session).await;
-                return self.note_failure(cx, failure).await.and(Ok(false));
+                return self.record_failure(cx, failure).await.and(Ok(false));
             }
             Err(Unhandled::Failed(failure)) => failure,
             Err(_) => {
@@ -142,28 +142,23 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
             }
         };
         session.close().await;
-        self.note_failure(cx, failure).await.and(Ok(false))
+        self.record_failure(cx, failure).await.and(Ok(false))
     }
 
     /// Decides whether the hook runs again now, later or not at all.
-    async fn note_failure(&mut self, cx: &Context<Db>, failure: Failure) -> Result<(), Retry> {
-        use ErrorClass::{Connection, Outage, Transient};
+    async fn record_failure(&mut self, cx: &Context<Db>, failure: Failure) -> Result<(), Retry> {
         self.runs += 1;
-        match failure.cause {
-            Some(Transient | Outage | Connection) if self.runs < MAX_RUNS => {
+        match classify(failure.kind, failure.cause) {
+            Class::Infrastructure(_) if self.runs < MAX_RUNS => {
                 cx.sleep(backoff::conflict(self.runs)).await;
             }
-            // These are never the hook's fault, so the dead letter waits for it.
-            Some(class @ (Transient | Outage)) => {
+            // The hook is not at fault, so the dead letter waits for it.
+            Class::Infrastructure(fault) => {
                 cx.monitor
                     .report_fault("a dead-letter hook cannot commit", failure.text.as_str());
                 return Err(Retry::Postponed {
                     delay: backoff::temporary(self.runs),
-                    fault: if class == Outage {
-                        Fault::Outage
-                    } else {
-                        Fault::Conflict
-                    },
+                    fault,
                 });
             }
             _ => self.fail(failure.text),

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use inbox_core::__private::ErrorClass;
-use inbox_core::HandlerError;
 
 use crate::backoff::LASTING_TRIES;
 use crate::db::DeadLetterReason;
-use crate::process::failure::FailureKind;
+use crate::process::failure::{Class, FailureKind, classify};
 use crate::process::outcome::Fault;
 
 /// Keeps a postponed message from running in a busy loop.
@@ -52,7 +51,7 @@ pub(super) enum Action {
     },
 }
 
-/// Decides what to do about a failure. The database's error takes precedence over the handler's.
+/// Decides what to do about a handler's failure.
 pub(super) fn decide(facts: Facts) -> Action {
     let retry_if = |is_new, fault| {
         if is_new {
@@ -62,32 +61,29 @@ pub(super) fn decide(facts: Facts) -> Action {
         }
     };
     let is_new = facts.uncounted_try < LASTING_TRIES;
-    let retry_after = match facts.kind {
-        FailureKind::Handler(delay) => delay.map(|delay| delay.min(HandlerError::MAX_DELAY)),
+    let class = classify(facts.kind, facts.cause);
+    let retry_after = match class {
+        Class::Retryable(delay) => delay,
         _ => None,
     };
-    match (facts.cause, facts.kind) {
-        (Some(ErrorClass::Connection), _) => retry_if(is_new, Fault::Connection),
-        (Some(ErrorClass::Transient), _) => retry_if(facts.has_conflict_runs_left, Fault::Conflict),
-        (Some(ErrorClass::Outage), _) => Action::Postpone(Fault::Outage),
-        (Some(ErrorClass::InboxTable), _) => Action::Postpone(Fault::InboxTable),
-        (Some(ErrorClass::Schema), _) if facts.is_probe => Action::FailProbe { retry_after: None },
-        (Some(ErrorClass::Schema), _) => retry_if(is_new, Fault::Schema),
-        (_, FailureKind::Infrastructure) => Action::Retry(Fault::OwnStatement),
-        (_, FailureKind::Configuration) => Action::Retry(Fault::Configuration),
-        (_, FailureKind::Rejected) if facts.is_request => Action::RejectRequest,
-        (_, FailureKind::Rejected) => Action::DeadLetter(DeadLetterReason::Rejected),
-        (_, FailureKind::Postponed(delay)) => {
-            Action::Wait(delay.clamp(MIN_REQUESTED_DELAY, HandlerError::MAX_DELAY))
-        }
-        (_, FailureKind::Undecodable) if facts.is_request => Action::InvalidRequest,
+    match class {
+        Class::Infrastructure(fault) => match fault {
+            Fault::Schema if facts.is_probe => Action::FailProbe { retry_after },
+            Fault::Connection | Fault::Schema => retry_if(is_new, fault),
+            Fault::Conflict => retry_if(facts.has_conflict_runs_left, fault),
+            Fault::OwnStatement | Fault::Configuration => Action::Retry(fault),
+            _ => Action::Postpone(fault),
+        },
+        Class::Rejected if facts.is_request => Action::RejectRequest,
+        Class::Rejected => Action::DeadLetter(DeadLetterReason::Rejected),
+        Class::Postponed(delay) => Action::Wait(delay.max(MIN_REQUESTED_DELAY)),
+        Class::Undecodable if facts.is_request => Action::InvalidRequest,
         _ if facts.is_request => Action::FailRequest { retry_after },
         _ if facts.is_probe => Action::FailProbe { retry_after },
-        (_, FailureKind::Undecodable) => Action::DeadLetter(DeadLetterReason::Undecodable),
-        (cause, kind) => Action::CountAttempt {
+        Class::Undecodable => Action::DeadLetter(DeadLetterReason::Undecodable),
+        Class::Retryable(_) | Class::Permanent => Action::CountAttempt {
             retry_after,
-            is_permanent: retry_after.is_none()
-                && (kind == FailureKind::Bug || cause == Some(ErrorClass::Statement)),
+            is_permanent: class == Class::Permanent,
         },
     }
 }
@@ -99,6 +95,7 @@ mod tests {
     use FailureKind::{
         Bug, Configuration, Handler, Infrastructure, Postponed, Rejected, Undecodable,
     };
+    use inbox_core::HandlerError;
 
     use super::*;
 

@@ -244,7 +244,9 @@ impl<Db: InboxDatabase> Process<Db> {
         let received = match formatted {
             Ok(received) => received,
             Err(TransformError::NotNow { why, .. }) => return vec![Outcome::Failed(why)],
-            Err(TransformError::Never(why)) => return vec![Outcome::DeadLetter(why)],
+            Err(TransformError::Never(why) | TransformError::Bug(why)) => {
+                return vec![Outcome::DeadLetter(why)];
+            }
         };
         let type_name = received.envelope().type_name();
         for subscriber in route.subscribers_of(type_name.as_deref()) {
