@@ -727,9 +727,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Configures the [`CircuitBreaker`], or disables it with `None`.
+    /// Enables the [`CircuitBreaker`], or disables it with `None`. It is disabled by default.
     ///
-    /// By default, it opens after 10 permanent failures in a row, and then tries one new message per second.
+    /// If a handler has a [dead-letter hook](crate::handler::DeadLetterHook), [`build`](Self::build) fails unless you
+    /// choose, here or in the [`settings`](Self::settings). Without a breaker, a bad deploy can run the hook for every
+    /// message, and a replay does not undo that.
     ///
     /// # Examples
     ///
@@ -741,6 +743,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ```
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
         self.config.settings.breaker = breaker.into();
+        self.config.is_breaker_chosen = true;
         self
     }
 

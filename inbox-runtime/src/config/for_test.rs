@@ -39,11 +39,10 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         settings.retry.max_delay_in_memory = Duration::from_millis(1);
         // A lease that a crashed process requested may be granted after the kit has expired the others.
         settings.lease = Duration::from_secs(5);
-        settings.breaker = None;
         settings.listen_notify = false;
         settings.report_interval = None;
         let tables = config.tables.clone();
-        (self, tables)
+        (self.circuit_breaker(None), tables)
     }
 }
 

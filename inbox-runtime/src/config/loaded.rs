@@ -49,6 +49,7 @@ pub struct InboxSettings {
     namespace: Option<String>,
     durability: Option<DurabilitySettings>,
     retry: RetrySettings,
+    circuit_breaker: Option<BreakerSettings>,
     retention: RetentionSettings,
     sources: BTreeMap<String, SourceSettings>,
     consumers: BTreeMap<String, ConsumerSettings>,
@@ -67,6 +68,14 @@ enum DurabilitySettings {
 struct RetrySettings {
     first: Option<Time>,
     max_delay: Option<Time>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `enabled`")]
+struct BreakerSettings {
+    enabled: bool,
+    failure_threshold: Option<u32>,
+    probe_interval: Option<Time>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -130,6 +139,13 @@ impl InboxSettings {
         set(&mut config.durability, durability);
         set_time(&mut settings.retry.first, self.retry.first);
         set_time(&mut settings.retry.max_delay, self.retry.max_delay);
+        if let Some(loaded) = self.circuit_breaker {
+            let mut breaker = settings.breaker.unwrap_or_default();
+            set(&mut breaker.failure_threshold, loaded.failure_threshold);
+            set_time(&mut breaker.probe_interval, loaded.probe_interval);
+            settings.breaker = loaded.enabled.then_some(breaker);
+            config.is_breaker_chosen = true;
+        }
         set_time(&mut settings.retention.processed, self.retention.processed);
         set_time(&mut settings.retention.stored, self.retention.stored);
         set_time(&mut settings.retention.sent, self.retention.sent);

@@ -24,6 +24,8 @@ type SpecOverride = Box<dyn Fn(&mut HandlerSpec) + Send + Sync>;
 
 pub(super) struct Config<Db: InboxDatabase> {
     pub(super) settings: Settings,
+    /// Whether the circuit breaker was explicitly enabled or disabled.
+    pub(super) is_breaker_chosen: bool,
     pub(super) durability: Durability,
     pub(super) pool: Pool<Db>,
     pub(super) sources: Vec<(String, SourceConfig)>,
@@ -69,6 +71,7 @@ impl<Db: InboxDatabase> Config<Db> {
     pub(super) fn new(pool: Pool<Db>) -> Self {
         Self {
             settings: Settings::default(),
+            is_breaker_chosen: false,
             durability: Durability::primary(),
             pool,
             sources: Vec::new(),

@@ -18,7 +18,7 @@ use crate::process::{Invalid, Permit};
 pub(super) enum Work<Db: InboxDatabase> {
     Group(JobGroup<Db>),
     Invalid(Taken<Job<Db>>, Invalid),
-    /// The job is not due, is paused, or is held by the breaker.
+    /// The job is not due, is paused, or was not admitted.
     Settle(Taken<Job<Db>>),
 }
 
@@ -91,10 +91,6 @@ fn limit<Db: InboxDatabase>(
     subscriber: &Subscriber<Db>,
     job: &Job<Db>,
 ) -> usize {
-    // Only the first job of a group asks the breaker.
-    if !subscriber.breaker.is_closed() {
-        return 1;
-    }
     let batch = subscriber.handler.spec.batch.map(|batch| batch.max);
     job.group_limit.or(batch).unwrap_or_else(|| {
         let fair_share = dispatcher.queue.fair_share(subscriber.lane);

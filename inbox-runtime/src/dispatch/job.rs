@@ -6,15 +6,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::{MessageId, OnDeadLetter, Peer, Reply};
 
-use super::breaker::{Admission, Breaker, Probe};
 use super::queue::{Ordered, OrderingKey};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
-use crate::backoff::LASTING_TRIES;
-use crate::db::{DeadLetterReason, InboxDatabase, Received};
+use crate::db::{InboxDatabase, Received};
 use crate::process::{
-    FEW_ATTEMPTS, Fault, Finished, History, Invalid, LeasedRow, Message, Outcome, Registered,
-    Retry, Revocable as _, TransformError,
+    FEW_ATTEMPTS, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
+    TransformError,
 };
 
 pub(crate) struct Job<Db: InboxDatabase> {
@@ -23,14 +21,14 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(super) receipt: Arc<Receipt>,
     pub(crate) subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
     /// The message's id, or the reason why no handler can claim it.
-    id: Result<MessageId, Box<Invalid>>,
+    pub(super) id: Result<MessageId, Box<Invalid>>,
     pub(crate) created_at: Option<SystemTime>,
     pub(crate) ordering_key: Option<OrderingKey>,
     /// The size of the largest group that the job may join. `None` for a [fresh](Self::is_fresh) job.
     pub(crate) group_limit: Option<usize>,
     pub(crate) status: Status,
     pub(crate) history: History,
-    /// Whether the open breaker has admitted the job.
+    /// See [`Message::is_probe`].
     pub(super) is_probe: bool,
     /// Set if parking failed. The next pass parks the message instead of running its handler too early.
     pub(super) park_until: Option<Instant>,
@@ -64,7 +62,7 @@ pub(crate) enum Status {
         until: Instant,
         why: Retry,
     },
-    /// The breaker is open, and admits its next probe after this time.
+    /// The job was not [admitted](Job::admit), and may ask again after this time.
     Held(Duration),
     /// An operator has paused the consumer.
     Paused,
@@ -289,133 +287,6 @@ impl<Db: InboxDatabase> Job<Db> {
         window.map_or(Duration::MAX, |window| {
             (window / 2).saturating_sub(self.receipt.at.elapsed())
         })
-    }
-}
-
-/// How a job consults and informs its circuit breaker.
-impl<Db: InboxDatabase> Job<Db> {
-    pub(super) fn breaker(&self) -> &Breaker {
-        match &self.subscriber {
-            Ok(subscriber) if self.id.is_err() || self.is_to_be_stored() => {
-                &subscriber.store_breaker
-            }
-            Ok(subscriber) => &subscriber.breaker,
-            Err(_) => &self.route.breaker,
-        }
-    }
-
-    /// Returns `true` if the breaker counts this job's failure, and may hold the job.
-    ///
-    /// Only a broker or the database is sure to keep a held message. If others have succeeded since this message began
-    /// to fail, the cause is the message and not the deploy.
-    fn is_guarded(&self) -> bool {
-        let is_among_good = |since| self.breaker().has_succeeded_since(since);
-        // A row is transformed again only after it was released.
-        let must_be_released = self.awaits_transform() && self.row().is_some();
-        self.receipt.peer == Peer::Broker
-            && !must_be_released
-            && !self.history.failing_since.is_some_and(is_among_good)
-    }
-
-    fn awaits_transform(&self) -> bool {
-        match &self.subscriber {
-            Err(Unrouted::Untransformed(error)) => matches!(**error, TransformError::NotNow { .. }),
-            _ => false,
-        }
-    }
-
-    fn probe(&self) -> Probe {
-        self.receipt
-            .waited()
-            .map_or(Probe::New, |_| Probe::Returning)
-    }
-
-    pub(super) fn probe_delay(&self, retry_after: Option<Duration>) -> Duration {
-        let delay = self.breaker().probe_delay(Instant::now());
-        delay.max(retry_after.unwrap_or_default())
-    }
-
-    /// Asks the breaker whether the job may run. If not, the job is [held](Status::Held).
-    pub(crate) fn admit(&mut self) -> bool {
-        if self.breaker().is_closed() || !self.is_guarded() {
-            self.is_probe = false;
-            return true;
-        }
-        // A probe that was put back keeps its turn. A job that cannot wait gets an extra one, so that it is parked.
-        if !self.is_probe && !self.must_be_acked() {
-            let now = Instant::now();
-            match self.breaker().admit(self.probe(), now) {
-                Admission::Closed => return true,
-                Admission::HalfOpen => {}
-                Admission::Open(wait) => {
-                    self.history.failing_since.get_or_insert(now);
-                    self.status = Status::Held(wait);
-                    return false;
-                }
-            }
-        }
-        self.is_probe = true;
-        self.group_limit = Some(1);
-        true
-    }
-
-    /// Tells the breaker the outcome of a pass.
-    pub(crate) fn inform_breaker(&self, outcome: Outcome) {
-        use DeadLetterReason::{Blocked, Collision, Late, Rejected};
-        let (breaker, source) = (self.breaker(), self.route.source.as_str());
-        let consumer = self.subscriber.as_ref().ok();
-        let consumer = consumer.map(|it| it.handler.spec.consumer);
-        let is_permanent_failure = match outcome {
-            Ok(Finished::Processed | Finished::Stored) => {
-                let now = Instant::now();
-                let mut closes = breaker.on_success(now) | self.route.breaker.on_success(now);
-                if let (Ok(subscriber), None) = (&self.subscriber, self.row()) {
-                    closes |= subscriber.store_breaker.on_success(now);
-                }
-                if closes {
-                    tracing::info!(consumer, source, "the circuit breaker is closed again");
-                }
-                return;
-            }
-            Err(Retry::ProbeFailed { .. } | Retry::Requeue | Retry::Regroup(_)) => return,
-            Ok(Finished::DeadLetter(reason)) => {
-                !matches!(reason, Rejected | Collision | Blocked | Late)
-            }
-            // Otherwise an outage would move the whole source into the database.
-            Err(Retry::Postponed { .. }) if self.awaits_transform() => true,
-            // A message counts once, however often it comes back.
-            Err(Retry::Postponed { fault, .. }) => {
-                let earlier_tries = self
-                    .receipt
-                    .earlier_deliveries
-                    .saturating_add(self.history.uncounted_tries);
-                fault == Fault::Schema
-                    && self.receipt.waited().is_none()
-                    && earlier_tries < LASTING_TRIES
-            }
-            _ => false,
-        };
-        if is_permanent_failure {
-            if self.is_guarded() && breaker.on_failure(Instant::now()) {
-                let (cause, remedy) = match self.awaits_transform() {
-                    true => (
-                        "the source's transform keeps failing",
-                        "Check the services that it calls",
-                    ),
-                    false => (
-                        "every recent message failed permanently",
-                        "Fix or roll back the last deploy",
-                    ),
-                };
-                tracing::error!(
-                    consumer,
-                    source,
-                    "the circuit breaker is open, because {cause}; messages wait until one succeeds. {remedy}"
-                );
-            }
-        } else if self.is_probe {
-            breaker.on_inconclusive(self.probe(), Instant::now());
-        }
     }
 }
 

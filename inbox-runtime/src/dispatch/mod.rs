@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! receiver ─► intake ─► routing ─► queue ─► gather ─► process ─► settle ─► ack or nack
-//!                                    ▲      (breaker)               │
+//!                                    ▲      (admission)             │
 //!                                    └──── immediately, or delayed ─┘
 //! ```
 //!
@@ -12,6 +12,7 @@
 //!
 //! `direct.rs` is the path without a broker, a queue or an ack.
 
+mod admission;
 mod backlog;
 mod breaker;
 mod controls;

@@ -92,17 +92,6 @@ impl<Db: InboxDatabase> Route<Db> {
         })
     }
 
-    /// Closes a consumer's breakers. If it listens to this source, also closes the source's breaker and ends its hold.
-    pub(crate) fn close_breakers(&self, consumer: &str) {
-        let subscribers = self.subscribers.iter();
-        for it in subscribers.filter(|it| it.handler.spec.consumer == consumer) {
-            self.released_at.send_replace(Some(Instant::now()));
-            if it.breaker.close() | it.store_breaker.close() | self.breaker.close() {
-                tracing::info!(consumer, "an operator has closed the circuit breaker");
-            }
-        }
-    }
-
     /// Returns the subscribers that take a message of this type.
     pub(crate) fn subscribers_of<'r>(
         &'r self,

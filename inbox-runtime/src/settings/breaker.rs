@@ -6,19 +6,23 @@ use crate::wording::out_of_range;
 
 /// Settings for the circuit breaker, which keeps a bad deploy from dead-lettering a whole queue.
 ///
+/// It is disabled by default, because it cannot tell bad code from bad messages: a burst of them from one producer or
+/// tenant also stops everyone else's.
+///
 /// Each handler has a breaker, and each source has one for messages that match no handler. A breaker has three states:
 ///
 /// - **Closed.** Messages run normally. The breaker opens after [`failure_threshold`](Self::failure_threshold)
-///   permanent failures without a success in between.
+///   permanent failures without a success or a duplicate in between.
 /// - **Open.** Messages stay unacknowledged, so the broker stops delivering when the prefetch is full.
 ///   [`Health`](crate::monitor::Health) shows an alert.
 /// - **Half-open.** One message runs per [`probe_interval`](Self::probe_interval). If it succeeds, the breaker closes.
 ///   If it fails, it is [parked](crate::guide::glossary), and no attempt is counted.
 ///
-/// A message fails permanently if it has no handler or id, cannot be decoded, or runs out of attempts. In inline mode,
-/// repeated schema errors also count. [Rejections](crate::HandlerError::reject) never count. The breaker applies only
-/// to messages from brokers and from the database, and its state is local to the process. An operator can
-/// [close it](crate::Admin::close_breaker) in all processes.
+/// A message fails permanently if it has no handler or id, cannot be decoded, or runs out of attempts. A transform's
+/// panics and errors also count, and so do repeated schema errors in inline mode.
+/// [Rejections](crate::HandlerError::reject) never count. The breaker applies only to messages from brokers and from
+/// the database, and its state is local to the process. An operator can [close it](crate::Admin::close_breaker) in all
+/// processes.
 ///
 /// # Examples
 ///
@@ -27,8 +31,7 @@ use crate::wording::out_of_range;
 /// # fn example(pool: sqlx::PgPool) {
 /// use inbox_runtime::{CircuitBreaker, Inbox};
 ///
-/// let tolerant = Inbox::builder(pool.clone()).circuit_breaker(CircuitBreaker::default().failure_threshold(100));
-/// let disabled = Inbox::builder(pool).circuit_breaker(None);
+/// let builder = Inbox::builder(pool).circuit_breaker(CircuitBreaker::default());
 /// # }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -53,7 +53,7 @@ impl Default for Settings {
             retention: Retention::default(),
             retry: RetryPolicy::default(),
             relay: RelayPolicy::default(),
-            breaker: Some(CircuitBreaker::default()),
+            breaker: None,
             dead_letter_collisions: false,
             behind_pooler: false,
         }

@@ -176,8 +176,6 @@ impl Process {
                     .first_delay(Duration::from_millis(30))
                     .max_delay(Duration::from_millis(500)),
             )
-            // Messages that always fail may be the only ones left, and would open the breaker.
-            .circuit_breaker(None)
             .on_fail_point(move |step, id| process.reach(step, id))
     }
 

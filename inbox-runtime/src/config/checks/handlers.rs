@@ -50,6 +50,19 @@ place(&earlier), spec.consumer,
                 .to_owned(),
         );
     }
+    if !config.is_breaker_chosen
+        && let Some(hooked) = config
+            .handlers
+            .iter()
+            .find(|it| it.hooks.dead_letter.is_some())
+    {
+        problems.push(format!(
+            "{} has a dead-letter hook, which a bad deploy could run for every message, and which a replay does not \
+             undo; add `.circuit_breaker(CircuitBreaker::default())` to stop after repeated failures, or \
+             `.circuit_breaker(None)` to keep going",
+            place(&hooked.spec)
+        ));
+    }
     let consumers = config.consumers();
     for (name, _) in &config.consumer_settings {
         if !consumers.contains(&name.as_str()) {

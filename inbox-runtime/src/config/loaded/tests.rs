@@ -4,7 +4,7 @@ use config::{Environment, File, FileFormat};
 use sqlx::{Sqlite, SqlitePool};
 
 use super::*;
-use crate::{Inbox, InboxBuilder, Retention, RetryPolicy, SourceConfig};
+use crate::{CircuitBreaker, Inbox, InboxBuilder, Retention, RetryPolicy, SourceConfig};
 
 fn load(toml: &str, variables: &[(&str, &str)]) -> Result<InboxSettings, config::ConfigError> {
     let variables = variables
@@ -41,6 +41,7 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
     let (seconds, day) = (Duration::from_secs, Duration::from_hours(24));
     let retention = Retention::from(30 * day).stored(3 * day).sent(day / 2);
     let retry = RetryPolicy::default().first_delay(seconds(2));
+    let breaker = CircuitBreaker::default().failure_threshold(20);
     let expected = || {
         builder()
             .concurrency(6)
@@ -59,6 +60,7 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
             .namespace("staging")
             .durability(Durability::standbys(1))
             .retry(retry.max_delay(seconds(600)))
+            .circuit_breaker(breaker.probe_interval(seconds(5)))
             .retention(retention)
             .source(
                 "orders",

@@ -197,7 +197,6 @@ async fn inbox<Db: TestDatabase>(
         .source("orders", broker.queue(queue))
         .concurrency(concurrency)
         .prefetch(20)
-        .circuit_breaker(None)
         .report_interval(None) // Reports would add packets on a slow machine.
         .retry(retry);
     register(builder).build().await.unwrap()

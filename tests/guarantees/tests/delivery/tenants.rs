@@ -253,7 +253,8 @@ async fn mark_failed(failed: FailedMessage<'_>, tx: &mut Tx<Sqlite>) -> Result<(
 async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
     let sandbox = Sqlite::fresh(5).await;
     let handler = reject::handler().dead_letter_hook(mark_failed);
-    let inbox = builder(&sandbox).register(handler).build().await.unwrap();
+    let hooked = builder(&sandbox).register(handler).circuit_breaker(None);
+    let inbox = hooked.build().await.unwrap();
     for message in [
         order("1"),
         of("c", "1\x1Fa\x1F"),

@@ -112,6 +112,7 @@ async fn rejected_and_postponed_messages_do_not_block_their_source() {
         .source("orders", broker.queue("orders"))
         .register(after_opening::handler())
         .concurrency(2)
+        .circuit_breaker(inbox_runtime::CircuitBreaker::default())
         .prefetch(2);
     let running = Running::start(builder.build().await.unwrap());
     for id in ids {

@@ -214,6 +214,7 @@ on_each_database!(
             let scene = Scene::<Db>::new().await;
             let inbox = scene
                 .inbox(handler.dead_letter_hook(refund), &["m-1"])
+                .circuit_breaker(None)
                 .build()
                 .await
                 .unwrap();

@@ -670,7 +670,6 @@ on_each_database_tiered!(
                     .claim_timeout(Duration::from_millis(300))
                     .lease(Duration::from_secs(1))
                     .poll_interval(Duration::from_millis(20))
-                    .circuit_breaker(None)
                     .retry(
                         parks_at_once()
                             .first_delay(Duration::from_millis(30))

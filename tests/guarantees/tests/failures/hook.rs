@@ -64,6 +64,7 @@ on_each_database!(
     ) -> InboxBuilder<Db> {
         Inbox::builder(pool.clone())
             .register(handler.dead_letter_hook(mark_failed))
+            .circuit_breaker(None)
             .state(script.clone())
     }
 

@@ -456,6 +456,7 @@ impl<Db: TestDatabase> System<Db> {
             spec = spec.isolation(Isolation::RepeatableRead);
         }
         let mut builder = Inbox::builder(pool)
+            .circuit_breaker(None)
             .concurrency(workers::<Db>(2))
             .retention(retention)
             .lease(Duration::from_hours(1))

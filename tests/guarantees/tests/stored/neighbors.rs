@@ -89,7 +89,7 @@ async fn deliveries_that_run_no_handler_are_acked_while_every_worker_is_busy() {
     let slow = scene.clerk.hold(|_| true);
     let inline = scene.clerk.handler::<Postgres>(AUDIT.on(&["Inline"]));
     let inbox = scene.inbox(STORED.on(&["Slow"])).register(inline);
-    let inbox = inbox.ignore(["Noise"]).circuit_breaker(None);
+    let inbox = inbox.ignore(["Noise"]);
     let running = start(inbox.concurrency(1).prefetch(2)).await;
     scene.deliver_one(message("a-1").message_type("Slow")).await;
     slow.until_it_has(1).await;

@@ -128,7 +128,8 @@ on_each_database!(
             .await
             .unwrap();
         let inbox = Inbox::builder(scene.sandbox.pool.clone())
-            .register(ship::handler().dead_letter_hook(refund));
+            .register(ship::handler().dead_letter_hook(refund))
+            .circuit_breaker(None);
         let _running = start(
             scene.receiving(
                 inbox

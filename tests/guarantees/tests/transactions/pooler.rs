@@ -251,7 +251,6 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
     let broker = MemoryBroker::new();
     let start = async |is_repaired: bool| {
         let builder = builder(pool.clone())
-            .circuit_breaker(None)
             .concurrency(2)
             .source("orders", broker.queue("orders"))
             .poll_interval(Duration::from_millis(20))

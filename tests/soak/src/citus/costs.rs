@@ -67,8 +67,7 @@ async fn measure(layout: &str, sandbox: Sandbox<Postgres>, kinds: &[&'static str
         .source("orders", broker.queue("orders"))
         .relay(downstream.clone())
         .messages_per_transaction(if kind == "shared" { BURST } else { 1 })
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(10)))
-        .circuit_breaker(None);
+        .retry(RetryPolicy::default().first_delay(Duration::from_millis(10)));
         let running = Running::start(inbox.build().await.expect("no inbox"));
         let process = async |numbers: Range<usize>| {
             numbers.for_each(|number| broker.publish("orders", message(number, &[kind])));

@@ -296,7 +296,8 @@ async fn a_source_may_keep_messages_forever_only_if_all_its_handlers_have_a_time
 #[tokio::test(flavor = "multi_thread")]
 async fn late_messages_do_not_open_the_circuit_breaker() {
     let scene = Scene::<Postgres>::new(None).await;
-    let _running = start(scene.inbox().register(charge::handler())).await;
+    let inbox = scene.inbox().register(charge::handler());
+    let _running = start(inbox.circuit_breaker(inbox_runtime::CircuitBreaker::default())).await;
     scene.expire().await;
     scene
         .deliver((0..60).map(|n| scene.old(&format!("old-{n}"))))
