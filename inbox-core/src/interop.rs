@@ -22,8 +22,7 @@ impl<Db: Database> Tx<Db> {
     /// `impl Acquire`, `impl Executor` or a connection accept `&mut *tx` directly.
     ///
     /// The inbox does not see the statements that run through `Transaction`, `Acquire` or the connection. The test kit
-    /// therefore cannot make them fail. If you catch their lock timeouts instead of returning them, set
-    /// `own_transaction = true`, because a shared transaction waits for locks only briefly.
+    /// therefore cannot make them fail.
     ///
     /// # Errors
     ///

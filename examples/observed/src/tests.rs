@@ -170,7 +170,7 @@ async fn a_trace_continues_through_parking_replay_and_the_outbox() {
     }
 }
 
-#[inbox_handler(consumer = "shared", from = "orders")]
+#[inbox_handler(consumer = "shared", from = "orders", messages_per_transaction = 2)]
 async fn one_by_one(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     if order == 52 {
         return Err(HandlerError::reject("the account is closed"));

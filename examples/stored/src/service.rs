@@ -20,12 +20,7 @@ struct Order {
 }
 
 /// Writes each customer's invoices in the order in which the messages arrived.
-#[inbox_handler(
-    consumer = "invoices",
-    mode = "stored",
-    order_by = "payload:/customer",
-    own_transaction = true
-)]
+#[inbox_handler(consumer = "invoices", mode = "stored", order_by = "payload:/customer")]
 async fn invoice(
     order: Order,
     tx: &mut Tx<Sqlite>,

@@ -168,7 +168,7 @@ impl FromDelivery for Attempt {
 /// # use sqlx::Postgres;
 /// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
 /// # async fn charge_card(_: i64, _: String) -> Result<(), HandlerError> { Ok(()) }
-/// #[inbox_handler(consumer = "billing", own_transaction = true)]
+/// #[inbox_handler(consumer = "billing")]
 /// async fn bill(order: Order, tx: &mut Tx<Postgres>, key: IdempotencyKey) -> Result<(), HandlerError> {
 ///     charge_card(order.cents, key.step("charge")).await
 /// }

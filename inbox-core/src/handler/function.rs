@@ -151,6 +151,7 @@ impl<Db: Database> HandlerFn<Db> {
     /// let handler = handler
     ///     .timeout(Duration::from_secs(5))
     ///     .max_attempts(20)
+    ///     .messages_per_transaction(16)
     ///     .retry(RetryDelays::new().max_delay(Duration::from_secs(600)));
     /// # }
     /// ```
@@ -162,6 +163,14 @@ impl<Db: Database> HandlerFn<Db> {
     /// Overrides the attribute's `max_attempts`. See [`timeout`](Self::timeout) for an example.
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
         self.spec.max_attempts = Some(attempts);
+        self
+    }
+
+    /// Overrides the attribute's `messages_per_transaction`. See [`timeout`](Self::timeout) for an example.
+    ///
+    /// The handler must meet the [conditions](macro@crate::inbox_handler#shared-transactions) for sharing.
+    pub const fn messages_per_transaction(mut self, messages: usize) -> Self {
+        self.spec.messages_per_transaction = Some(messages);
         self
     }
 

@@ -52,11 +52,8 @@ pub struct HandlerSpec {
     pub retry: RetryDelays,
     /// The isolation level of the transaction. Defaults to read committed.
     pub isolation: Isolation,
-    /// Whether each message gets its own transaction. Defaults to `false`.
-    ///
-    /// By default, queued messages may share a transaction. If it fails, each message runs again separately, which
-    /// repeats any effects that the handler has outside the transaction.
-    pub own_transaction: bool,
+    /// How many waiting messages may share a transaction. If this is `None` (the default), each has its own.
+    pub messages_per_transaction: Option<usize>,
     /// Where the ordering key comes from. If this is `None`, the source's own key is used, if it has one.
     pub order_by: Option<&'static Place>,
     /// The limits of a batch, or `None` if the handler takes one message per call.
@@ -91,7 +88,7 @@ impl HandlerSpec {
             max_attempts: None,
             retry: RetryDelays::new(),
             isolation: Isolation::ReadCommitted,
-            own_transaction: false,
+            messages_per_transaction: None,
             order_by: None,
             batch: None,
             mode: Mode::Inline,
@@ -164,10 +161,12 @@ impl HandlerSpec {
         self
     }
 
-    /// Sets whether each message gets its own transaction. Defaults to `false`.
+    /// Lets up to this many waiting messages share a transaction. By default, each has its own.
+    ///
+    /// The handler must meet the [conditions](macro@crate::inbox_handler#shared-transactions) for sharing.
     #[must_use]
-    pub const fn own_transaction(mut self, own: bool) -> Self {
-        self.own_transaction = own;
+    pub const fn messages_per_transaction(mut self, messages: usize) -> Self {
+        self.messages_per_transaction = Some(messages);
         self
     }
 

@@ -27,6 +27,9 @@ pub(crate) fn handler<'f>(
     generics(signature, diag);
     let takes_batch = takes_batch(signature, &args);
     let parameters = parameters::by_role(signature, takes_batch, diag);
+    if parameters.as_ref().is_some_and(|it| it.has_steps) {
+        diag.extend(shared_steps(&args));
+    }
     let output = output(signature, diag);
     where_clause(signature, diag);
     body(function, diag);
@@ -40,6 +43,14 @@ pub(crate) fn handler<'f>(
         output: output?,
         args,
     })
+}
+
+fn shared_steps(args: &Args) -> Option<Diagnostic> {
+    let diagnostic = Diagnostic::new(
+        args.key("messages_per_transaction")?,
+        "a handler with `Steps` cannot share a transaction: it begins its own after the last step",
+    );
+    Some(diagnostic.help("remove `messages_per_transaction`"))
 }
 
 fn only_once(function: &HandlerFn, diag: &mut Diagnostics) {

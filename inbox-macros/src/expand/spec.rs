@@ -1,7 +1,7 @@
 //! Generates the `HandlerSpec` from the attribute's options.
 
 use crate::parse::{Args, CreatedAt, IdFrom, Isolation, Mode, OnDeadLetter, OrderBy, Place, Root};
-use proc_macro2::{Ident, Span, TokenStream};
+use proc_macro2::{Ident, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use std::time::Duration;
 
@@ -59,9 +59,10 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         };
         quote_spanned!(place=> .order_by(const { &#root::__private::Place::#variant }))
     });
-    let own_transaction = args
-        .own_transaction
-        .map(|own| quote_spanned!(place=> .own_transaction(#own)));
+    let shared = args.messages_per_transaction.map(|messages| {
+        let messages = Literal::u32_unsuffixed(messages);
+        quote_spanned!(place=> .messages_per_transaction(#messages))
+    });
     let batch = args.batch.as_ref().map(|batch| {
         // Only an invalid attribute has no `max`.
         let max = batch
@@ -74,7 +75,7 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
     let stored = stored(args, &root, place);
     quote_spanned! {place=>
         #root::__private::HandlerSpec::of::<Self>(#consumer)
-        #on #from #id #created_at #timeout #max_attempts #retry #isolation #order_by #batch #own_transaction #stored
+        #on #from #id #created_at #timeout #max_attempts #retry #isolation #order_by #batch #shared #stored
     }
 }
 

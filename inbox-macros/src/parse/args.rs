@@ -8,7 +8,7 @@ use super::unknown;
 use super::values::{
     consumer,
     created_at::CreatedAt,
-    duration, flag,
+    duration,
     id::IdFrom,
     isolation::Isolation,
     names, number,
@@ -41,7 +41,7 @@ pub(crate) struct Args {
     pub(crate) batch: Option<Batch>,
     /// Whether an unknown option is probably a misspelling of `batch`.
     pub(crate) batch_is_meant: bool,
-    pub(crate) own_transaction: Option<bool>,
+    pub(crate) messages_per_transaction: Option<u32>,
     pub(crate) mode: Option<Mode>,
     pub(crate) on_dead_letter: Option<OnDeadLetter>,
     pub(crate) not_before: Option<Place>,
@@ -63,22 +63,26 @@ impl Args {
         if read.lacks("consumer") {
             diag.push(missing_consumer(!read.seen.is_empty()));
         }
-        if args.batch.is_some() && args.own_transaction == Some(true) {
-            diag.push(
-                Diagnostic::new(
-                    args.key("own_transaction"),
-                    "`own_transaction` contradicts `batch(..)`: the messages of a batch share one transaction",
-                )
-                .help("remove `own_transaction`, or `batch(..)`"),
-            );
-        }
+        diag.extend(args.shared_batch());
         diag.extend(args.without_stored_mode(&read));
         diag.extend(args.without_order(&read));
         args
     }
 
-    fn key(&self, name: &str) -> Option<&Ident> {
+    /// Returns the name of a valid option, as the user wrote it.
+    pub(crate) fn key(&self, name: &str) -> Option<&Ident> {
         self.keys.iter().find(|key| key.unraw() == name)
+    }
+
+    fn shared_batch(&self) -> Option<Diagnostic> {
+        let key = self.key("messages_per_transaction")?;
+        self.batch.is_some().then(|| {
+            Diagnostic::new(
+                key,
+                "`messages_per_transaction` has no effect with `batch(..)`: each batch is one transaction",
+            )
+            .help("remove `messages_per_transaction`, and set the size with `max`")
+        })
     }
 
     /// Reports one error even if several options need stored mode, and none if `mode` itself is invalid.
@@ -139,7 +143,10 @@ impl Target for Args {
             }
             "isolation" => self.isolation = Some(Isolation::read(option, value)?),
             "order_by" => self.order_by = Some(OrderBy::read(option, value)?),
-            "own_transaction" => self.own_transaction = Some(flag::read(option, value)?),
+            "messages_per_transaction" => {
+                self.messages_per_transaction =
+                    Some(number::read(option, value, &number::MESSAGES)?)
+            }
             "mode" => self.mode = Some(Mode::read(option, value)?),
             "on_dead_letter" => self.on_dead_letter = Some(OnDeadLetter::read(option, value)?),
             "not_before" => self.not_before = Some(stored::not_before(option, value)?),

@@ -16,17 +16,6 @@ const SUBSCRIPTION: &[&str] = &[
     "channel",
 ];
 
-/// Words for the opposite of `own_transaction`.
-const SHARING: &[&str] = &[
-    "share",
-    "shared",
-    "shared_tx",
-    "shared_transaction",
-    "shared_transactions",
-    "share_transaction",
-    "share_transactions",
-];
-
 /// Words in `retry(..)` that, with an integer value, mean the number of attempts.
 const ATTEMPTS: &[&str] = &["max", "maximum", "limit", "up_to", "times", "count"];
 
@@ -84,10 +73,6 @@ pub(crate) fn remedy(unknown: &str) -> String {
                 .collect();
             return format!("write it as `{}({})`", whole.name, examples.join(", "));
         }
-    }
-    if SHARING.contains(&word) {
-        return "messages share a transaction unless a handler has `own_transaction = true`"
-            .to_owned();
     }
     instead(OPTIONS, word)
 }

@@ -63,7 +63,7 @@ fn a_handler_with_extractors_and_every_option() {
 #[inbox_handler(
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
     timeout = "2m", max_attempts = 3, retry(first = "200ms", max_delay = "5m"), isolation = "serializable",
-    order_by = "payload:/account", own_transaction = true, mode = "stored", on_dead_letter = "continue",
+    order_by = "payload:/account", messages_per_transaction = 16, mode = "stored", on_dead_letter = "continue",
     not_before = "header:x-due", created_at = "id", crate = crate::facade
 )]
 #[cfg(unix)]
@@ -82,7 +82,7 @@ fn a_handler_of_batches() {
     assert_snapshot(
         "batch",
         r#"
-#[inbox_handler(consumer = "billing", order_by = "key", batch(max = 500, linger = "5ms"), own_transaction = false)]
+#[inbox_handler(consumer = "billing", order_by = "key", batch(max = 500, linger = "5ms"))]
 async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>, State(rates): State<Rates>) -> Outcome { Ok(()) }
 "#,
     );
@@ -253,7 +253,7 @@ fn malformed_input_never_makes_the_macro_panic() {
     let source = r#"
 #[inbox_handler(consumer = "billing", on = ["A", "B"], id = "header:x", timeout = "2m", max_attempts = 3,
     retry(first = "1s", max_delay = "5m"), order_by = "payload:/a", batch(max = 5, linger = "5ms"),
-    own_transaction = false, mode = "stored", on_dead_letter = "stop", not_before = "payload:/b",
+    mode = "stored", on_dead_letter = "stop", not_before = "payload:/b",
     created_at = "header:c", crate = ::a::b)]
 #[cfg_attr(feature = "a", inline, cfg(feature = "b"))]
 pub(crate) async unsafe extern "C" fn charge<'a, T>(

@@ -21,9 +21,7 @@ use crate::observe::{
     Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
 };
 use crate::outbox::Relay;
-use crate::process::{
-    Attempts, Context, Exclusive, Registered, Sharing, SharingLimits, listens_to,
-};
+use crate::process::{Attempts, Context, Exclusive, Registered, Sharing, listens_to};
 use crate::settings::{SourceConfig, SubscriptionCounter};
 use crate::stored::Poller;
 
@@ -291,11 +289,10 @@ fn register<Db: InboxDatabase>(
                 deliveries: 0.into(),
             })
             .collect(),
-        sharing: Sharing::new(if spec.own_transaction || spec.has_steps {
-            SharingLimits::NONE
-        } else {
-            config.sharing()
-        }),
+        sharing: Sharing::new(
+            spec.messages_per_transaction.unwrap_or(1),
+            config.skip_slow_start,
+        ),
         counters: Arc::new(Counters::new(spec.consumer)),
     });
     Some(Arc::new(Subscriber {

@@ -452,48 +452,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets the maximum number of messages of one handler that can share a transaction.
-    ///
-    /// Sharing a commit raises the throughput for small messages. Only messages that are already waiting are grouped,
-    /// so no message waits for a group to fill.
-    ///
-    /// Defaults to 16 for messages with an ordering key, and for all messages if the concurrency is 1. Otherwise, it
-    /// defaults to 1, which disables sharing. The ordering key comes from the handler's `order_by` option or from the
-    /// source.
-    ///
-    /// Before you raise it, consider these effects:
-    ///
-    /// - **Handlers can run again.** If a shared transaction fails, each of its messages is retried alone, which
-    ///   repeats any effects outside the transaction. The next 200 messages each get a savepoint, so that another
-    ///   failure rolls back only one message.
-    /// - **Transaction state carries over.** `SET LOCAL`, `set_config(.., true)`, `SET ROLE` and temporary tables also
-    ///   affect later messages in the transaction. A handler that sets a tenant for row-level security, for example,
-    ///   must set it first for every message, or use `own_transaction = true`.
-    /// - **The transaction gives way to locks.** On PostgreSQL, a statement that waits for a lock fails after 5
-    ///   milliseconds. The messages then run one by one, which costs no attempt, and later transactions are smaller.
-    ///   An ordering key that identifies the rows, such as `order_by = "payload:/account"`, avoids most conflicts.
-    /// - **That error must not be hidden.** The inbox notices it in every statement that uses [`Tx`](crate::Tx) as its
-    ///   executor. If a handler ignores the errors of statements on the underlying connection, or PL/pgSQL catches them
-    ///   with `WHEN OTHERS`, use `own_transaction = true`.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.messages_per_transaction(64);
-    /// # }
-    /// ```
-    pub const fn messages_per_transaction(mut self, messages: usize) -> Self {
-        self.config.messages_per_transaction = Some(messages);
-        self
-    }
-
     /// Sets the maximum number of unacknowledged deliveries for each source.
     ///
-    /// The default is two full transactions for each worker: 2 × [`concurrency`](Self::concurrency) ×
-    /// [`messages_per_transaction`](Self::messages_per_transaction), or the largest batch size if that is higher. It is
-    /// capped at 4,096 or two full transactions, whichever is more. With the other defaults, this gives 128, or 32 on
-    /// SQLite.
+    /// Defaults to 32 for each [worker](Self::concurrency), which gives 128, or 32 on SQLite. If a handler's batch size
+    /// or `messages_per_transaction` is above 16, each worker gets two full transactions instead. The default is capped
+    /// at 4,096 or two full transactions, whichever is more.
     ///
     /// The prefetch must be at least as large as every handler's batch size.
     ///

@@ -34,7 +34,6 @@ use crate::settings::Durability;
 #[serde(default, deny_unknown_fields)]
 pub struct InboxSettings {
     concurrency: Option<usize>,
-    messages_per_transaction: Option<usize>,
     prefetch: Option<usize>,
     poll_interval: Option<Time>,
     report_interval: Option<Time>,
@@ -112,10 +111,6 @@ impl InboxSettings {
     pub(super) fn apply<Db: InboxDatabase>(self, config: &mut Config<Db>) {
         let settings = &mut config.settings;
         set(&mut config.concurrency, self.concurrency);
-        set(
-            &mut config.messages_per_transaction,
-            self.messages_per_transaction,
-        );
         set(&mut config.prefetch, self.prefetch);
         set_time(&mut settings.poll_interval, self.poll_interval);
         set_time(&mut settings.report_interval, self.report_interval);

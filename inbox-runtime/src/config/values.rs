@@ -12,10 +12,10 @@ use sqlx::Pool;
 
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
-use crate::process::{Classifiers, SharingLimits, listens_to};
+use crate::process::{Classifiers, listens_to};
 use crate::settings::{DIRECT, Durability, Settings, SourceConfig};
 
-const DEFAULT_MESSAGES_PER_TRANSACTION: usize = 16;
+const DEFAULT_PREFETCH_PER_WORKER: usize = 32;
 
 const MAX_DEFAULT_PREFETCH: usize = 4096;
 
@@ -50,7 +50,6 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) consumer_concurrency: BTreeMap<String, usize>,
     pub(super) consumer_settings: Vec<(String, SpecOverride)>,
     pub(super) prefetch: Option<usize>,
-    pub(super) messages_per_transaction: Option<usize>,
     pub(super) skip_slow_start: bool,
     /// From loaded settings, which override each source's own value.
     pub(super) redelivery_windows: BTreeMap<String, Duration>,
@@ -93,7 +92,6 @@ impl<Db: InboxDatabase> Config<Db> {
             consumer_concurrency: BTreeMap::new(),
             consumer_settings: Vec::new(),
             prefetch: None,
-            messages_per_transaction: None,
             skip_slow_start: false,
             redelivery_windows: BTreeMap::new(),
             traces: Traces::default(),
@@ -199,32 +197,22 @@ impl<Db: InboxDatabase> Config<Db> {
             .map_or(by_default, |workers| *workers)
     }
 
-    /// Defaults to two full groups for each worker.
+    /// Defaults to at least two full groups for each worker.
     pub(super) fn prefetch(&self) -> usize {
         self.prefetch.unwrap_or_else(|| {
-            let batches = self.specs().filter_map(|spec| Some(spec.batch?.max));
-            let largest_group = batches.fold(self.sharing().max().max(1), usize::max);
-            let per_worker = largest_group.saturating_mul(2);
+            let per_worker = self
+                .specs()
+                .filter_map(|spec| {
+                    spec.batch
+                        .map(|batch| batch.max)
+                        .or(spec.messages_per_transaction)
+                })
+                .map(|group| group.saturating_mul(2))
+                .fold(DEFAULT_PREFETCH_PER_WORKER, usize::max);
             per_worker
                 .saturating_mul(self.concurrency())
                 .min(MAX_DEFAULT_PREFETCH.max(per_worker))
         })
-    }
-
-    pub(super) fn sharing(&self) -> SharingLimits {
-        let unordered = if self.concurrency() == 1 {
-            DEFAULT_MESSAGES_PER_TRANSACTION
-        } else {
-            1
-        };
-        let ordered = self
-            .messages_per_transaction
-            .unwrap_or(DEFAULT_MESSAGES_PER_TRANSACTION);
-        SharingLimits {
-            ordered,
-            unordered: self.messages_per_transaction.unwrap_or(unordered),
-            at_first: if self.skip_slow_start { ordered } else { 1 },
-        }
     }
 }
 

@@ -91,12 +91,13 @@ fn limit<Db: InboxDatabase>(
     subscriber: &Subscriber<Db>,
     job: &Job<Db>,
 ) -> usize {
-    let batch = subscriber.handler.spec.batch.map(|batch| batch.max);
-    job.group_limit.or(batch).unwrap_or_else(|| {
-        let fair_share = dispatcher.queue.fair_share(subscriber.lane);
-        let is_ordered = job.ordering_key.is_some();
-        subscriber.handler.sharing.limit(is_ordered).min(fair_share)
-    })
+    let handler = &subscriber.handler;
+    let max = match (handler.spec.batch, handler.sharing.limit()) {
+        (Some(batch), _) => batch.max,
+        (None, 1) => 1,
+        (None, shared) => shared.min(dispatcher.queue.fair_share(subscriber.lane)),
+    };
+    job.group_limit.map_or(max, |limit| limit.min(max))
 }
 
 /// Marks a message as in flight. Returns `None` if a copy is in flight; the job then returns to the queue after it.
@@ -130,12 +131,10 @@ impl<Db: InboxDatabase> JobGroup<Db> {
 
     /// Adds a job. A job that does not fit closes the group, and stays in the queue for an idle worker.
     fn offer(&mut self, dispatcher: &Dispatcher<Db>, job: Taken<Job<Db>>) {
-        let (spec, first) = (&self.subscriber.handler.spec, &self.entries[0].job);
         let limit = job.group_limit.unwrap_or(usize::MAX).min(self.limit);
         let fits = self.entries.len() < limit
             && job.status == Status::Ready
             && matches!(&job.subscriber, Ok(own) if Arc::ptr_eq(own, &self.subscriber))
-            && (job.ordering_key.is_some() == first.ordering_key.is_some() || spec.batch.is_some())
             && job.tenant() == self.tenant()
             && !job.is_to_be_stored()
             && !job.is_revoked();

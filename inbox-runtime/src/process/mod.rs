@@ -39,7 +39,7 @@ pub(crate) use recover::{
     park_unidentified, route_row,
 };
 pub(crate) use report::{infrastructure, not_stored};
-pub(crate) use sharing::{Sharing, SharingLimits};
+pub(crate) use sharing::Sharing;
 #[cfg(feature = "testing")]
 pub(crate) use transform::TRANSFORM_ALERT;
 pub(crate) use transform::TransformError;

@@ -14,31 +14,11 @@ const FRACTIONS: usize = 32;
 /// How many messages get a savepoint after a failure. Up to here, that is cheaper than another failed transaction.
 const SAVEPOINTS_AFTER_A_FAILURE: usize = 200;
 
-/// The maximum number of messages that share a transaction.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SharingLimits {
-    /// For messages with an ordering key, which keeps transactions from locking the same rows.
-    pub(crate) ordered: usize,
-    pub(crate) unordered: usize,
-    pub(crate) at_first: usize,
-}
-
-impl SharingLimits {
-    pub(crate) const NONE: Self = Self {
-        ordered: 1,
-        unordered: 1,
-        at_first: 1,
-    };
-
-    pub(crate) fn max(self) -> usize {
-        self.ordered.max(self.unordered)
-    }
-}
-
 /// These values are heuristics, so an update that is lost in a race is harmless.
 #[derive(Debug)]
 pub(crate) struct Sharing {
-    limits: SharingLimits,
+    /// The handler's `messages_per_transaction`.
+    max: usize,
     /// In [`FRACTIONS`].
     size: AtomicUsize,
     has_conflicted: AtomicBool,
@@ -47,22 +27,18 @@ pub(crate) struct Sharing {
 }
 
 impl Sharing {
-    pub(crate) const fn new(limits: SharingLimits) -> Self {
+    pub(crate) const fn new(max: usize, skip_slow_start: bool) -> Self {
+        let size = if skip_slow_start { max } else { 1 };
         Self {
-            limits,
-            size: AtomicUsize::new(limits.at_first.saturating_mul(FRACTIONS)),
+            max,
+            size: AtomicUsize::new(size.saturating_mul(FRACTIONS)),
             has_conflicted: AtomicBool::new(false),
             savepoints: AtomicUsize::new(0),
         }
     }
 
-    pub(crate) fn limit(&self, is_ordered: bool) -> usize {
-        let max = if is_ordered {
-            self.limits.ordered
-        } else {
-            self.limits.unordered
-        };
-        (self.size.load(Relaxed) / FRACTIONS).min(max)
+    pub(crate) fn limit(&self) -> usize {
+        (self.size.load(Relaxed) / FRACTIONS).min(self.max)
     }
 
     pub(crate) fn wants_savepoints(&self) -> bool {
@@ -78,7 +54,7 @@ impl Sharing {
         } else if messages >= size / FRACTIONS {
             let has_conflicted = self.has_conflicted.load(Relaxed);
             let grown = size + if has_conflicted { messages } else { size };
-            let max = self.limits.max().saturating_mul(FRACTIONS);
+            let max = self.max.saturating_mul(FRACTIONS);
             self.size.store(grown.min(max), Relaxed);
         }
     }
@@ -101,13 +77,9 @@ mod tests {
 
     #[test]
     fn the_size_doubles_until_a_conflict_and_then_grows_slowly() {
-        let sharing = Sharing::new(SharingLimits {
-            ordered: 16,
-            unordered: 16,
-            at_first: 1,
-        });
+        let sharing = Sharing::new(16, false);
         let succeed = || {
-            let size = sharing.limit(false);
+            let size = sharing.limit();
             sharing.note_success(size, Duration::ZERO);
             size
         };

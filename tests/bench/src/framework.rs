@@ -31,7 +31,11 @@ pub(crate) async fn charge(
 }
 
 /// Orders messages by account, which is the row that they change.
-#[inbox_handler(consumer = "bench", order_by = "payload:/account")]
+#[inbox_handler(
+    consumer = "bench",
+    order_by = "payload:/account",
+    messages_per_transaction = 16
+)]
 async fn charge_in_order(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
@@ -62,9 +66,8 @@ pub(crate) fn inbox(
 ) -> InboxBuilder<Postgres> {
     Inbox::builder(pool.clone())
         .source(QUEUE, source)
-        .register(charge::handler())
+        .register(charge::handler().messages_per_transaction(messages_per_transaction))
         .concurrency(concurrency)
-        .messages_per_transaction(messages_per_transaction)
 }
 
 /// How the messages are processed.

@@ -73,9 +73,9 @@ async fn run(variant: Variant, messages: usize) -> Result<Taken> {
                 let acks = source.acks();
                 let builder = Inbox::builder(pool.clone()).source("orders", source);
                 let builder = match variant {
-                    Variant::Framework(together) => builder
-                        .register(charge::handler())
-                        .messages_per_transaction(together),
+                    Variant::Framework(together) => {
+                        builder.register(charge::handler().messages_per_transaction(together))
+                    }
                     _ => builder.register(post::handler()),
                 };
                 let inbox = builder.build().await?;

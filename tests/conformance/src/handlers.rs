@@ -231,11 +231,11 @@ pub(crate) fn without_handlers(pool: &SqlitePool, source: impl Source) -> InboxB
     Inbox::builder(pool.clone()).source("orders", source)
 }
 
-/// Builds a case's inbox, with the consumer `billing` and one message per transaction.
+/// Builds a case's inbox, with the consumer `billing` and a small prefetch.
 pub(crate) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> InboxBuilder<Sqlite> {
     without_handlers(pool, source)
         .register(Bill(probe.clone()))
-        .messages_per_transaction(1)
+        .prefetch(2)
         .retry(
             RetryPolicy::default()
                 .max_delay_in_memory(NEVER_PARKED)

@@ -2,7 +2,6 @@
 //!
 //! `INBOX_TEST_DISPATCH` selects the mode for a test run:
 //!
-//! - `alone`: each message has its own transaction, which is the default with several workers.
 //! - `shared`: queued messages share a transaction.
 //! - `batch`: every handler takes batches.
 
@@ -13,7 +12,7 @@ use std::time::Duration;
 use inbox_runtime::handler::{
     BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Requirements,
 };
-use inbox_runtime::{InboxBuilder, InboxDatabase, Tx};
+use inbox_runtime::{InboxBuilder, InboxDatabase, Steps, Tx};
 
 /// How many messages may share a transaction.
 const SHARING: usize = 16;
@@ -27,7 +26,6 @@ const LINGER: Duration = Duration::from_millis(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Dispatch {
     AsBuilt,
-    Alone,
     Shared,
     Batch,
 }
@@ -36,11 +34,10 @@ impl Dispatch {
     fn of_this_run() -> Self {
         match std::env::var("INBOX_TEST_DISPATCH").as_deref() {
             Err(_) => Self::AsBuilt,
-            Ok("alone") => Self::Alone,
             Ok("shared") => Self::Shared,
             Ok("batch") => Self::Batch,
             Ok(other) => {
-                panic!("INBOX_TEST_DISPATCH={other} is none of alone, shared, batch")
+                panic!("INBOX_TEST_DISPATCH={other} is neither shared nor batch")
             }
         }
     }
@@ -48,7 +45,7 @@ impl Dispatch {
     /// Returns how often a message can fail in a group before it runs alone.
     const fn failures_beside_others(self) -> usize {
         match self {
-            Self::AsBuilt | Self::Alone => 0,
+            Self::AsBuilt => 0,
             Self::Shared => 1,
             // A failed batch is halved until one message remains.
             Self::Batch => BATCH.ilog2() as usize,
@@ -60,13 +57,13 @@ impl Dispatch {
 #[must_use]
 pub fn in_one_transaction() -> RangeInclusive<usize> {
     match Dispatch::of_this_run() {
-        Dispatch::AsBuilt | Dispatch::Alone => 1..=1,
+        Dispatch::AsBuilt => 1..=1,
         Dispatch::Shared => 1..=SHARING,
         Dispatch::Batch => 1..=BATCH,
     }
 }
 
-/// Returns `true` if queued messages share a transaction regardless of the concurrency.
+/// Returns `true` if queued messages share a transaction in this run.
 #[must_use]
 pub fn is_shared() -> bool {
     in_one_transaction() != (1..=1)
@@ -97,14 +94,50 @@ pub trait Serve<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Serve<Db> for InboxBuilder<Db> {
     fn serve<H: Handler<Db = Db>>(self, handler: H) -> Self {
         match Dispatch::of_this_run() {
-            Dispatch::Alone => self.register(handler).messages_per_transaction(1),
-            Dispatch::Shared => self
-                .register(handler)
-                .messages_per_transaction(SHARING)
-                .skip_slow_start(),
+            Dispatch::Shared => self.register(Shared(handler)).skip_slow_start(),
             Dispatch::Batch => self.register(InBatches(handler)),
             Dispatch::AsBuilt => self.register(handler),
         }
+    }
+}
+
+/// Makes a handler share transactions, unless it cannot or has chosen their size itself.
+#[derive(Debug)]
+pub struct Shared<H>(pub H);
+
+impl<H: Handler> Handler for Shared<H> {
+    type Db = H::Db;
+
+    fn spec(&self) -> HandlerSpec {
+        let mut spec = self.0.spec();
+        if spec.batch.is_none() && !spec.has_steps {
+            spec.messages_per_transaction.get_or_insert(SHARING);
+        }
+        spec
+    }
+
+    fn requirements(&self, needs: &mut Requirements) {
+        self.0.requirements(needs);
+    }
+
+    fn hooks(&self) -> Hooks<Self::Db> {
+        self.0.hooks()
+    }
+
+    fn call<'a>(
+        &'a self,
+        incoming: &'a [Incoming<'_>],
+        tx: &'a mut Tx<H::Db>,
+    ) -> HandlerFuture<'a> {
+        self.0.call(incoming, tx)
+    }
+
+    fn call_with_steps(
+        &self,
+        incoming: &[Incoming<'_>],
+        steps: Steps<H::Db>,
+    ) -> HandlerFuture<'static> {
+        self.0.call_with_steps(incoming, steps)
     }
 }
 
@@ -117,7 +150,9 @@ impl<H: Handler> Handler for InBatches<H> {
 
     fn spec(&self) -> HandlerSpec {
         let limits = BatchLimits::new(BATCH).linger(LINGER);
-        self.0.spec().batch(limits)
+        let mut spec = self.0.spec();
+        spec.messages_per_transaction = None;
+        spec.batch(limits)
     }
 
     fn requirements(&self, needs: &mut Requirements) {

@@ -143,7 +143,6 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         .register(charge::handler())
         .concurrency(1)
         .prefetch(16)
-        .messages_per_transaction(1)
         // Otherwise the allocations of polling would depend on the machine's speed.
         .poll_interval(Duration::from_secs(3600))
         .retention(Retention::forever());

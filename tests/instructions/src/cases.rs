@@ -96,9 +96,7 @@ impl Case {
         let builder = Inbox::builder(pool.clone());
         let builder = match self {
             Self::Batched => builder.register(charge_many::handler()),
-            _ => builder
-                .register(charge::handler())
-                .messages_per_transaction(1),
+            _ => builder.register(charge::handler()),
         };
         let inbox = builder
             .report_interval(None)

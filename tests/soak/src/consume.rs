@@ -225,7 +225,13 @@ on_each_database!(
         task.act.end(attempt)
     }
 
-    #[inbox_handler(consumer = "billing", max_attempts = 8, on = "Task", from = "orders")]
+    #[inbox_handler(
+        consumer = "billing",
+        max_attempts = 8,
+        on = "Task",
+        from = "orders",
+        messages_per_transaction = 8
+    )]
     async fn billing(
         task: Task,
         tx: &mut Tx<Db>,
@@ -235,7 +241,13 @@ on_each_database!(
         perform("billing", &task, &id, Some(attempt.0), tx).await
     }
 
-    #[inbox_handler(consumer = "audit", max_attempts = 8, on = "Task", from = "orders")]
+    #[inbox_handler(
+        consumer = "audit",
+        max_attempts = 8,
+        on = "Task",
+        from = "orders",
+        messages_per_transaction = 8
+    )]
     async fn audit(
         task: Task,
         tx: &mut Tx<Db>,
@@ -249,8 +261,7 @@ on_each_database!(
         consumer = "refunding",
         max_attempts = 8,
         on = "Task",
-        from = "refunds",
-        own_transaction = true
+        from = "refunds"
     )]
     async fn refunding(
         task: Task,
@@ -266,7 +277,8 @@ on_each_database!(
         max_attempts = 8,
         on = "Task",
         from = "payments",
-        order_by = "payload:/account"
+        order_by = "payload:/account",
+        messages_per_transaction = 8
     )]
     async fn bookkeeping(
         task: Task,
@@ -281,7 +293,8 @@ on_each_database!(
         consumer = "metering",
         max_attempts = 8,
         on = "Task",
-        from = "readings"
+        from = "readings",
+        messages_per_transaction = 8
     )]
     async fn metering(
         task: Task,
@@ -330,7 +343,8 @@ on_each_database!(
         max_attempts = 8,
         on = "Task",
         from = "invoices",
-        mode = "stored"
+        mode = "stored",
+        messages_per_transaction = 8
     )]
     async fn printing(
         task: Task,
@@ -341,7 +355,13 @@ on_each_database!(
         perform("printing", &task, &id, Some(attempt.0), tx).await
     }
 
-    #[inbox_handler(consumer = "filing", max_attempts = 8, on = "Task", from = "invoices")]
+    #[inbox_handler(
+        consumer = "filing",
+        max_attempts = 8,
+        on = "Task",
+        from = "invoices",
+        messages_per_transaction = 8
+    )]
     async fn filing(
         task: Task,
         tx: &mut Tx<Db>,
@@ -358,7 +378,8 @@ on_each_database!(
         from = "postings",
         mode = "stored",
         order_by = "payload:/account",
-        on_dead_letter = "continue"
+        on_dead_letter = "continue",
+        messages_per_transaction = 8
     )]
     async fn posting(
         task: Task,
@@ -370,7 +391,13 @@ on_each_database!(
     }
 
     /// Some of this handler's messages crash the process.
-    #[inbox_handler(consumer = "peril", max_attempts = 3, on = "Task", from = "perils")]
+    #[inbox_handler(
+        consumer = "peril",
+        max_attempts = 3,
+        on = "Task",
+        from = "perils",
+        messages_per_transaction = 8
+    )]
     async fn peril(
         task: Task,
         tx: &mut Tx<Db>,
@@ -454,7 +481,6 @@ on_each_database!(
         };
         let shared = process
             .configure(inbox(&shared))
-            .messages_per_transaction(8)
             .skip_slow_start()
             .prefetch(24)
             .retention(process.retention());
@@ -538,7 +564,8 @@ async fn on_citus(isolation: Isolation, pool: sqlx::PgPool, process: Arc<Process
     let Queue { url, name, .. } = &process.config.queues[0];
     let inbox = process.configure(process.inbox(&pool, [0]));
     let inbox = inbox.relay(RabbitMq::new(url).publisher());
-    run_until([handlers::register(inbox, isolation, name)], stop.map(drop)).await;
+    let inbox = handlers::register(inbox, isolation, name, handlers::BURST);
+    run_until([inbox], stop.map(drop)).await;
 }
 
 /// Runs the consumer process until it shuts down.

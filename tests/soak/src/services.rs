@@ -90,10 +90,10 @@ on_each_database!(
             match service {
                 Service::Orders | Service::LastOrders => inbox.relay(publisher),
                 Service::Billing => {
-                    let inbox = inbox.source("orders", queue(0)).register(charge::handler());
+                    let inbox = inbox.source("orders", queue(0)).register(charge::handler().messages_per_transaction(16));
                     inbox.state(queues[1].name.clone()).relay(publisher)
                 }
-                Service::Receipts => inbox.source("charges", queue(1)).register(write_receipt::handler()),
+                Service::Receipts => inbox.source("charges", queue(1)).register(write_receipt::handler().messages_per_transaction(16)),
             }
         }
 

@@ -66,7 +66,7 @@ pub async fn question_mark(order: Order, tx: &mut Tx<Postgres>, State(rate): Sta
 }
 
 /// A batch, with an extractor and the options for ordering and transactions.
-#[inbox_handler(consumer = "batch", order_by = "payload:/account", batch(max = 500, linger = "5ms"), own_transaction = false)]
+#[inbox_handler(consumer = "batch", order_by = "payload:/account", batch(max = 500, linger = "5ms"))]
 pub async fn batch(orders: Batch<Order>, tx: &mut Tx<Postgres>, State(rate): State<i64>) -> Result<(), sqlx::Error> {
     for order in &orders {
         let query = sqlx::query("SELECT $1, $2").bind(order.id().as_str()).bind(order.cents.saturating_mul(rate));

@@ -14,7 +14,7 @@ use std::time::Duration;
     retry(first = "200ms", max_delay = "24h"),
     isolation = "repeatable read",
     order_by = "payload:/order/account~1a",
-    own_transaction = true,
+    messages_per_transaction = 16,
 )]
 async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     Ok(())
@@ -28,8 +28,7 @@ async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     consumer = "b",
     retry(max_delay = "2m",),
     isolation = "serializable",
-    order_by = "header:x-account",
-    own_transaction = false
+    order_by = "header:x-account"
 )]
 async fn by_header(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     Ok(())
@@ -67,7 +66,7 @@ fn the_handler_knows_its_options() {
     );
     assert_eq!(spec.isolation, Isolation::RepeatableRead);
     assert_eq!(spec.order_by, Some(&Place::payload("/order/account~1a")));
-    assert!(spec.own_transaction);
+    assert_eq!(spec.messages_per_transaction, Some(16));
 
     let spec = by_header::handler().spec();
     assert_eq!(spec.on, ["OrderPlaced"]);
@@ -77,7 +76,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.retry, delays.max_delay(seconds(120)));
     assert_eq!(spec.isolation, Isolation::Serializable);
     assert_eq!(spec.order_by, Some(&Place::header("x-account")));
-    assert!(!spec.own_transaction);
+    assert_eq!(spec.messages_per_transaction, None);
 
     let spec = by_cloud_event::handler().spec();
     assert_eq!(spec.from, ["a", "b"]);

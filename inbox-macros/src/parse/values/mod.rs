@@ -3,7 +3,6 @@
 pub(super) mod consumer;
 pub(super) mod created_at;
 pub(super) mod duration;
-pub(super) mod flag;
 pub(super) mod id;
 pub(super) mod isolation;
 pub(super) mod literal;

@@ -1,4 +1,4 @@
-//! Errors about batches and `own_transaction`.
+//! Errors about batches and shared transactions.
 
 use crate::tests::support::{
     OPTIONS, assert_batch_options, assert_findings, assert_items, assert_options, diagnostics,
@@ -246,46 +246,24 @@ fn the_size_and_the_linger_of_a_batch_are_bounded() {
 }
 
 #[test]
-fn the_own_transaction_option_must_be_a_boolean() {
-    for (value, found, help) in [
-        ("\"true\"", "found a string", "true"),
-        ("\"no\"", "found a string", "false"),
-        ("1", "found a number", "true"),
-        ("0", "found a number", "false"),
-        ("YES", "not an expression", "true"),
-        ("False", "not an expression", "false"),
-        ("!true", "not an expression", "true"),
-    ] {
-        assert_options(&[(
-            &format!("consumer = \"x\", own_transaction = {value}"),
-            &[(
-                &format!("`own_transaction` takes `true` or `false`, {found}"),
-                &format!("write `own_transaction = {help}`"),
-                value,
-            )],
-        )]);
-    }
-    assert_options(&[(
-        "consumer = \"x\", own_transaction",
+fn batches_and_steps_cannot_share_a_transaction() {
+    assert_batch_options(&[(
+        "messages_per_transaction = 16, batch(max = 5)",
         &[(
-            "`own_transaction` needs a value",
-            "`own_transaction = true`",
-            "own_transaction",
+            "`messages_per_transaction` has no effect with `batch(..)`: each batch is one transaction",
+            "remove `messages_per_transaction`, and set the size with `max`",
+            "messages_per_transaction",
         )],
     )]);
-    let contradiction =
-        "`own_transaction` contradicts `batch(..)`: the messages of a batch share one transaction";
-    let remove = "remove `own_transaction`, or `batch(..)`";
-    assert_batch_options(&[
-        (
-            "own_transaction = true, batch(max = 5)",
-            &[(contradiction, remove, "own_transaction")],
-        ),
-        (
-            "batch(max = 5), own_transaction = true, timeout = \"5s\"",
-            &[(contradiction, remove, "own_transaction")],
-        ),
-    ]);
+    assert_findings(
+        r#"#[inbox_handler(consumer = "x", messages_per_transaction = 16)]
+        async fn pay(order: Order, steps: Steps<Postgres>) -> Result<(), E> { Ok(()) }"#,
+        &[(
+            "a handler with `Steps` cannot share a transaction: it begins its own after the last step",
+            "remove `messages_per_transaction`",
+            "messages_per_transaction",
+        )],
+    );
 }
 
 #[test]

@@ -54,16 +54,16 @@ fn a_correct_definition_has_no_findings() {
             &[],
         ),
         (
-            r#"consumer = "billing", order_by = "payload:/order/account~1a", own_transaction = true"#,
+            r#"consumer = "billing", order_by = "payload:/order/account~1a", messages_per_transaction = 16"#,
             &[],
         ),
-        (r#"consumer = "billing", own_transaction = false"#, &[]),
+        (r#"consumer = "billing", messages_per_transaction = 1"#, &[]),
     ]);
     assert_batch_options(&[
         ("batch(max = 1)", &[]),
         (r#"batch(max = 10_000, linger = "10s",)"#, &[]),
         (
-            r#"batch(linger = "1ms", max = 0x10), own_transaction = false, order_by = "key""#,
+            r#"batch(linger = "1ms", max = 0x10), order_by = "key""#,
             &[],
         ),
     ]);

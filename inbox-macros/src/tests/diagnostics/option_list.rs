@@ -278,22 +278,10 @@ fn synonyms_for_ordering_batch_and_transaction_options_get_suggestions() {
             "batch_size max_batch bulk chunk max_batch_size maxBatchSize",
             "use `batch(max = 100)`",
         ),
-        (
-            "isolated single exclusive separate_transaction no_batch",
-            "use `own_transaction = true`",
-        ),
-        (
-            "shared_transaction shared_transactions shareTransaction",
-            "messages share a transaction unless a handler has `own_transaction = true`",
-        ),
         ("max Max", "write it as `batch(max = 100)`"),
         ("linger", "write it as `batch(max = 100, linger = \"5ms\")`"),
         ("orderby order_bye", "did you mean `order_by`?"),
         ("bacth Batch", "did you mean `batch`?"),
-        (
-            "own_transactions ownTransaction",
-            "did you mean `own_transaction`?",
-        ),
     ] {
         for word in words.split(' ') {
             let help = match word {

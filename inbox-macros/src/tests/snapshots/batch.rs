@@ -1,4 +1,4 @@
-/* #[inbox_handler(consumer = "billing", order_by = "key", batch(max = 500, linger = "5ms"), own_transaction = false)]
+/* #[inbox_handler(consumer = "billing", order_by = "key", batch(max = 500, linger = "5ms"))]
 async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>, State(rates): State<Rates>) -> Outcome { Ok(()) } */
 
 #[doc(hidden)]
@@ -18,8 +18,7 @@ impl post {
                 .batch(
                     ::inbox_core::__private::BatchLimits::new(500usize)
                         .linger(::core::time::Duration::from_millis(5u64)),
-                )
-                .own_transaction(false),
+                ),
             &[
                 <State<Rates> as ::inbox_core::__private::FromBatch>::requirements,
                 <Outcome as ::inbox_core::__private::HandlerOutcome>::requirements,

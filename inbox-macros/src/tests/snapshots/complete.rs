@@ -2,7 +2,7 @@
 #[inbox_handler(
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
     timeout = "2m", max_attempts = 3, retry(first = "200ms", max_delay = "5m"), isolation = "serializable",
-    order_by = "payload:/account", own_transaction = true, mode = "stored", on_dead_letter = "continue",
+    order_by = "payload:/account", messages_per_transaction = 16, mode = "stored", on_dead_letter = "continue",
     not_before = "header:x-due", created_at = "id", crate = crate::facade
 )]
 #[cfg(unix)]
@@ -51,7 +51,7 @@ const _: () = {
                     )
                     .isolation(__inbox::__private::Isolation::Serializable)
                     .order_by(const { &__inbox::__private::Place::payload("/account") })
-                    .own_transaction(true)
+                    .messages_per_transaction(16)
                     .mode(__inbox::__private::Mode::Stored)
                     .on_dead_letter(__inbox::__private::OnDeadLetter::Continue)
                     .not_before(const { &__inbox::__private::Place::header("x-due") }),

@@ -11,6 +11,7 @@ use crate::wording::{in_words, list, place};
 // The attribute has the same limits.
 const MAX_TIMEOUT: Duration = Duration::from_hours(12);
 const MAX_ATTEMPTS: u32 = 1000;
+const MAX_SHARED: usize = 10_000;
 
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
     if config.handlers.is_empty() && !config.is_relay_only() {
@@ -127,6 +128,7 @@ fn handler_problems<Db: InboxDatabase>(
             "`max_attempts` must be at least 1 and at most {MAX_ATTEMPTS}, but is {attempts}"
         ));
     }
+    problems.extend(sharing_problem(spec));
     if spec.not_before.is_some() && !spec.is_stored() {
         problems.push("`not_before` requires `mode = \"stored\"`".to_owned());
     }
@@ -152,6 +154,20 @@ fn handler_problems<Db: InboxDatabase>(
         ));
     }
     problems
+}
+
+/// The attribute makes the same checks, but it does not see overrides or handwritten specs.
+fn sharing_problem(spec: &HandlerSpec) -> Option<String> {
+    let messages = spec.messages_per_transaction?;
+    if spec.batch.is_some() || spec.has_steps {
+        return Some(
+            "`messages_per_transaction` cannot be combined with `batch(..)` or `Steps`; remove it"
+                .to_owned(),
+        );
+    }
+    (!(1..=MAX_SHARED).contains(&messages)).then(|| {
+        format!("`messages_per_transaction` must be at least 1 and at most {MAX_SHARED}, but is {messages}")
+    })
 }
 
 /// Returns `true` if two handlers would compete for the claim of some message.

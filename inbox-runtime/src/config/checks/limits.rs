@@ -76,7 +76,6 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
     for (name, size) in [
         ("concurrency", config.concurrency),
         ("prefetch", config.prefetch),
-        ("messages_per_transaction", config.messages_per_transaction),
     ] {
         if size == Some(0) {
             problems.push(format!("{name}(0) must be at least 1"));

@@ -22,11 +22,7 @@ fn load(toml: &str, variables: &[(&str, &str)]) -> Result<InboxSettings, config:
 }
 
 fn values(InboxBuilder { config }: InboxBuilder<Sqlite>) -> String {
-    let sizes = (
-        config.concurrency,
-        config.messages_per_transaction,
-        config.prefetch,
-    );
+    let sizes = (config.concurrency, config.prefetch);
     let windows = config
         .all_sources()
         .map(|(name, source)| config.redelivery_window_of(name, source));
@@ -45,7 +41,6 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
     let expected = || {
         builder()
             .concurrency(6)
-            .messages_per_transaction(4)
             .prefetch(64)
             .poll_interval(seconds(1) / 2)
             .report_interval(seconds(15))

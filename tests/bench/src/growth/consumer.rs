@@ -61,7 +61,6 @@ pub(super) fn builder(pool: &PgPool, layout: Layout, source: WorkersEnd) -> Inbo
     let retention = Retention::default().purge(None);
     Inbox::builder(pool.clone())
         .source("orders", OneByOne::of(source))
-        .messages_per_transaction(1)
         .retention(match layout {
             Layout::Unpartitioned => retention,
             Layout::Partitioned => retention.partitioned(Partitions::Daily),

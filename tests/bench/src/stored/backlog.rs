@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use inbox_runtime::{Envelope, Inbox};
 use sqlx::{AssertSqlSafe, Executor as _};
 
-use super::handlers::{self, MORE_CONNECTIONS, PREFETCH_PER_WORKER};
+use super::handlers::{self, MORE_CONNECTIONS};
 use super::plans::{self, Plans};
 use crate::database::{Database, Path};
 use crate::messages::in_time;
@@ -147,8 +147,6 @@ async fn work(database: &Database, options: &Options, arriving: usize) -> Result
         .source("orders", Preloaded::new(&Work::of(arriving)?))
         .register(handlers::charge_in_order::handler())
         .concurrency(concurrency)
-        .messages_per_transaction(1)
-        .prefetch(PREFETCH_PER_WORKER * concurrency)
         .build()
         .await?;
     let (monitor, mut per_second) = (inbox.monitor(), 0.0);

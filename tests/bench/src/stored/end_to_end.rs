@@ -2,7 +2,7 @@
 
 use inbox_runtime::Inbox;
 
-use super::handlers::{self, MORE_CONNECTIONS, PREFETCH_PER_WORKER};
+use super::handlers::{self, MORE_CONNECTIONS};
 use super::queues::{self, Usage};
 use crate::database::{Database, Path};
 use crate::messages::{Place, in_time};
@@ -16,8 +16,8 @@ use crate::{Result, by_hand, framework};
 
 pub(crate) const ABOUT: &str = "\
 Measures the time from receiving the first message to committing the last effect. Storing and processing
-overlap. The hand-written loop stores nothing. The framework uses its defaults unless a setting is named; by
-default, ordered messages share transactions.
+overlap. The hand-written loop stores nothing. The framework uses its defaults unless a setting is named. The
+ordered handler also shares transactions.
 
 The job queues are apalis-postgres 1.0.0, graphile_worker 0.14.1 and sqlxmq 0.6.0 (see `tests/bench/queues`).
 They run the same number of concurrent handlers as the framework, and they are tuned: they fetch 100 jobs at a
@@ -70,11 +70,12 @@ impl Variant {
             Self::ByHand => return by_hand::pooled(setting).await,
             Self::Queue(name, usage) => return queues::run(setting, name, usage).await,
             Self::Stored => builder.register(handlers::charge::handler()),
-            Self::Shared => builder
-                .register(handlers::charge::handler())
-                .messages_per_transaction(8)
-                .prefetch(PREFETCH_PER_WORKER * setting.concurrency),
-            Self::InOrder => builder.register(handlers::charge_in_order::handler()),
+            Self::Shared => {
+                builder.register(handlers::charge::handler().messages_per_transaction(8))
+            }
+            Self::InOrder => builder.register(
+                handlers::charge_in_order::handler().messages_per_transaction(framework::SHARED),
+            ),
             Self::Batches => builder.register(handlers::post::handler()),
         };
         let inbox = builder.build().await?;

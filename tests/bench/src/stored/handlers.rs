@@ -11,9 +11,6 @@ use crate::workload::OrderPlaced;
 /// The connections that stored mode needs in addition to one per worker.
 pub(super) const MORE_CONNECTIONS: usize = 3;
 
-/// The default, which `messages_per_transaction(1)` would lower.
-pub(super) const PREFETCH_PER_WORKER: usize = 2 * framework::SHARED;
-
 #[inbox_handler(consumer = "bench", mode = "stored")]
 pub(super) async fn charge(
     order: OrderPlaced,

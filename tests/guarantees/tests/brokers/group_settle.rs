@@ -284,9 +284,8 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
     let (source, record) = Recorded::new(queue.source_through(tap.address()));
     let inbox = Inbox::builder(sandbox.pool.clone())
         .source("orders", source)
-        .register(charge::handler())
+        .register(charge::handler().messages_per_transaction(16))
         .concurrency(1)
-        .messages_per_transaction(16)
         .prefetch(120)
         // Keeps the retry in memory instead of parking it.
         .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(60 * 60)));

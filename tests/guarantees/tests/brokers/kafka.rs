@@ -211,7 +211,7 @@ fn one_by_one(
     source: KafkaSource,
 ) -> (InboxBuilder<Postgres>, Record) {
     let (inbox, record) = postgres::consuming(sandbox, scene, source);
-    let inbox = inbox.messages_per_transaction(1);
+    let inbox = inbox.prefetch(8);
     (inbox.register(postgres::charge::handler()), record)
 }
 

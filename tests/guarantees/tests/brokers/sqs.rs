@@ -413,7 +413,7 @@ async fn a_message_that_sns_delivers_raw_and_wrapped_takes_effect_once() {
         .await;
 }
 
-#[inbox_handler(consumer = "billing", mode = "stored", own_transaction = true)]
+#[inbox_handler(consumer = "billing", mode = "stored")]
 async fn in_order(
     order: OrderPlaced,
     tx: &mut Tx<Sqlite>,

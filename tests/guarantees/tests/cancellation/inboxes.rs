@@ -68,13 +68,14 @@ on_each_database!(
     /// Raises a handler's `max_attempts`, because these tests interrupt the same messages many times.
     fn register_patient(builder: InboxBuilder<Db>, way: Way) -> InboxBuilder<Db> {
         match way {
-            Way::Alone => builder
-                .register(charge::handler().max_attempts(1000))
-                .messages_per_transaction(1),
+            Way::Alone => builder.register(charge::handler().max_attempts(1000)),
             Way::Batches => builder.register(charge_many::handler().max_attempts(1000)),
             _ => builder
-                .register(charge::handler().max_attempts(1000))
-                .messages_per_transaction(4)
+                .register(
+                    charge::handler()
+                        .max_attempts(1000)
+                        .messages_per_transaction(4),
+                )
                 .skip_slow_start(),
         }
     }
@@ -82,12 +83,9 @@ on_each_database!(
     #[allow(dead_code, reason = "no packets go to SQLite")]
     pub(super) fn register(builder: InboxBuilder<Db>, way: Way) -> InboxBuilder<Db> {
         match way {
-            Way::Alone => builder
-                .register(charge::handler())
-                .messages_per_transaction(1),
+            Way::Alone => builder.register(charge::handler()),
             Way::Shared => builder
-                .register(charge::handler())
-                .messages_per_transaction(4)
+                .register(charge::handler().messages_per_transaction(4))
                 .skip_slow_start(),
             Way::Batches => builder.register(charge_many::handler()),
         }

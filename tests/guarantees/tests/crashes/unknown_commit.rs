@@ -258,8 +258,13 @@ async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
     let sandbox = MySql::fresh(3).await;
     let (proxy, pool) = through_a_proxy(&sandbox).await;
     let (broker, entered) = (MemoryBroker::new(), Entered::default());
-    let inbox = mysql::builder(pool, &broker, &entered)
-        .messages_per_transaction(1)
+    let inbox = Inbox::builder(pool)
+        .source("orders", broker.queue("orders"))
+        .register(mysql::charge::handler())
+        .state(entered)
+        .concurrency(1)
+        .claim_timeout(Duration::from_millis(300))
+        .commit_timeout(Duration::from_secs(1))
         .build()
         .await
         .unwrap();

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_guarantees::dispatch::InBatches;
+use inbox_guarantees::dispatch::{InBatches, Shared};
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
     on_each_database_tiered, order,
@@ -41,11 +41,8 @@ impl Dispatch {
         handler: H,
     ) -> InboxBuilder<H::Db> {
         match self {
-            Self::Alone => builder.register(handler).messages_per_transaction(1),
-            Self::Shared => builder
-                .register(handler)
-                .messages_per_transaction(16)
-                .skip_slow_start(),
+            Self::Alone => builder.register(handler),
+            Self::Shared => builder.register(Shared(handler)).skip_slow_start(),
             Self::Batch => builder.register(InBatches(handler)),
         }
     }

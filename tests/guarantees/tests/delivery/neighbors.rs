@@ -269,8 +269,7 @@ inbox_guarantees::on_each_server_tiered!(
         let messages = std::iter::once(order("first")).chain(ids.iter().map(|id| order(id)));
         let scene = Scene::<Db>::with(messages, |builder| {
             builder
-                .register(fail_first::handler())
-                .messages_per_transaction(16)
+                .register(fail_first::handler().messages_per_transaction(16))
                 .skip_slow_start()
         })
         .await;

@@ -201,9 +201,11 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn transactions_that_share_rows_by_key_alone_never_deadlock() {
-        let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| {
-            builder.messages_per_transaction(16)
-        })
+        let shop = Shop::<Db>::with(
+            charge::handler().messages_per_transaction(16),
+            &KEYS,
+            |builder| builder,
+        )
         .await;
         shop.publish(&KEYS, 60);
         all_acked(&shop.broker).await;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_guarantees::dispatch::Shared;
 use inbox_guarantees::http::{Client, Response as HttpResponse};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::ScriptDatabase as _;
@@ -53,10 +54,9 @@ impl Api {
         tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
         let inbox = Inbox::builder(pool.clone())
             .source("api", endpoint)
-            .register(handler)
+            .register(Shared(handler))
             .state(Arc::clone(&meeting))
             // Neither shared transactions nor the claim timeout may apply to a client's request.
-            .messages_per_transaction(8)
             .skip_slow_start()
             .claim_timeout(Duration::from_secs(120));
         let inbox = inbox.build().await.unwrap();

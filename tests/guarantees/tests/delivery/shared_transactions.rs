@@ -1,15 +1,16 @@
-//! Queued messages for the same handler share a transaction. Each still takes effect once, and none is blamed for
+//! Queued messages share a transaction if their handler opts in. Each still takes effect once, and none is blamed for
 //! another's failure.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use inbox_guarantees::dispatch::Shared;
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
     order, unique,
 };
-use inbox_runtime::handler::Handler;
+use inbox_runtime::handler::{Handler, HandlerFn};
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 
@@ -68,12 +69,10 @@ struct Crowd<Db: TestDatabase> {
 }
 
 impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
-    async fn of<H: Handler<Db = Db>>(handler: H, script: Script, together: usize) -> Self {
+    async fn of(handler: HandlerFn<Db>, script: Script, together: usize) -> Self {
         let sandbox = Db::fresh(4).await;
-        Self::on(sandbox, handler, script, |builder| {
-            builder.messages_per_transaction(together)
-        })
-        .await
+        let handler = handler.messages_per_transaction(together);
+        Self::on(sandbox, handler, script, |builder| builder).await
     }
 
     async fn on<H: Handler<Db = Db>>(
@@ -84,7 +83,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
     ) -> Self {
         let steps = Steps::default();
         let seen = steps.clone();
-        let stage = Stage::start(&sandbox.pool, script, handler, |builder| {
+        let stage = Stage::start(&sandbox.pool, script, Shared(handler), |builder| {
             configure(builder)
                 .prefetch(64)
                 .on_fail_point(move |step, _| seen.0.lock().unwrap().push(step))
@@ -190,7 +189,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn no_more_messages_share_a_transaction_than_the_builder_says() {
+    async fn no_more_messages_share_a_transaction_than_the_handler_says() {
         let crowd = Crowd::of(charge::handler(), Script::default(), 1).await;
         crowd.deliver(1).await;
         assert_eq!(crowd.steps.most_in_one_transaction(), 1);
@@ -293,22 +292,19 @@ on_each_database_tiered!(
         let stage = Stage::start(
             &sandbox.pool,
             Script::default(),
-            charge::handler(),
+            Shared(charge::handler()),
             |builder| {
-                builder
-                    .prefetch(64)
-                    .messages_per_transaction(16)
-                    .on_fail_point(move |step, id| {
-                        if step == FailPoint::AfterHandler && id == "m-60" {
-                            let left = {
-                                let mut panics = panics.lock().unwrap();
-                                let left = *panics;
-                                *panics = left.saturating_sub(1);
-                                left
-                            };
-                            assert_eq!(left, 0, "told to");
-                        }
-                    })
+                builder.prefetch(64).on_fail_point(move |step, id| {
+                    if step == FailPoint::AfterHandler && id == "m-60" {
+                        let left = {
+                            let mut panics = panics.lock().unwrap();
+                            let left = *panics;
+                            *panics = left.saturating_sub(1);
+                            left
+                        };
+                        assert_eq!(left, 0, "told to");
+                    }
+                })
             },
         )
         .await;
@@ -527,10 +523,7 @@ mod on_postgres {
             let mut holder = sandbox.pool.begin().await.unwrap();
             sqlx::query(LOCK).execute(&mut *holder).await.unwrap();
             let script = Script::default().always("m-60", steps);
-            let crowd = Crowd::on(sandbox, patient::handler(), script, |builder| {
-                builder.messages_per_transaction(16)
-            })
-            .await;
+            let crowd = Crowd::on(sandbox, patient::handler(), script, |builder| builder).await;
             (0..MANY).for_each(|number| crowd.stage.publish(&id(number)));
             eventually("all earlier messages are acked", || async {
                 (0..60).all(|number| crowd.stage.acks(&id(number)) == 1)
@@ -565,7 +558,7 @@ mod on_postgres {
         let mut sandbox = Postgres::fresh(4).await;
         sandbox.set("array_nulls", "off").await;
         let crowd = Crowd::on(sandbox, charge::handler(), Script::default(), |builder| {
-            builder.messages_per_transaction(16)
+            builder
         })
         .await;
         crowd.deliver(1).await;
@@ -654,10 +647,7 @@ mod on_postgres {
             let mut sandbox = Postgres::fresh(4).await;
             sandbox.set("default_transaction_isolation", level).await;
             let script = Script::default().always("m-60", steps.clone());
-            let crowd = Crowd::on(sandbox, charge::handler(), script, |builder| {
-                builder.messages_per_transaction(16)
-            })
-            .await;
+            let crowd = Crowd::on(sandbox, charge::handler(), script, |builder| builder).await;
             crowd.deliver(1).await;
             crowd.lost_nobody().await;
             crowd.stage.stop().await;
@@ -682,5 +672,47 @@ mod on_postgres {
              CREATE TRIGGER refuse BEFORE INSERT ON inbox_dead_letters FOR EACH ROW EXECUTE FUNCTION refuse()"
         );
         sqlx::Postgres::run(&sandbox.pool, &refuse).await;
+    }
+}
+
+mod by_default {
+    use inbox_guarantees::Running;
+    use inbox_runtime::Inbox;
+    use inbox_runtime::brokers::MemoryBroker;
+    use sqlx::Postgres;
+
+    use super::*;
+
+    #[inbox_handler(consumer = "inline", order_by = "payload:/account")]
+    async fn inline(_: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+        let record = "INSERT INTO seen VALUES (txid_current(), current_setting('lock_timeout'))";
+        sqlx::query(record).execute(tx).await.map(drop)
+    }
+
+    #[inbox_handler(consumer = "stored", mode = "stored")]
+    async fn stored(order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+        inline(order, tx).await
+    }
+
+    #[tokio::test]
+    async fn each_message_has_its_own_transaction_and_the_lock_timeout_of_the_pool() {
+        let (sandbox, broker) = (Postgres::fresh(5).await, MemoryBroker::new());
+        let pool = &sandbox.pool;
+        Postgres::run(pool, "CREATE TABLE seen (xid BIGINT, lock_timeout TEXT)").await;
+        (0..8).for_each(|number| broker.publish("orders", order(&id(number))));
+        let inbox = Inbox::builder(pool.clone())
+            .source("orders", broker.queue("orders"))
+            .register(inline::handler())
+            .register(stored::handler())
+            .concurrency(1)
+            .skip_slow_start();
+        let running = Running::start(inbox.build().await.unwrap());
+        eventually("both consumers are done", || async {
+            Postgres::number(pool, "SELECT count(*) FROM seen").await == 16
+        })
+        .await;
+        running.stop().await;
+        let plain = "SELECT count(DISTINCT xid) FROM seen WHERE lock_timeout = current_setting('lock_timeout')";
+        assert_eq!(Postgres::number(pool, plain).await, 16);
     }
 }

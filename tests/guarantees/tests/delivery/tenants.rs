@@ -106,7 +106,11 @@ on_each_database_tiered!(
 );
 
 /// Writes the id of its transaction as the amount.
-#[inbox_handler(consumer = "billing", order_by = "payload:/account")]
+#[inbox_handler(
+    consumer = "billing",
+    order_by = "payload:/account",
+    messages_per_transaction = 16
+)]
 async fn shared(_: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
     let insert =
         "INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', txid_current(), $1)";

@@ -304,9 +304,12 @@ async fn a_busy_worker_keeps_no_connection_beyond_its_lifetime_on_postgres() {
     let script = ids.iter().fold(Script::default(), |script, id| {
         script.always(id, asks.clone())
     });
-    let stage = Stage::start(&pool, script, postgres::charge::handler(), |builder| {
-        builder.messages_per_transaction(1)
-    })
+    let stage = Stage::start(
+        &pool,
+        script,
+        postgres::charge::handler().messages_per_transaction(1),
+        |builder| builder,
+    )
     .await;
     ids.iter().for_each(|id| stage.publish(id));
     all_acked(&stage.broker).await;

@@ -197,7 +197,7 @@ on_each_database!(
                     scene.broker.publish("orders", order(id));
                 }
             }
-            let running = start(scene.inbox(handler, &[]).messages_per_transaction(sharing)).await;
+            let running = start(scene.inbox(handler.messages_per_transaction(sharing), &[])).await;
             scene.until_idle().await;
             running.stop().await;
             scene.sandbox.assert_stored_exactly(new).await;

@@ -26,7 +26,7 @@ on_each_database_tiered!(
     #[inbox_handler(
         consumer = "billing",
         order_by = "payload:/account",
-        own_transaction = true
+        messages_per_transaction = 1
     )]
     pub(super) async fn charge(
         order: OrderPlaced,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction};
+use inbox_guarantees::dispatch::{Serve as _, Shared, assert_runs, in_one_transaction};
 use inbox_guarantees::outage::{Hosted, OwnDatabase};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
@@ -46,7 +46,6 @@ where
         .with_capabilities(Capabilities::new());
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("orders", source)
-        .messages_per_transaction(1)
         .serve(handler)
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))
@@ -370,7 +369,6 @@ on_each_database_tiered!(
             };
             let inbox = Inbox::builder(sandbox.pool.clone())
                 .source("orders", source)
-                .messages_per_transaction(1)
                 .serve(asks_for_ever::handler())
                 .state(script.clone())
                 .concurrency(1)
@@ -567,7 +565,6 @@ on_each_database_tiered!(
                     .queue("orders")
                     .with_capabilities(Capabilities::new()),
             )
-            .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
             .concurrency(1)
@@ -611,7 +608,6 @@ on_each_database_tiered!(
                     .queue("orders")
                     .with_capabilities(Capabilities::new()),
             )
-            .messages_per_transaction(1)
             .serve(charge::handler())
             .state(script.clone())
             .concurrency(1)
@@ -662,8 +658,11 @@ on_each_database_tiered!(
                             .queue("orders")
                             .with_capabilities(Capabilities::new()),
                     )
-                    .serve(chaotic::handler())
-                    .messages_per_transaction(if number == 0 { 1 } else { 8 })
+                    .serve(chaotic::handler().messages_per_transaction(if number == 0 {
+                        1
+                    } else {
+                        8
+                    }))
                     .state(Arc::clone(&calm))
                     .concurrency(workers::<Db>(3))
                     .prefetch(16)
@@ -888,7 +887,6 @@ where
     let seen = Arc::clone(&tries);
     let inbox = Inbox::builder(sandbox.pool.clone())
         .source("orders", broker.queue("orders"))
-        .messages_per_transaction(1)
         .serve(handler)
         .state(Script::default())
         .concurrency(4)
@@ -1015,7 +1013,6 @@ where
                 .queue("orders")
                 .with_capabilities(Capabilities::new()),
         )
-        .messages_per_transaction(1)
         .serve(handler)
         .state(script.clone())
         .concurrency(1)
@@ -1106,8 +1103,7 @@ where
     }
     let inbox = Inbox::builder(sandbox.pool.clone())
         .source("orders", broker.queue("orders"))
-        .register(again)
-        .messages_per_transaction(16)
+        .register(Shared(again))
         .skip_slow_start()
         .state(Script::default())
         .concurrency(1)
@@ -1209,8 +1205,7 @@ where
     }
     let inbox = Inbox::builder(sandbox.pool.clone())
         .source("orders", broker.queue("orders"))
-        .register(handler())
-        .messages_per_transaction(16)
+        .register(Shared(handler()))
         .skip_slow_start()
         .state(Script::default())
         .concurrency(1)

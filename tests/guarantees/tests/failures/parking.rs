@@ -54,7 +54,6 @@ where
 {
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("orders", source)
-        .messages_per_transaction(1)
         .serve(handler)
         .state(script.clone())
         .concurrency(workers::<H::Db>(2))

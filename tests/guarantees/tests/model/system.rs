@@ -441,6 +441,7 @@ impl<Db: TestDatabase> System<Db> {
                 Mode::Inline
             })
             .order_by(const { &Place::header("key") })
+            .messages_per_transaction(16)
             .max_attempts(1000);
         let processed =
             Duration::from_secs(u64::from(settings.retention_days) * DAY + extra_seconds);

@@ -237,7 +237,7 @@ on_each_database_tiered!(
             .shared_id_space(["orders", "missing"])
             .serve(charge::handler())
             .serve(charge_again::handler())
-            .serve(with_state::handler())
+            .register(with_state::handler().messages_per_transaction(0))
             .serve(from_nowhere::handler())
             .serve(ByDeliveryCount::<Db>(PhantomData))
             .serve(serializable::handler())
@@ -256,7 +256,6 @@ on_each_database_tiered!(
             .commit_timeout(Duration::ZERO)
             .shutdown_timeout(Duration::MAX)
             .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(0))
-            .messages_per_transaction(0)
             .build()
             .await
             .unwrap_err();
@@ -295,7 +294,7 @@ on_each_database_tiered!(
             "shutdown_timeout(",
             "max_delay_in_memory(",
             "failure_threshold(",
-            "messages_per_transaction(",
+            "`messages_per_transaction` must be at least 1",
         ] {
             assert_reported(&refused, &[limit]);
         }

@@ -278,12 +278,12 @@ async fn in_batches(orders: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> sqlx::Re
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_do_not_depend_on_grouping_retries_savepoints_or_other_messages() {
     let (scene, ids) = (Scene::<Sqlite>::new().await, ["m-1", "m-2", "m-3"]);
-    let alone = scene
-        .inbox()
-        .register(twice::handler())
-        .messages_per_transaction(1);
+    let alone = scene.inbox().register(twice::handler());
     assert_eq!(deliver(&scene, alone, &ids).await, (6, 6));
-    let shared = scene.inbox().register(twice::handler()).skip_slow_start();
+    let shared = scene
+        .inbox()
+        .register(twice::handler().messages_per_transaction(16))
+        .skip_slow_start();
     assert_eq!(deliver(&scene, shared, &ids).await, (6, 12));
     let batches = scene.inbox().register(in_batches::handler());
     assert_eq!(deliver(&scene, batches, &ids).await, (6, 18));

@@ -155,7 +155,7 @@ async fn a_message_without_a_cause_is_dated_when_it_is_due_unless_its_time_is_se
     assert_eq!(time(&rows[1]), own);
 }
 
-#[inbox_handler(consumer = "single")]
+#[inbox_handler(consumer = "single", messages_per_transaction = 16)]
 async fn one_by_one(_: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> sqlx::Result<()> {
     tx.publish("single", id.as_str()).await.map(drop)
 }

@@ -53,9 +53,7 @@ on_each_database_tiered!(
         scene
             .clerk
             .fail(|run| (run.id == "bad").then(|| "never".into()));
-        let inbox = scene
-            .inbox(STORED.max_attempts(5))
-            .messages_per_transaction(1);
+        let inbox = scene.inbox(STORED.max_attempts(5));
         let running = start(inbox.retry(RetryPolicy::default().first_delay(first))).await;
         scene.publish(&["bad"]);
         scene.publish(&good);

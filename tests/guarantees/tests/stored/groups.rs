@@ -42,9 +42,8 @@ on_each_database_tiered!(
         let steps = Arc::new(Mutex::new(Vec::new()));
         let noted = Arc::clone(&steps);
         let inbox = scene
-            .worker(STORED.max_attempts(2))
+            .worker(STORED.max_attempts(2).messages_per_transaction(8))
             .concurrency(1)
-            .messages_per_transaction(8)
             .skip_slow_start();
         let running =
             start(inbox.on_fail_point(move |point, _| noted.lock().unwrap().push(point))).await;

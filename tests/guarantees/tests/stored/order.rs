@@ -169,8 +169,13 @@ on_each_database_tiered!(
             scene
                 .clerk
                 .fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
-            let alone = start(scene.inbox(ORDERED).messages_per_transaction(1)).await;
-            let sharing = start(scene.worker(ORDERED).skip_slow_start()).await;
+            let alone = start(scene.inbox(ORDERED)).await;
+            let sharing = start(
+                scene
+                    .worker(ORDERED.messages_per_transaction(16))
+                    .skip_slow_start(),
+            )
+            .await;
             for some in ids.chunks(40) {
                 let passing = start(scene.worker(ORDERED.batch(BatchLimits::new(4)))).await;
                 for few in some.chunks(3) {

@@ -49,12 +49,7 @@ on_each_server!(
     }
 
     // One attempt is enough, because conflicts cost none.
-    #[inbox_handler(
-        consumer = "billing",
-        isolation = "repeatable read",
-        own_transaction = true,
-        max_attempts = 1
-    )]
+    #[inbox_handler(consumer = "billing", isolation = "repeatable read", max_attempts = 1)]
     async fn careful(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -63,11 +58,7 @@ on_each_server!(
         Ok(add(&order, tx, &reads).await?)
     }
 
-    #[inbox_handler(
-        consumer = "billing",
-        isolation = "repeatable read",
-        own_transaction = true
-    )]
+    #[inbox_handler(consumer = "billing", isolation = "repeatable read")]
     async fn careless(
         order: OrderPlaced,
         tx: &mut Tx<Db>,

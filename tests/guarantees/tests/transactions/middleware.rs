@@ -133,7 +133,7 @@ async fn credit(tx: &mut Tx<Postgres>, amount: i64) -> sqlx::Result<()> {
     update.bind(amount).execute(tx).await.map(drop)
 }
 
-#[inbox_handler(consumer = "billing")]
+#[inbox_handler(consumer = "billing", messages_per_transaction = 16)]
 async fn shared(amount: i64, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
     credit(tx, amount).await
 }

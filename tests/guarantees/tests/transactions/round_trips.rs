@@ -63,13 +63,12 @@ impl Scene {
         let gate = Gate(Arc::new(Semaphore::new(0)));
         let inbox = Inbox::builder(pool)
             .source("orders", broker.queue("orders"))
-            .register(charge::handler())
+            .register(charge::handler().messages_per_transaction(messages_per_transaction))
             .state(gate.clone())
             .concurrency(1)
             .prefetch(500)
             // Polling for parked messages uses another connection, and must not be counted.
             .poll_interval(Duration::from_secs(60 * 60))
-            .messages_per_transaction(messages_per_transaction)
             .report_interval(None)
             .retention(Retention::forever());
         let running = Running::start(inbox.build().await.unwrap());

@@ -63,10 +63,10 @@ async fn measure(layout: &str, sandbox: Sandbox<Postgres>, kinds: &[&'static str
             Inbox::builder(sandbox.pool.clone()),
             Isolation::ReadCommitted,
             "elsewhere",
+            if kind == "shared" { BURST } else { 1 },
         )
         .source("orders", broker.queue("orders"))
         .relay(downstream.clone())
-        .messages_per_transaction(if kind == "shared" { BURST } else { 1 })
         .retry(RetryPolicy::default().first_delay(Duration::from_millis(10)));
         let running = Running::start(inbox.build().await.expect("no inbox"));
         let process = async |numbers: Range<usize>| {

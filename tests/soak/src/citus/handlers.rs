@@ -21,7 +21,7 @@ pub(super) const KINDS: [&str; 7] = [
 ];
 
 /// The number of consecutive messages with the same type and tenant. They can share a transaction.
-pub(super) const BURST: usize = 8;
+pub(crate) const BURST: usize = 8;
 
 const TENANTS: usize = 50;
 
@@ -75,7 +75,7 @@ macro_rules! handlers {
         mod $module {
             use super::*;
 
-            #[inbox_handler(consumer = "alone", on = "alone", isolation = $level, own_transaction = true)]
+            #[inbox_handler(consumer = "alone", on = "alone", isolation = $level)]
             async fn alone(order: Order, tx: &mut Tx<Postgres>, tenant: Tenant) -> sqlx::Result<()> {
                 book("alone", &order, &tenant, tx).await
             }
@@ -135,16 +135,16 @@ macro_rules! handlers {
                 book("journaling", &order, &tenant, tx).await
             }
 
-            pub(super) fn register(inbox: InboxBuilder<Postgres>) -> InboxBuilder<Postgres> {
+            pub(super) fn register(inbox: InboxBuilder<Postgres>, size: usize) -> InboxBuilder<Postgres> {
                 inbox
                     .register(alone::handler())
-                    .register(shared::handler())
-                    .register(partitioned::handler())
-                    .register(publishing::handler())
-                    .register(published::handler())
-                    .register(stored::handler())
-                    .register(failing::handler())
-                    .register(journaling::handler())
+                    .register(shared::handler().messages_per_transaction(size))
+                    .register(partitioned::handler().messages_per_transaction(size))
+                    .register(publishing::handler().messages_per_transaction(size))
+                    .register(published::handler().messages_per_transaction(size))
+                    .register(stored::handler().messages_per_transaction(size))
+                    .register(failing::handler().messages_per_transaction(size))
+                    .register(journaling::handler().messages_per_transaction(size))
             }
         }
     };
@@ -169,17 +169,17 @@ pub(crate) fn register(
     inbox: InboxBuilder<Postgres>,
     isolation: Isolation,
     destination: &str,
+    messages_per_transaction: usize,
 ) -> InboxBuilder<Postgres> {
     let inbox = inbox
         .tenant(Place::Header("x-tenant".into()))
         .state(destination.to_owned())
         .concurrency(4)
-        .messages_per_transaction(BURST)
         .skip_slow_start()
         .prefetch(64)
         .retention(Retention::from(Duration::from_hours(24)).partitioned(Partitions::Daily));
     match isolation {
-        Isolation::ReadCommitted => read_committed::register(inbox),
-        Isolation::Serializable => serializable::register(inbox),
+        Isolation::ReadCommitted => read_committed::register(inbox, messages_per_transaction),
+        Isolation::Serializable => serializable::register(inbox, messages_per_transaction),
     }
 }

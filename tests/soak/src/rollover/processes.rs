@@ -61,18 +61,18 @@ fn wait(headers: &Headers) -> Result<(), HandlerError> {
     }
 }
 
-#[inbox_handler(
-    consumer = "alone",
-    created_at = "payload:/at",
-    max_attempts = 50,
-    own_transaction = true
-)]
+#[inbox_handler(consumer = "alone", created_at = "payload:/at", max_attempts = 50)]
 async fn alone(order: Order, tx: &mut Tx<Postgres>, headers: Headers) -> Result<(), HandlerError> {
     wait(&headers)?;
     book("alone", &order, tx).await
 }
 
-#[inbox_handler(consumer = "shared", created_at = "payload:/at", max_attempts = 50)]
+#[inbox_handler(
+    consumer = "shared",
+    created_at = "payload:/at",
+    max_attempts = 50,
+    messages_per_transaction = 8
+)]
 async fn shared(order: Order, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
     book("shared", &order, tx).await
 }
@@ -94,7 +94,8 @@ async fn batch(orders: Batch<Order>, tx: &mut Tx<Postgres>) -> Result<(), Handle
     consumer = "stored",
     created_at = "payload:/at",
     max_attempts = 50,
-    mode = "stored"
+    mode = "stored",
+    messages_per_transaction = 8
 )]
 async fn stored(order: Order, tx: &mut Tx<Postgres>, headers: Headers) -> Result<(), HandlerError> {
     wait(&headers)?;
@@ -105,7 +106,8 @@ async fn stored(order: Order, tx: &mut Tx<Postgres>, headers: Headers) -> Result
     consumer = "repeatable",
     created_at = "payload:/at",
     max_attempts = 50,
-    isolation = "repeatable read"
+    isolation = "repeatable read",
+    messages_per_transaction = 8
 )]
 async fn repeatable(
     order: Order,
@@ -128,7 +130,6 @@ pub(crate) fn register(inbox: InboxBuilder<Postgres>) -> InboxBuilder<Postgres> 
         .register(stored::handler())
         .register(repeatable::handler())
         .concurrency(4)
-        .messages_per_transaction(8)
         .skip_slow_start()
         .prefetch(100)
         .retention(retention.purge(purge))

@@ -406,7 +406,6 @@ async fn stalled_commits_raise_an_alert_and_do_not_pile_up_sessions() {
     let inbox = builder(&cluster, "inline", Durability::primary())
         .source("orders", broker.queue("orders"))
         .register(book::handler())
-        .messages_per_transaction(1)
         .commit_timeout(POLL)
         .claim_timeout(POLL / 5);
     let inbox = inbox.build().await.unwrap();

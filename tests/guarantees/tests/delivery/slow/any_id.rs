@@ -135,10 +135,9 @@ on_each_database!(
             }
             let inbox = Inbox::builder(sandbox.pool.clone())
                 .source("orders", broker.queue("orders"))
-                .register(charge::handler())
+                .register(charge::handler().messages_per_transaction(together))
                 .concurrency(1)
-                .prefetch(64)
-                .messages_per_transaction(together);
+                .prefetch(64);
             let running = Running::start(inbox.build().await.unwrap());
             all_acked(&broker).await;
             running.stop().await;

@@ -44,9 +44,9 @@ in_each_layout! {
         let scene = Scene::<Db>::new(LAYOUT).await;
         let inbox = || scene.inbox().concurrency(1).retention(scene.retention.processed(6 * DAY));
         let modes = [
-            ("alone", inbox().register(charge::handler()).messages_per_transaction(1)),
+            ("alone", inbox().register(charge::handler())),
             ("batch", inbox().register(InBatches(charge::handler()))),
-            ("shared", inbox().register(charge::handler()).messages_per_transaction(8).skip_slow_start()),
+            ("shared", inbox().register(charge::handler().messages_per_transaction(8)).skip_slow_start()),
             ("stored", inbox().register(stored::handler())),
         ];
         let direct = scene.inbox().register(charge::handler()).build().await.unwrap();

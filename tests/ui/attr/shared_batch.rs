@@ -2,7 +2,7 @@ use fixtures::{OrderPlaced, Outcome};
 use inbox_core::{Batch, Tx, inbox_handler};
 use sqlx::Postgres;
 
-#[inbox_handler(consumer = "billing", batch(max = 5), own_transaction = true)]
+#[inbox_handler(consumer = "billing", batch(max = 5), messages_per_transaction = 16)]
 async fn post(_orders: Batch<OrderPlaced>, _tx: &mut Tx<Postgres>) -> Outcome {
     Ok(())
 }
