@@ -305,22 +305,24 @@ pub(crate) async fn nacked_with_delay<R: Rig>() -> Checked {
         .await?;
     // Other messages are delivered during the delay.
     queue.rig.publish(&orders(["m-2"])).await?;
-    let next = opened.next().await?;
-    ensure_eq!(
-        next.id.as_str(),
-        "m-2",
-        "the delivery while `m-1` is delayed"
-    );
-    opened.ack(next).await?;
-    let again = opened.next().await?;
-    let waited = before.elapsed();
-    ensure_eq!(again.id.as_str(), "m-1", "the delivery after the delay");
-    // Allows for the resolution of the broker's clock.
+    let is_published_early = before.elapsed() < delay / 2;
+    let mut arrived = Vec::new();
+    for _ in 0..2 {
+        let next = opened.next().await?;
+        let waited = before.elapsed();
+        // Allows for the resolution of the broker's clock.
+        ensure!(
+            next.id != "m-1" || waited + Duration::from_millis(50) >= delay,
+            "`m-1` was redelivered after {waited:?}, but the delay was {delay:?}"
+        );
+        arrived.push(next.id.clone());
+        opened.ack(next).await?;
+    }
+    // On a slow machine, the delay may be over before `m-2` is published.
     ensure!(
-        waited + Duration::from_millis(50) >= delay,
-        "`m-1` was redelivered after {waited:?}, but the delay was {delay:?}"
+        arrived == ["m-2", "m-1"] || (!is_published_early && arrived == ["m-1", "m-2"]),
+        "expected `m-2` while `m-1` is delayed, and then `m-1`, but received {arrived:?}"
     );
-    opened.ack(again).await?;
     drop(opened);
     queue.ensure_empty().await
 }

@@ -11,7 +11,7 @@ use inbox_runtime::handler::{
 };
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
-    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, RetryPolicy, ShutdownReport,
+    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, Monitor, RetryPolicy, ShutdownReport,
     SourceConfig, Tx,
 };
 use sqlx::{Sqlite, SqlitePool};
@@ -252,17 +252,23 @@ pub(crate) fn with_notifications(inbox: InboxBuilder<Sqlite>) -> InboxBuilder<Sq
 #[derive(Debug)]
 pub(crate) struct Running {
     stop: oneshot::Sender<()>,
+    pub(crate) monitor: Monitor,
     task: JoinHandle<ShutdownReport>,
 }
 
 impl Running {
     pub(crate) async fn start(inbox: InboxBuilder<Sqlite>) -> Result<Self, BoxError> {
         let inbox = inbox.build().await?;
+        let monitor = inbox.monitor();
         let (stop, stopped) = oneshot::channel::<()>();
         let task = tokio::spawn(inbox.run_until(async {
             let _ = stopped.await;
         }));
-        Ok(Self { stop, task })
+        Ok(Self {
+            stop,
+            monitor,
+            task,
+        })
     }
 
     pub(crate) async fn stop(self, timeout: Duration) -> Result<ShutdownReport, BoxError> {

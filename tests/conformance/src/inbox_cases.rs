@@ -132,9 +132,14 @@ pub(crate) async fn shut_down<R: Rig>(is_graceful: bool) -> Checked {
     app.queue
         .eventually("the handler to start on a second message", in_flight)
         .await?;
+    let monitor = running.monitor.clone();
     let stopping = tokio::spawn(running.stop(app.queue.timeout()));
     if is_graceful {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        app.queue
+            .eventually("the shutdown to begin", async || {
+                Ok(monitor.health().is_stopping)
+            })
+            .await?;
         app.probe.pass(1);
     }
     let stopped = stopping.await??;

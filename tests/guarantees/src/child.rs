@@ -163,18 +163,6 @@ impl Consumer {
         self.output.recv().await
     }
 
-    /// Returns the lines that the process prints within `time`.
-    pub async fn says_within(&mut self, time: Duration) -> Vec<String> {
-        let before = self.said.len();
-        let listening = async {
-            while let Some(said) = self.output.recv().await {
-                self.said.push(said);
-            }
-        };
-        let _ = tokio::time::timeout(time, listening).await;
-        self.said.split_at(before).1.to_vec()
-    }
-
     /// Allows or forbids the process to grow its files, which simulates a full disk.
     pub fn let_files_grow(&self, may_grow: bool) {
         let limit = if may_grow { "unlimited" } else { "0" };

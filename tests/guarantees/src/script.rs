@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use sqlx::{AssertSqlSafe, Executor as _, MySql, Pool, Postgres, Row as _, Sqlite
 use crate::dispatch::Serve as _;
 use crate::orders::order;
 use crate::running::{BuilderExt as _, Running};
-use crate::waiting::all_acked;
+use crate::waiting::{all_acked, eventually};
 
 /// An action that a handler takes after billing its message.
 #[derive(Debug, Clone)]
@@ -33,6 +34,8 @@ pub enum Step {
     Panic(&'static str),
     /// Sleeps without using the database.
     Sleep(Duration),
+    /// Waits until the flag is set, without using the database.
+    Until(Arc<AtomicBool>),
 }
 
 /// Creates a [`Step::Swallow`].
@@ -121,6 +124,12 @@ impl Script {
                 Step::Fail(text) => return Err(text.into()),
                 Step::Panic(text) => panic!("{text}"),
                 Step::Sleep(time) => tokio::time::sleep(time).await,
+                Step::Until(flag) => {
+                    eventually("the handler is released", || async {
+                        flag.load(Ordering::SeqCst)
+                    })
+                    .await;
+                }
             }
         }
         Ok(())

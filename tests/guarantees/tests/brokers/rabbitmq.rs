@@ -1,7 +1,7 @@
 //! How and when the inbox settles messages on a real RabbitMQ server.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction, is_shared};
 use inbox_guarantees::proxy::{AtCommit, Proxied};
@@ -496,14 +496,14 @@ on_each_database_tiered!(
             sandbox.ledger_total().await >= done
         })
         .await;
-        let before = record.opened();
-        // The runtime keeps reconnecting, with backoff.
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        let tries = record.opened().0 - before.0;
-        assert!(
-            (1..=20).contains(&tries),
-            "no backoff: {tries} tries in 5 s"
-        );
+        let since = Instant::now();
+        let before = record.opened().0;
+        eventually("it keeps reconnecting", || async {
+            record.opened().0 >= before + 3
+        })
+        .await;
+        // A slow machine can only increase this time.
+        assert!(since.elapsed() >= Duration::from_millis(200), "no backoff");
         restart.wait().await;
         restart.wait().await;
 

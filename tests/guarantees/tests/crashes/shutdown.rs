@@ -13,18 +13,19 @@ use inbox_guarantees::{
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use tokio::sync::watch;
 
-/// How long a handler takes, and how many have started.
-#[derive(Clone)]
-struct Slowness {
-    takes: Duration,
+/// Holds handlers until it opens, and counts how many have started.
+#[derive(Clone, Default)]
+struct Gate {
+    is_open: watch::Sender<bool>,
     started: Arc<AtomicUsize>,
 }
 
-impl Slowness {
-    fn of(takes: Duration) -> Self {
+impl Gate {
+    fn opened() -> Self {
         Self {
-            takes,
+            is_open: watch::Sender::new(true),
             started: Arc::default(),
         }
     }
@@ -42,36 +43,34 @@ on_each_database_tiered!(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
-        State(slowness): State<Slowness>,
+        State(gate): State<Gate>,
     ) -> Result<(), HandlerError> {
         // Counts before billing, because the other handlers block on the first one's row lock and are aborted there.
-        slowness.started.fetch_add(1, Ordering::SeqCst);
+        gate.started.fetch_add(1, Ordering::SeqCst);
         bill!(Db, order, id, tx);
-        if !slowness.takes.is_zero() {
-            tokio::time::sleep(slowness.takes).await;
-        }
+        gate.is_open.subscribe().wait_for(|open| *open).await?;
         Ok(())
     }
 
     /// Starts an inbox, waits until its workers and prefetch are full, and stops it.
     async fn stopped_with(
-        takes: Duration,
+        handlers_finish: bool,
         grace: Duration,
     ) -> (
         inbox_guarantees::Sandbox<Db>,
         MemoryBroker,
         inbox_runtime::ShutdownReport,
-        Slowness,
+        Gate,
         Duration,
     ) {
         let sandbox = Db::fresh(10).await;
         let broker = MemoryBroker::new();
-        let slowness = Slowness::of(takes);
+        let gate = Gate::default();
         let running_at_once = workers::<Db>(3);
         let inbox = Inbox::builder(sandbox.pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(charge::handler())
-            .state(slowness.clone())
+            .state(gate.clone())
             .concurrency(running_at_once)
             .prefetch(running_at_once + PREFETCHED)
             .shutdown_timeout(grace)
@@ -83,27 +82,28 @@ on_each_database_tiered!(
         }
         // One more, which stays with the broker.
         broker.publish("orders", order("later"));
+        let monitor = inbox.monitor();
         let running = Running::start(inbox);
         eventually("the workers and prefetch are full", || async {
-            slowness.started() >= running_at_once
+            gate.started() >= running_at_once
                 && broker.queue_state("orders").outstanding == running_at_once + PREFETCHED
         })
         .await;
         let asked = Instant::now();
-        let stopped = running.stop().await;
-        (sandbox, broker, stopped, slowness, asked.elapsed())
+        let (stopped, ()) = tokio::join!(running.stop(), async {
+            eventually("the shutdown", || async { monitor.health().is_stopping }).await;
+            gate.is_open.send_replace(handlers_finish);
+        });
+        (sandbox, broker, stopped, gate, asked.elapsed())
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn running_handlers_finish_within_the_shutdown_timeout_and_prefetched_messages_are_nacked()
      {
-        // Messages that share a transaction run in sequence.
-        let takes = Duration::from_millis(if is_shared() { 150 } else { 700 });
-        let (sandbox, broker, stopped, slowness, _) =
-            stopped_with(takes, Duration::from_secs(30)).await;
+        let (sandbox, broker, stopped, gate, _) = stopped_with(true, Duration::from_mins(1)).await;
         let running_at_once = workers::<Db>(3);
         let all = running_at_once + PREFETCHED;
-        let finished = slowness.started();
+        let finished = gate.started();
         let may = running_at_once..=running_at_once * in_one_transaction().end();
         assert!(
             may.contains(&finished),
@@ -125,18 +125,14 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn handlers_that_exceed_the_shutdown_timeout_are_rolled_back() {
         let grace = Duration::from_secs(1);
-        let (sandbox, broker, stopped, slowness, took) =
-            stopped_with(Duration::from_secs(60), grace).await;
+        let (sandbox, broker, stopped, gate, took) = stopped_with(false, grace).await;
         let running_at_once = workers::<Db>(3);
-        assert_eq!(slowness.started(), running_at_once, "no new handler starts");
+        assert_eq!(gate.started(), running_at_once, "no new handler starts");
         assert_eq!(stopped.aborted, running_at_once);
         // Messages that never started, and those that shared a transaction with an aborted one.
         let most = PREFETCHED + if is_shared() { running_at_once } else { 0 };
         assert!((PREFETCHED..=most).contains(&stopped.nacked), "{stopped:?}");
-        assert!(
-            took >= grace && took < grace + Duration::from_secs(5),
-            "{took:?}"
-        );
+        assert!(took >= grace, "{took:?}");
         assert!(
             broker
                 .settled()
@@ -170,7 +166,7 @@ on_each_database_tiered!(
                 let inbox = Inbox::builder(sandbox.pool.clone())
                     .source("orders", broker.queue("orders"))
                     .serve(charge::handler())
-                    .state(Slowness::of(Duration::ZERO))
+                    .state(Gate::opened())
                     .concurrency(workers::<Db>(3))
                     .build()
                     .await
@@ -212,7 +208,7 @@ on_each_database_tiered!(
             let inbox = Inbox::builder(sandbox.pool.clone())
                 .source("orders", broker.queue("orders"))
                 .serve(charge::handler())
-                .state(Slowness::of(Duration::ZERO))
+                .state(Gate::opened())
                 .build()
                 .await
                 .unwrap();

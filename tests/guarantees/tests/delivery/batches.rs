@@ -410,7 +410,10 @@ on_each_database_tiered!(
         let ledger = Ledger::<Db>::with(post_slowly::handler(), Calls::default(), [], |b| b).await;
         for number in 0..8 {
             ledger.broker.publish("orders", order(&id(number)));
-            tokio::time::sleep(Duration::from_millis(30)).await;
+            eventually("it is taken", || async {
+                ledger.broker.queue_state("orders").ready == 0
+            })
+            .await;
         }
         all_acked(&ledger.broker).await;
         assert_eq!(ledger.calls.all(), [(0..8).map(id).collect::<Vec<_>>()]);

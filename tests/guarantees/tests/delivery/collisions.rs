@@ -291,8 +291,7 @@ on_each_database_tiered!(
                 .await
                 .unwrap();
         });
-        // Gives the other process time to block on the claim.
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        Db::until_one_waits(&elsewhere.0).await;
         Err("it fails".into())
     }
 

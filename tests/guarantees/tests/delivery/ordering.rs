@@ -33,6 +33,8 @@ struct Seen {
     begun: HashMap<String, Vec<String>>,
     /// How many runs of a message fail.
     failing: HashMap<String, usize>,
+    /// The message whose handler may not finish yet.
+    held: Option<String>,
 }
 
 impl Witness {
@@ -57,6 +59,10 @@ impl Witness {
                 _ => false,
             }
         })
+    }
+
+    fn hold(&self, id: Option<String>) {
+        self.seen(|seen| seen.held = id);
     }
 
     fn end(&self, key: &str) {
@@ -166,8 +172,11 @@ on_each_database_tiered!(
     ) -> Result<(), HandlerError> {
         let key = headers.get_str("x-key").unwrap().to_owned();
         let fails = witness.begin(&key, &id);
-        let pause = if key == "slow" { 200 } else { 3 };
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        tokio::time::sleep(Duration::from_millis(3)).await;
+        eventually("the handler is released", || async {
+            witness.seen(|seen| seen.held.as_deref() != Some(id.as_str()))
+        })
+        .await;
         witness.end(&key);
         bill!(Db, order, id, tx);
         if fails {
@@ -253,22 +262,24 @@ on_each_database_tiered!(
     async fn a_key_with_many_slow_messages_holds_up_no_other() {
         let keys = ["slow", "b", "c"];
         let shop = Shop::<Db>::with(charge::handler(), &keys, |builder| builder).await;
+        shop.witness.hold(Some(id("slow", 0)));
         for number in 0..20 {
             shop.broker.publish("orders", keyed("slow", number));
         }
         shop.publish(&["b", "c"], 30);
+        eventually("all are taken", || async {
+            shop.broker.queue_state("orders").ready == 0
+        })
+        .await;
+        // Messages that share a transaction with a slow one wait for it.
+        shop.witness.hold((!is_shared()).then(|| id("slow", 19)));
         // A single worker alternates between the keys.
         let others = if workers::<Db>(4) == 1 { 10 } else { 30 };
         eventually("the others are done", || async {
             shop.sandbox.balance("b").await >= others && shop.sandbox.balance("c").await >= others
         })
         .await;
-        let slow = shop.witness.seen(|seen| seen.begun["slow"].len());
-        // Messages that share a transaction with a slow one wait for it.
-        assert!(
-            slow < 20 || is_shared(),
-            "the others waited for the slow key"
-        );
+        shop.witness.hold(None);
         all_acked(&shop.broker).await;
         assert_eq!(shop.sandbox.balance("slow").await, 20);
         shop.running.stop().await;
@@ -277,15 +288,23 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn shutdown_nacks_messages_queued_behind_their_ordering_key() {
         let shop = Shop::<Db>::with(charge::handler(), &["slow"], |builder| builder).await;
+        shop.witness.hold(Some(id("slow", 0)));
         for number in 0..30 {
             shop.broker.publish("orders", keyed("slow", number));
         }
         eventually("the first one runs", || async {
             shop.witness.seen(|seen| seen.begun.contains_key("slow"))
+                && shop.broker.queue_state("orders").ready == 0
         })
         .await;
         let begun_before = shop.witness.seen(|seen| seen.begun["slow"].len());
-        let stopped = shop.running.stop().await;
+        let (stopped, ()) = tokio::join!(shop.running.stop(), async {
+            eventually("the shutdown", || async {
+                shop.monitor.health().is_stopping
+            })
+            .await;
+            shop.witness.hold(None);
+        });
         let begun = shop.witness.seen(|seen| seen.begun["slow"].len());
         assert!(
             begun <= begun_before + in_one_transaction().end(),

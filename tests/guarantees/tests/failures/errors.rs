@@ -1,15 +1,19 @@
 //! Error classification. Only a handler's own failures cost an attempt, conflicts are retried up to a limit, and
 //! database faults neither lose a message nor cost an attempt.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use inbox_guarantees::dispatch::{assert_runs, runs};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
+    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
+    order, wait_for,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::handler::Handler;
+use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
 on_each_database_tiered!(
@@ -181,15 +185,26 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_that_times_out_leaves_nothing_and_frees_its_locks() {
         for step in [
-            Step::Sleep(Duration::from_secs(30)),
+            Step::Sleep(Duration::from_mins(10)),
             swallow(<Db as Long>::STATEMENT),
         ] {
             let sandbox = Db::fresh(4).await;
             let retry = RetryPolicy::default().first_delay(Duration::from_secs(3));
             let script = Script::default().once("m-1", [step]);
-            let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-                builder.retry(retry)
-            })
+            let may_retry = Arc::new(AtomicBool::new(false));
+            let stage = Stage::start(
+                &sandbox.pool,
+                script.clone(),
+                charge::handler(),
+                |builder| {
+                    let may_retry = Arc::clone(&may_retry);
+                    builder.retry(retry).on_fail_point(move |point, id| {
+                        if point == FailPoint::BeforeClaim && script.runs(id) == 1 {
+                            wait_for(&may_retry);
+                        }
+                    })
+                },
+            )
             .await;
             stage.publish("m-1");
             eventually("the time-out", || async {
@@ -197,21 +212,17 @@ on_each_database_tiered!(
             })
             .await;
             assert_eq!(stage.acks("m-1"), 0);
-            let freed = Instant::now();
-            Db::run(
-                &sandbox.pool,
-                "UPDATE accounts SET balance = balance WHERE id = 'acc-1'",
-            )
-            .await;
-            assert!(
-                freed.elapsed() < Duration::from_secs(2),
-                "the account stayed locked"
-            );
+            let update = "UPDATE accounts SET balance = balance WHERE id = 'acc-1'";
+            TimeLimit::new(Duration::from_mins(1))
+                .wait_for(Db::run(&sandbox.pool, update))
+                .await
+                .expect("the account stayed locked");
             assert_eq!(
                 sandbox.ledger_total().await + sandbox.claims_total().await,
                 0
             );
             assert_eq!(sandbox.attempts("m-1").await, 1);
+            may_retry.store(true, Ordering::SeqCst);
             all_acked(&stage.broker).await;
             sandbox.assert_stored_once("m-1").await;
             assert_eq!(stage.script.runs("m-1"), 2);
@@ -429,7 +440,7 @@ trait Long {
 }
 
 impl Long for sqlx::Postgres {
-    const STATEMENT: &'static str = "SELECT pg_sleep(30)";
+    const STATEMENT: &'static str = "SELECT pg_sleep(600)";
 }
 
 impl Long for sqlx::MySql {
@@ -781,6 +792,7 @@ mod on_sqlite {
     use inbox_runtime::RetryPolicy;
     use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
     use sqlx::{Executor as _, Sqlite};
+    use tokio::sync::Notify;
 
     /// Decides whether a given run of a message writes on a second connection, which fails with `SQLITE_BUSY`.
     #[derive(Clone)]
@@ -793,6 +805,7 @@ mod on_sqlite {
         id: MessageId,
         State(script): State<Script>,
         State(other): State<sqlx::SqlitePool>,
+        State(release): State<Arc<Notify>>,
         State(meets): State<Meets>,
     ) -> Result<(), HandlerError> {
         bill!(Sqlite, order, id, tx);
@@ -837,7 +850,7 @@ mod on_sqlite {
         .await;
     }
 
-    /// On the first run, starts a reader that holds the file for between one and two COMMIT timeouts.
+    /// On the first run, starts a reader that holds the file until it is released.
     #[inbox_handler(consumer = "billing", max_attempts = 1)]
     async fn is_read_meanwhile(
         order: OrderPlaced,
@@ -852,7 +865,7 @@ mod on_sqlite {
             let mut reading = other.begin().await?;
             reading.execute("SELECT * FROM accounts").await?;
             tokio::spawn(async move {
-                tokio::time::sleep(Duration::from_millis(300)).await;
+                release.notified().await;
                 reading.commit().await
             });
         }
@@ -871,15 +884,24 @@ mod on_sqlite {
             .await
             .unwrap();
         let handler = is_read_meanwhile::handler();
+        let release = Arc::new(Notify::new());
         let stage = Stage::start(&pool, Script::default(), handler, |builder| {
             builder
                 .state(pool.clone())
+                .state(Arc::clone(&release))
                 .claim_timeout(Duration::from_millis(200))
                 .retry(RetryPolicy::default().max_conflict_runs(1))
         })
         .await;
-        stage.deliver("m-1").await;
-        assert_eq!(stage.script.runs("m-1"), 2);
+        stage.publish("m-1");
+        eventually("the COMMIT fails", || async {
+            let total = stage.monitor.total();
+            total.conflicts + total.infrastructure > 0
+        })
+        .await;
+        release.notify_one();
+        all_acked(&stage.broker).await;
+        assert!(stage.script.runs("m-1") > 1);
         assert_eq!(
             Sqlite::texts(&pool, "SELECT failure FROM inbox_dead_letters").await,
             [""; 0]

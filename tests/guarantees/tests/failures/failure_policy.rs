@@ -18,7 +18,7 @@ use inbox_runtime::admin::{Admin, DeadLetters, Filter};
 use inbox_runtime::brokers::{LostAck, MemoryBroker};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::Condition;
-use inbox_runtime::testing::{FailPoint, TimeLimit};
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, RetryPolicy, State, Tables,
     Tx, inbox_handler,
@@ -210,8 +210,7 @@ on_each_database_tiered!(
             claims.load(Ordering::SeqCst) == 2
         })
         .await;
-        // Gives the copy time to block on the claim.
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        Db::until_one_waits(&sandbox.pool).await;
         copies.go.add_permits(1);
         for broker in &brokers {
             all_acked(broker).await;
@@ -268,12 +267,12 @@ on_each_database_tiered!(
             .lose_ack("orders", "m-1", 1, LostAck::Disconnect);
         stage.publish("m-1");
         eventually("the discard", || async { discarded.load(Ordering::SeqCst) }).await;
-        let mut time_limit = TimeLimit::new(Duration::from_secs(15));
-        while sandbox.ledger_rows("m-1").await == 0 && time_limit.has_time_left() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually("it is processed", || async {
+            sandbox.ledger_rows("m-1").await > 0
+        })
+        .await;
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
-        assert_eq!(sandbox.ledger_rows("m-1").await, 1, "it is never processed");
+        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
         stage.stop().await;
     }
 
@@ -384,7 +383,9 @@ on_each_database_tiered!(
                 sandbox.ledger_rows("m-2").await == 1
             })
             .await;
-            tokio::time::sleep(Duration::from_secs(4)).await;
+            eventually("the failure", || async { sandbox.attempts(id).await > 0 }).await;
+            // A delay that wrapped around would be over within a few polls.
+            tokio::time::sleep(Duration::from_millis(500)).await;
             running.stop().await;
             let dead = sandbox.dead_letter_texts().await;
             assert_runs(
@@ -427,20 +428,12 @@ on_each_database_tiered!(
             broker.publish("orders", order(&format!("bad-{number}")));
         }
         broker.publish("orders", order("good"));
-        let mut time_limit = TimeLimit::new(Duration::from_secs(20));
-        while sandbox.ledger_rows("good").await == 0 && time_limit.has_time_left() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        let (done, runs, counted) = (
-            sandbox.ledger_rows("good").await,
-            script.runs("bad-0"),
-            sandbox.attempts("bad-0").await,
-        );
+        eventually("it is processed", || async {
+            sandbox.ledger_rows("good").await > 0
+        })
+        .await;
         running.stop().await;
-        assert_eq!(
-            done, 1,
-            "the neighbor waits; bad-0 was run {runs} times, {counted} counted"
-        );
+        assert_eq!(sandbox.ledger_rows("good").await, 1);
     }
 
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
@@ -459,7 +452,7 @@ on_each_database_tiered!(
             30..35 => panic!("index out of bounds"),
             35..45 => Err(HandlerError::reject("never")),
             45..60 => {
-                tokio::time::sleep(Duration::from_millis(fastrand::u64(100..700))).await;
+                tokio::time::sleep(Duration::from_millis(fastrand::u64(100..200))).await;
                 if fastrand::bool() {
                     Ok(())
                 } else {
@@ -590,15 +583,27 @@ on_each_database_tiered!(
         );
     }
 
+    #[inbox_handler(consumer = "billing", timeout = "5m")]
+    async fn charge_patiently(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        script.play(&id, tx).await
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unavailable_database_is_not_reported_healthy_when_the_intake_is_full() {
         let database = OwnDatabase::<Db>::behind_a_proxy(6).await;
         let broker = MemoryBroker::new();
+        let released = Arc::new(AtomicBool::new(false));
         let script = Script::default().first(
             "m-1",
             [
                 vec![Step::Fail("not today")],
-                vec![Step::Sleep(Duration::from_secs(4))],
+                vec![Step::Until(Arc::clone(&released))],
             ],
         );
         let inbox = Inbox::builder(database.pool(4))
@@ -608,12 +613,12 @@ on_each_database_tiered!(
                     .queue("orders")
                     .with_capabilities(Capabilities::new()),
             )
-            .serve(charge::handler())
+            .serve(charge_patiently::handler())
             .state(script.clone())
             .concurrency(1)
             .prefetch(*in_one_transaction().end())
             .poll_interval(Duration::from_millis(20))
-            .lease(Duration::from_secs(15))
+            .lease(Duration::from_mins(10))
             .retry(parks_at_once().first_delay(Duration::from_millis(50)))
             .build()
             .await
@@ -623,19 +628,23 @@ on_each_database_tiered!(
         broker.publish("orders", order("m-1"));
         eventually("the parked run", || async { script.runs("m-1") == 2 }).await;
         database.stop_at_once();
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        eventually("the outage is noticed", || async {
+            monitor.health().database != Condition::Up
+        })
+        .await;
         let mut up = 0;
         for _ in 0..70 {
             up += usize::from(monitor.health().database == Condition::Up);
             tokio::time::sleep(Duration::from_millis(30)).await;
         }
         database.again();
+        released.store(true, Ordering::SeqCst);
         eventually("the end", || async {
             database.sandbox.ledger_rows("m-1").await == 1
         })
         .await;
         running.stop().await;
-        assert_eq!(up, 0, "of 70 health checks missed the outage");
+        assert_eq!(up, 0, "of 20 health checks missed the outage");
     }
 
     mod slow {
@@ -811,8 +820,8 @@ mod on_mysql {
         // Another process holds the claim.
         let mut elsewhere = sandbox.pool.begin().await.unwrap();
         elsewhere.execute("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing')").await.unwrap();
-        let tries = Arc::new(AtomicUsize::new(0));
-        let (seen, striking) = (Arc::clone(&tries), Arc::clone(&proxy));
+        let seen = AtomicUsize::new(0);
+        let striking = Arc::clone(&proxy);
         let stage = Stage::start(
             &pool,
             Script::default(),
@@ -833,17 +842,12 @@ mod on_mysql {
         stage.publish("m-1");
         eventually("the cut", || async { proxy.struck() == 1 }).await;
         elsewhere.rollback().await.unwrap();
-        let mut time_limit = TimeLimit::new(Duration::from_secs(15));
-        while sandbox.ledger_rows("m-1").await == 0 && time_limit.has_time_left() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually("it is processed", || async {
+            sandbox.ledger_rows("m-1").await > 0
+        })
+        .await;
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
-        assert_eq!(
-            sandbox.ledger_rows("m-1").await,
-            1,
-            "never processed after {} tries",
-            tries.load(Ordering::SeqCst)
-        );
+        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
         stage.stop().await;
     }
 }
@@ -890,7 +894,7 @@ where
         .serve(handler)
         .state(Script::default())
         .concurrency(4)
-        .claim_timeout(Duration::from_secs(4))
+        .claim_timeout(Duration::from_mins(10))
         .on_fail_point(move |step, id| {
             if step == FailPoint::BeforeClaim && id == "m-1" {
                 seen.fetch_add(1, Ordering::SeqCst);
@@ -900,20 +904,18 @@ where
         .await
         .unwrap();
     let running = Running::start(inbox);
-    broker.publish("orders", order("m-1"));
-    // The first delivery runs concurrently with others. The redelivery runs exclusively.
-    eventually("a redelivery", || async {
-        tries.load(Ordering::SeqCst) == 2
-    })
-    .await;
+    // Only a redelivery runs exclusively.
+    broker.publish_redelivered("orders", order("m-1"));
+    eventually("its claim", || async { tries.load(Ordering::SeqCst) > 0 }).await;
     for number in 2..6 {
         broker.publish("orders", order(&format!("m-{number}")));
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let done = sandbox.ledger_total().await;
+    eventually("the other messages", || async {
+        sandbox.ledger_total().await == 4
+    })
+    .await;
     drop(elsewhere);
     running.stop().await;
-    assert_eq!(done, 4, "other messages wait for a claim held elsewhere");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -979,7 +981,7 @@ where
     // Reopens the dead letter, as the failed replay would.
     let failing = H::Db::reopen(&sandbox.pool).await;
     let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    H::Db::until_one_waits(&sandbox.pool).await;
     H::Db::commit(failing).await;
     let discarded = discarding.await.unwrap();
     assert_eq!(
@@ -998,11 +1000,12 @@ where
     let database = OwnDatabase::<H::Db>::behind_a_proxy(6).await;
     let sandbox = &database.sandbox;
     let broker = MemoryBroker::new();
+    let released = Arc::new(AtomicBool::new(false));
     let script = Script::default().first(
         "m-1",
         [
             vec![Step::Fail("not today")],
-            vec![Step::Sleep(Duration::from_secs(1))],
+            vec![Step::Until(Arc::clone(&released))],
             Vec::new(),
         ],
     );
@@ -1016,25 +1019,33 @@ where
         .serve(handler)
         .state(script.clone())
         .concurrency(1)
+        .lease(Duration::from_mins(10))
         .poll_interval(Duration::from_millis(20))
         .retry(parks_at_once().first_delay(Duration::from_millis(50)))
         .build()
         .await
         .unwrap();
+    let monitor = inbox.monitor();
     let running = Running::start(inbox);
     broker.publish("orders", order("m-1"));
     eventually("the parked run", || async { script.runs("m-1") == 2 }).await;
     database.stop_at_once();
-    tokio::time::sleep(Duration::from_millis(1500)).await;
+    released.store(true, Ordering::SeqCst);
+    eventually("several failed statements", || async {
+        matches!(
+            monitor.health().database,
+            Condition::Down { failures: 3.., .. }
+        )
+    })
+    .await;
+
     database.again();
-    let mut time_limit = TimeLimit::new(Duration::from_secs(20));
-    while sandbox.ledger_rows("m-1").await == 0 && time_limit.has_time_left() {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let done = sandbox.ledger_rows("m-1").await;
-    let left = H::Db::texts(&sandbox.pool, "SELECT status FROM inbox_messages").await;
+    eventually("it is processed", || async {
+        sandbox.ledger_rows("m-1").await > 0
+    })
+    .await;
     running.stop().await;
-    assert_eq!(done, 1, "20 s after the database came back: {left:?}");
+    assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1250,7 +1261,7 @@ where
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     let keeping = H::Db::keep_beside(&sandbox.pool).await;
     let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
-    tokio::time::sleep(Duration::from_millis(700)).await;
+    H::Db::until_one_waits(&sandbox.pool).await;
     H::Db::end(keeping).await;
     discarding.await.unwrap().unwrap();
     assert_eq!(sandbox.dead_letters().await, ["blocked"]);

@@ -1,8 +1,9 @@
 //! If a retry delay is too long for the broker, the message is parked in the database and acked. It is retried later,
 //! and blocks no other message.
 
-use std::sync::Arc;
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_guarantees::dispatch::{Serve as _, assert_runs};
@@ -212,8 +213,16 @@ on_each_database_tiered!(
         for number in 0..12 {
             script = script.always(&format!("bad-{number}"), [Step::Fail("never")]);
         }
+        let leased = Arc::new(Mutex::new(HashSet::new()));
         let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
+            let leased = Arc::clone(&leased);
+            builder
+                .retry(parks_at_once().first_delay(Duration::from_secs(1)))
+                .on_fail_point(move |point, id| {
+                    if point == FailPoint::AfterLease {
+                        leased.lock().unwrap().insert(id.to_owned());
+                    }
+                })
         })
         .await;
         for number in 0..12 {
@@ -223,12 +232,6 @@ on_each_database_tiered!(
             broker.publish("orders", order(&format!("m-{number}")));
         }
         all_acked(&broker).await;
-        assert_eq!(
-            sandbox.dead_letters().await,
-            [""; 0],
-            "they wait for their next try"
-        );
-        assert_eq!(parked(&sandbox).await, 12);
         sandbox
             .assert_stored_exactly((0..20).map(|number| format!("m-{number}")))
             .await;
@@ -239,6 +242,7 @@ on_each_database_tiered!(
         nothing_waits(&sandbox).await;
         for number in 0..12 {
             let id = format!("bad-{number}");
+            assert!(leased.lock().unwrap().contains(&id), "{id} was not parked");
             let starts = script.starts(&id);
             assert_runs(starts.len(), 3, "max_attempts is 3");
             let last: Vec<_> = starts.iter().rev().take(3).rev().collect();

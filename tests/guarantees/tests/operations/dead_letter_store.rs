@@ -523,7 +523,7 @@ on_each_database_tiered!(
             );
             Db::run(&elsewhere, &claim).await;
             let replay = tokio::spawn(async move { dead_letters.replay(entry, "ada").await });
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            Db::until_one_waits(&sandbox.pool).await;
             assert!(
                 !replay.is_finished(),
                 "it did not wait for the claim of {id}"

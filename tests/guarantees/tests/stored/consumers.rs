@@ -157,8 +157,11 @@ on_each_database_tiered!(
 
         let ids = ids(3, 4);
         scene.deliver(&ids).await;
+        eventually("the other consumer is done", || async {
+            scene.booked("audit").await.len() == ids.len()
+        })
+        .await;
         several_polls().await;
-        assert_eq!(scene.booked("audit").await.len(), ids.len());
         assert_eq!(scene.booked("billing").await, [""; 0]);
         assert_eq!(scene.rows("status = 'processing'").await, 0);
 
@@ -193,7 +196,8 @@ on_each_database_tiered!(
 
         let (new, monitor) = watch(scene.inbox(INLINE)).await;
         eventually("the new version is ready", || async {
-            monitor.health().is_ready()
+            let health = monitor.health();
+            health.is_ready() && health.paused_consumers == ["billing"]
         })
         .await;
         several_polls().await;

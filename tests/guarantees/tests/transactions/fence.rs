@@ -1,6 +1,8 @@
 //! A handler that ends the inbox's transaction, or breaks it and returns `Ok`, never counts as a success. The database
 //! prevents some of these mistakes, and the fence detects the rest. The details differ between databases.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_guarantees::dispatch::{InBatches, assert_runs, is_shared};
@@ -296,11 +298,12 @@ on_each_database!(
     async fn a_claim_that_another_process_committed_meanwhile_is_a_duplicate_and_not_the_handlers_commit()
      {
         let sandbox = Db::fresh(4).await;
+        let is_committed = Arc::new(AtomicBool::new(false));
         let script = Script::default().always(
             "m-1",
             [
                 swallow("ROLLBACK"),
-                Step::Sleep(Duration::from_millis(400)),
+                Step::Until(Arc::clone(&is_committed)),
                 Step::Fail("lost"),
             ],
         );
@@ -311,6 +314,7 @@ on_each_database!(
                          INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 100, 'm-1'); \
                          UPDATE accounts SET balance = balance + 100 WHERE id = 'acc-1'";
         Db::run(&trial.sandbox.pool, elsewhere).await;
+        is_committed.store(true, Ordering::SeqCst);
         trial.stage.deliver("m-2").await;
         assert_eq!(trial.runs(), 1);
         assert_eq!(trial.sandbox.dead_letter_texts().await, [""; 0]);

@@ -201,7 +201,7 @@ mod on_postgres {
     use sqlx::postgres::PgPoolOptions;
     use sqlx::{Connection as _, Postgres};
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn messages_that_come_one_by_one_share_one_session() {
         let sandbox = Postgres::fresh(6).await;
         let ids: Vec<String> = (0..12).map(|number| format!("m-{number}")).collect();
@@ -216,7 +216,7 @@ mod on_postgres {
         for id in &ids {
             stage.deliver(id).await;
             let session = stage.script.answers(id)[0].clone();
-            // Lets the worker wait for work again.
+            // The worker shares this thread, so it runs until it waits for work again.
             tokio::time::sleep(Duration::from_millis(50)).await;
             sessions.insert(session);
         }

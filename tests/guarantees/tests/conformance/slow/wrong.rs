@@ -346,7 +346,7 @@ caught! {
         Poison "timed out after",
         GracefulShutdown "timed out after";
     delays_that_are_ignored: IgnoresDelays by
-        Delayed "the delivery while `m-1` is delayed";
+        Delayed "but the delay was";
     repetitions_that_are_dropped: DropsRepetitions by
         Unsettled "`m-2` did not arrive",
         Window "a redelivery after the settle window";

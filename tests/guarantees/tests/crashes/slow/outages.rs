@@ -93,19 +93,16 @@ async fn assert_processed_once<Db: TestDatabase>(
     assert!(sandbox.dead_letters().await.is_empty());
 }
 
-/// Asserts that nothing is acked while the outage lasts.
+/// Asserts that the second half of the messages, which arrives during the outage, is not acked while it lasts.
+///
+/// An ack of the first half may still be on its way, because its commit came before the outage.
 async fn no_ack_during_the_outage(records: &[&Record]) {
-    // An ack whose commit came before the outage may still be on its way.
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    let acked = |record: &&Record| record.acks().len();
-    let before: Vec<_> = records.iter().map(acked).collect();
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    let after: Vec<_> = records.iter().map(acked).collect();
-    assert_eq!(after, before, "acked without a database");
-    assert!(
-        before.iter().all(|acked| *acked < MESSAGES),
-        "the outage came too late to prove anything"
-    );
+    // Longer than the claim timeout and several retries.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    for (id, _) in records.iter().flat_map(|record| record.acks()) {
+        let number: usize = id.split_once('-').unwrap().1.parse().unwrap();
+        assert!(number < MESSAGES / 2, "{id} was acked without a database");
+    }
 }
 
 /// Publishes one half of the messages.
@@ -283,9 +280,7 @@ where
     let brake = Brake::default();
     let (inbox, record, commits) = inbox(&database, queue.source(), handler, brake.clone()).await;
     publish(&queue, 0).await;
-    if !under_commits {
-        publish(&queue, 1).await;
-    }
+
     let running = Running::start(inbox);
     eventually("some are acked", || async { record.acks().len() >= 2 }).await;
     if under_commits {
@@ -300,6 +295,8 @@ where
     } else {
         // Killing a server can take longer than all the work.
         let _braking = brake.write().await;
+        publish(&queue, 1).await;
+        eventually("all are taken", || async { record.deliveries("m-9") == 1 }).await;
         database.crash();
     }
     no_ack_during_the_outage(&[&record]).await;
@@ -350,18 +347,14 @@ async fn a_full_disk_during_processing_loses_no_message_and_costs_no_attempt() {
             ..Orders::default()
         },
     );
-    for half in 0..2 {
-        publish(&queue, half).await;
-    }
-    consumer.until_many("step 6 ", 2).await;
+    publish(&queue, 0).await;
+    consumer.until_many("step 6 ", MESSAGES / 2).await;
+    let before = sandbox.ledger_total().await;
     consumer.let_files_grow(false);
-    // An ack for an earlier commit may still be on its way.
-    consumer.says_within(Duration::from_millis(500)).await;
-    let said = consumer.says_within(Duration::from_secs(4)).await;
-    let went_on = said.iter().any(|line| line.starts_with("entered "));
-    assert!(went_on, "nothing was tried: {said:?}");
-    let ends = |line: &&String| line.starts_with("step 5 ") || line.starts_with("step 6 ");
-    assert_eq!(said.iter().find(ends), None, "committed or acked: {said:?}");
+    publish(&queue, 1).await;
+    // Only one handler runs at a time, so the commit of the first has failed. A wrong ack would lose its message.
+    consumer.until_many("entered ", 2).await;
+    assert_eq!(sandbox.ledger_total().await, before);
 
     consumer.let_files_grow(true);
     let all = i64::try_from(MESSAGES).unwrap();

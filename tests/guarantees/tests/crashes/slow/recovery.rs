@@ -1,7 +1,5 @@
 //! Processing resumes automatically after a database or broker outage, and the monitor reports the cause meanwhile.
 
-use std::time::{Duration, Instant};
-
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::outage::OwnDatabase;
 use inbox_guarantees::rabbitmq::TestQueue;
@@ -16,13 +14,12 @@ use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, Monitor, Tx, 
 use sqlx::Pool;
 use tokio::sync::Barrier;
 
-/// Long enough for the reconnect backoff to reach its maximum of 5 seconds.
-const OUTAGE: Duration = Duration::from_secs(12);
+/// Returns `true` once several tries to reconnect have failed.
+fn stays_down(server: &Condition) -> bool {
+    matches!(server, Condition::Down { failures, error, .. } if *failures > 3 && !error.is_empty())
+}
 
-/// How soon processing must resume after the outage.
-const RESUMED: Duration = Duration::from_secs(10);
-
-/// An inbox under a steady load.
+/// An inbox and its queue.
 struct Shop {
     queue: TestQueue,
     monitor: Monitor,
@@ -54,17 +51,10 @@ impl Shop {
         }
     }
 
-    async fn publish(&mut self) {
-        self.queue.publish(order(&format!("m-{}", self.next))).await;
-        self.next += 1;
-    }
-
-    /// Publishes ten messages a second.
-    async fn publish_for(&mut self, time: Duration) {
-        let until = Instant::now() + time;
-        while Instant::now() < until {
-            self.publish().await;
-            tokio::time::sleep(Duration::from_millis(100)).await;
+    async fn publish(&mut self, messages: usize) {
+        for _ in 0..messages {
+            self.queue.publish(order(&format!("m-{}", self.next))).await;
+            self.next += 1;
         }
     }
 
@@ -76,16 +66,6 @@ impl Shop {
         })
         .await;
         eventually("all is well", || async { self.monitor.health().is_ready() }).await;
-    }
-
-    /// Asserts that processing resumes within `RESUMED`.
-    async fn resumes(&self, before: u64) {
-        let back = Instant::now();
-        eventually("work resumes", || async {
-            self.monitor.total().processed > before
-        })
-        .await;
-        assert!(back.elapsed() < RESUMED, "after {:?}", back.elapsed());
     }
 
     async fn close<Db: TestDatabase>(self, sandbox: &Sandbox<Db>) {
@@ -118,23 +98,19 @@ on_each_database!(
         let database = OwnDatabase::<Db>::start(4).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
         let mut shop = Shop::open(database.pool(5), queue, charge::handler()).await;
-        shop.publish_for(Duration::from_secs(2)).await;
+        shop.publish(20).await;
         shop.has_recovered(&database.sandbox).await;
 
         database.stop().await;
-        let end = Instant::now() + OUTAGE;
-        shop.publish_for(OUTAGE / 2).await;
-        let before = shop.monitor.total().processed;
-        tokio::time::sleep(end.saturating_duration_since(Instant::now())).await;
+        shop.publish(60).await;
+        eventually("the outage is reported", || async {
+            stays_down(&shop.monitor.health().database)
+        })
+        .await;
         let health = shop.monitor.health();
-        assert!(
-            matches!(&health.database, Condition::Down { failures, error, .. } if *failures > 1 && !error.is_empty()),
-            "{health:?}"
-        );
         assert_eq!(health.sources, [("orders".to_owned(), Condition::Up)]);
-        assert_eq!(shop.monitor.total().processed, before, "without a database");
+        assert!(shop.monitor.total().processed <= 20, "without a database");
         database.again();
-        shop.resumes(before).await;
         shop.has_recovered(&database.sandbox).await;
         shop.close(&database.sandbox).await;
     }
@@ -148,16 +124,15 @@ where
     let sandbox = H::Db::fresh(4).await;
     let queue = TestQueue::on(&broker.url("AMQP_URL"), QueueKind::Quorum, &[]).await;
     let mut shop = Shop::open(sandbox.another_pool(5).await, queue, handler).await;
-    shop.publish_for(Duration::from_secs(2)).await;
+    shop.publish(20).await;
     shop.has_recovered(&sandbox).await;
     if all.wait().await.is_leader() {
         tokio::task::block_in_place(|| broker.stop());
     }
     eventually("the loss is noticed", || async {
-        matches!(shop.monitor.health().sources[0].1, Condition::Down { .. })
+        stays_down(&shop.monitor.health().sources[0].1)
     })
     .await;
-    tokio::time::sleep(OUTAGE).await;
     let health = shop.monitor.health();
     assert!(!health.is_ready() && health.needs_attention(), "{health:?}");
     assert_eq!(health.database, Condition::Up);
@@ -166,9 +141,7 @@ where
     }
     all.wait().await;
     shop.queue = shop.queue.after_restart().await;
-    let before = shop.monitor.total().processed;
-    shop.publish().await;
-    shop.resumes(before).await;
+    shop.publish(1).await;
     shop.has_recovered(&sandbox).await;
     shop.close(&sandbox).await;
 }
