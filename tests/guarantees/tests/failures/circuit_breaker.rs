@@ -174,16 +174,6 @@ async fn rejections_never_open_it() {
 }
 
 #[tokio::test]
-async fn it_can_be_switched_off() {
-    let shop = Shop::with_orders(ALL).await;
-    let builder = shop.builder(other_shape::handler()).circuit_breaker(None);
-    let running = Running::start(builder.build().await.unwrap());
-    all_acked(&shop.broker).await;
-    running.stop().await;
-    assert_eq!(shop.sandbox.dead_letters().await, ["undecodable"; ALL]);
-}
-
-#[tokio::test]
 async fn parked_probes_of_a_type_that_is_now_ignored_are_dropped() {
     let shop = Shop::with_orders(THRESHOLD + 2).await;
     let (_, running) = shop.deploy(typo::handler()).await;

@@ -1,4 +1,4 @@
-//! A dead-letter hook commits once, together with its dead letter, and never keeps that from being stored.
+//! A dead-letter hook commits once, together with its dead letter, which is stored even if the hook has a bug.
 
 use std::time::Duration;
 
@@ -138,7 +138,7 @@ on_each_database!(
         let steps = [
             Step::Fail("no"),
             Step::Panic("no"),
-            run("SELECT * FROM missing"),
+            run("UPDATE ledger SET amount = NULL"),
             run("ROLLBACK"),
             Step::Sleep(Duration::from_hours(1)),
         ];
@@ -308,4 +308,18 @@ async fn a_copy_whose_snapshot_is_older_than_the_hook_is_not_processed() {
         Postgres::texts(&sandbox.pool, "SELECT msg_id FROM ledger").await,
         ["hook:m-1"]
     );
+}
+
+#[tokio::test]
+async fn the_dead_letter_waits_for_a_migration_that_its_hook_needs() {
+    let sandbox = Postgres::fresh(5).await;
+    let script = Script::default().always("hook:rejected", [run("SELECT * FROM refunds")]);
+    let inbox = builder(&sandbox.pool, &script).build().await.unwrap();
+    let outcome = inbox.process(order("rejected")).await;
+    assert!(matches!(outcome, Ok(Outcome::Retry(_))), "{outcome:?}");
+
+    sandbox.run("CREATE TABLE refunds (id int)").await;
+    let outcome = inbox.process(order("rejected")).await;
+    assert_eq!(outcome, Ok(Outcome::DeadLettered));
+    assert_eq!(sandbox.ledger().await, ["hook:rejected"]);
 }

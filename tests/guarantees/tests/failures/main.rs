@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
+mod bad_messages;
 #[cfg(feature = "servers")]
 mod blame;
 mod circuit_breaker;
