@@ -11,7 +11,7 @@ use crate::message::Response;
 /// | The handler fails. | counted and retried | counted and nacked; parked from the fourth attempt | error reply |
 /// | The handler asks for a delay. | retried after the delay | parked | nacked |
 /// | There is an outage. | waits | waits | waits as long as the client does |
-/// | Every message fails permanently. | the circuit breaker opens | processing continues | processing continues |
+/// | Every message fails permanently. | an enabled circuit breaker opens | processing continues | processing continues |
 /// | A copy is in flight. | waits | waits, or is nacked | error reply |
 /// | A known id arrives with a different payload. | duplicate | duplicate | error reply |
 ///

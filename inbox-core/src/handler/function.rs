@@ -125,7 +125,8 @@ impl<Db: Database> HandlerFn<Db> {
 
     /// Sets the [`DeadLetterHook`], which commits with the dead letter of a rejected or exhausted message.
     ///
-    /// Every delivery for this consumer then checks for an open dead letter, which adds a statement to its claim.
+    /// Every delivery for this consumer then checks for an open dead letter, which adds a statement to its claim. A replay
+    /// does not undo the hook, so the inbox's builder must explicitly enable or disable its `circuit_breaker`.
     ///
     /// # Examples
     ///

@@ -21,8 +21,8 @@ use crate::tx::Tx;
 /// runs for a message that was rejected or ran out of attempts, with the handler's middleware, isolation level and
 /// timeout. It commits once per message, even if a replay fails again.
 ///
-/// If the hook fails, its changes are rolled back and the dead letter is stored with both errors. A conflict or
-/// a database outage is retried instead.
+/// If the hook fails, its changes are rolled back and the dead letter is stored with both errors. An infrastructure
+/// failure, such as a conflict, a database outage or a missing table, is retried instead.
 ///
 /// # Examples
 ///
