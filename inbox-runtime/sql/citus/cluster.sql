@@ -41,7 +41,7 @@ FROM (SELECT FROM {processed} WHERE tenant = {tenant}({id}) LIMIT 0) AS shard;
 
 -- name: size
 -- Adds up the estimated rows and the bytes of all shards of {table}.
-SELECT sum((result::bigint[])[1])::bigint, sum((result::bigint[])[2])::bigint
+SELECT sum((result::bigint[])[1])::bigint AS row_count, sum((result::bigint[])[2])::bigint AS bytes
 FROM run_command_on_all_nodes(format(
     'SELECT ARRAY[sum(pg_stat_get_live_tuples(shard)), sum(pg_total_relation_size(shard))]
     FROM pg_dist_shard, to_regclass(shard_name(logicalrelid, shardid)) AS shard WHERE logicalrelid = to_regclass(%L)',

@@ -33,7 +33,10 @@ pub(crate) async fn record<Db: Dialect>(
         ))
     };
     let row = counts.one(conn).await?;
-    Ok(AttemptCounts::new(row.integer(0)?, row.integer(1)?))
+    Ok(AttemptCounts::new(
+        row.integer("attempts")?,
+        row.integer("starts")?,
+    ))
 }
 
 /// Returns a message's counts.
@@ -45,7 +48,10 @@ pub(super) async fn read<Db: Dialect>(
     let attempts = &Db::table_names(statements).attempts;
     let select = format!("SELECT attempts, starts FROM {attempts} WHERE {BY_KEY}");
     match key.query::<Db>(select).uncached().optional(conn).await? {
-        Some(row) => Ok(AttemptCounts::new(row.integer(0)?, row.integer(1)?)),
+        Some(row) => Ok(AttemptCounts::new(
+            row.integer("attempts")?,
+            row.integer("starts")?,
+        )),
         None => Ok(AttemptCounts::default()),
     }
 }

@@ -4,9 +4,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::dialect::Dialect;
+use super::dialect::{Dialect, as_micros};
 use super::driver::{Query, Row};
-use super::time::moment;
 
 /// How long entries are kept. Replays of stored messages are kept until they are deleted by hand.
 const RETENTION: Duration = Duration::from_hours(90 * 24);
@@ -79,15 +78,15 @@ impl<'c, Db: Dialect> AuditRows<'c, Db> {
     pub(crate) async fn latest(&mut self, limit: u32) -> sqlx::Result<Vec<AuditEntry>> {
         let select = Query::<Db>::new(format!(
             "SELECT actor, action, result, {} FROM {} ORDER BY started_at DESC LIMIT $1",
-            Db::epoch_microseconds("started_at"),
+            as_micros::<Db>("started_at"),
             self.table,
         ));
         let read = |row: &Row<Db>| {
             Ok(AuditEntry {
-                by: row.text(0)?,
-                action: row.text(1)?,
-                result: row.optional_text(2)?,
-                started_at: moment(row.integer(3)?),
+                by: row.text("actor")?,
+                action: row.text("action")?,
+                result: row.optional_text("result")?,
+                started_at: row.time("started_at_micros")?,
             })
         };
         let select = select.integer(limit);

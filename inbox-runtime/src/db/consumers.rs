@@ -4,13 +4,12 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::MAX_CREATED_AHEAD;
 
-use super::dialect::{Dialect, list, time_literal};
+use super::dialect::{Dialect, as_micros, list, time_literal};
 use super::driver::{Query, all_rows};
 use super::periods::Periods;
 use super::retention::{Expiry, PurgeTarget};
 use super::standbys::{RecordedStandbys, Standbys};
 use super::tables::TableNames;
-use super::time::moment;
 
 /// How long nothing is purged after a retention was reset. Every running process records its own several times in
 /// that period, so a shorter one cannot take effect just because it was written first.
@@ -70,34 +69,32 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs, \
              {}, paused_by, {}, {}, partition_secs, partition_ranges, standbys FROM {} ORDER BY consumer_name",
-            Db::epoch_microseconds("paused_at"),
-            Db::epoch_microseconds("watermark"),
-            Db::epoch_microseconds("partitioned_from"),
+            as_micros::<Db>("paused_at"),
+            as_micros::<Db>("watermark"),
+            as_micros::<Db>("partitioned_from"),
             self.table,
         ));
         let mut all = Vec::new();
         for row in select.uncached().all(self.conn).await? {
-            let time = |column| {
-                let seconds = row.optional_integer(column);
-                seconds.map(|seconds| Some(Duration::from_secs(seconds?.try_into().ok()?)))
-            };
             all.push(ConsumerRow {
-                name: row.text(0)?,
-                id_rules: row.text(1)?,
+                name: row.text("consumer_name")?,
+                id_rules: row.text("id_rules")?,
                 retention: RecordedRetention {
-                    processed: time(2)?,
-                    stored: time(3)?,
-                    sent: time(4)?,
+                    processed: row.optional_seconds("processed_retention_secs")?,
+                    stored: row.optional_seconds("stored_retention_secs")?,
+                    sent: row.optional_seconds("sent_retention_secs")?,
                 },
-                paused_at: row.optional_integer(5)?.map(moment),
-                paused_by: row.optional_text(6)?,
-                watermark: row.optional_integer(7)?.map(moment),
-                partitioned_from: row.optional_integer(8)?.map(moment),
-                partition_period: time(9)?,
+                paused_at: row.optional_time("paused_at_micros")?,
+                paused_by: row.optional_text("paused_by")?,
+                watermark: row.optional_time("watermark_micros")?,
+                partitioned_from: row.optional_time("partitioned_from_micros")?,
+                partition_period: row.optional_seconds("partition_secs")?,
                 partition_ranges: Periods::from_json(
-                    row.optional_text(10)?.as_deref().unwrap_or("[]"),
+                    row.optional_text("partition_ranges")?
+                        .as_deref()
+                        .unwrap_or("[]"),
                 )?,
-                standbys: Standbys::read(&row, 11)?,
+                standbys: Standbys::read(&row, "standbys")?,
             });
         }
         Ok(all)
@@ -159,7 +156,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             self.claims,
         ));
         let row = select.uncached().id(name).one(self.conn).await?;
-        Ok(row.optional_integer(0)?.map(moment))
+        row.optional_time(0)
     }
 
     /// Sets or raises the creation time from which a consumer's claims are partitioned.
@@ -213,14 +210,14 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     pub(crate) async fn expiries(&mut self) -> sqlx::Result<Vec<Expiry>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, {}, id_rules, {} FROM {} WHERE retention_reset_at IS NULL OR retention_reset_at < {}",
-            Db::epoch_microseconds("partitioned_from"),
+            as_micros::<Db>("partitioned_from"),
             list(PurgeTarget::ALL, |rows| rows.retention_column().to_owned()),
             self.table,
             Db::now_plus(&format!("(-{})", RESET_PERIOD.as_micros())),
         ));
         let mut all = Vec::new();
         for row in select.uncached().all(self.conn).await? {
-            let owner = row.text(0)?;
+            let owner = row.text("consumer_name")?;
             for (column, rows) in (3..).zip(PurgeTarget::ALL) {
                 if let Some(Ok(seconds)) = row.optional_integer(column)?.map(u64::try_from)
                     && owner.is_empty() == (rows == PurgeTarget::Sent)
@@ -230,10 +227,11 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                         owner: owner.clone(),
                         retention: Duration::from_secs(seconds),
                         margin: match rows {
-                            PurgeTarget::Claims => claim_margin(&row.text(2)?),
+                            PurgeTarget::Claims => claim_margin(&row.text("id_rules")?),
                             _ => Duration::ZERO,
                         },
-                        has_partitions: rows == PurgeTarget::Claims && row.flag(1)?,
+                        has_partitions: rows == PurgeTarget::Claims
+                            && row.flag("partitioned_from_micros")?,
                     });
                 }
             }

@@ -5,12 +5,12 @@ use inbox_core::MessageId;
 use super::attempts;
 use super::claim::{BY_KEY, ClaimKey};
 use super::dead_letter::failure_text::storable;
-use super::dialect::{Dialect, count_up_to};
+use super::dialect::{Dialect, as_micros, count_up_to};
 use super::driver::{Query, Row};
 use super::erase::HAS_PAYLOAD;
 use super::filter::{DeadLetterState, Filter};
 use super::tenant::without_tenant;
-use super::time::{microseconds, moment};
+use super::time::microseconds;
 use crate::db::dead_letter::{
     DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
     StoredDeadLetter, cause,
@@ -171,20 +171,21 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             ["min(first_failed_at)", "max(last_failed_at)"].map(Db::epoch_microseconds);
         let select = self.search(filter, |rows| {
             format!(
-                "SELECT cause, min(consumer_name), min(reason), min(failure), count(*), {first}, {last} \
+                "SELECT cause, min(consumer_name) AS consumer_name, min(reason) AS reason, min(failure) AS failure, \
+                 count(*) AS letters, {first} AS first_micros, {last} AS last_micros \
                  FROM {rows} AND cause IS NOT NULL GROUP BY cause ORDER BY count(*) DESC, cause LIMIT {}",
                 filter.page_size()
             )
         });
         let read = |row: &Row<Db>| {
             Ok(DeadLetterCause {
-                id: row.text(0)?,
-                consumer: row.optional_text(1)?,
-                reason: row.text(2)?,
-                pattern: cause::pattern(&row.text(3)?),
-                count: row.integer(4)?,
-                first_failed_at: moment(row.integer(5)?),
-                last_failed_at: moment(row.integer(6)?),
+                id: row.text("cause")?,
+                consumer: row.optional_text("consumer_name")?,
+                reason: row.text("reason")?,
+                pattern: cause::pattern(&row.text("failure")?),
+                count: row.integer("letters")?,
+                first_failed_at: row.time("first_micros")?,
+                last_failed_at: row.time("last_micros")?,
             })
         };
         select.all(self.conn).await?.iter().map(read).collect()
@@ -202,8 +203,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
-            document: row.text(21)?,
-            payload: row.bytes(22)?.into(),
+            document: row.text("headers")?,
+            payload: row.bytes("payload")?.into(),
         }))
     }
 
@@ -310,51 +311,54 @@ fn columns<Db: Dialect>() -> String {
         "last_failed_at",
         "replayed_at",
         "created_at",
+        "discarded_at",
     ]
-    .map(Db::epoch_microseconds);
+    .map(as_micros::<Db>);
     format!(
-        "id, source, consumer_name, message_id, message_type, handler, reason, failure, \
-         replayed_by, attempts, replays, length(payload), {}, tenant, CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END, {}, \
-         rerun, recipients",
+        "id, source, consumer_name, message_id, tenant, message_type, handler, reason, failure, replayed_by, attempts, \
+         replays, rerun, recipients, length(payload) AS payload_bytes, \
+         CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END AS is_erased, {}",
         times.join(", "),
-        Db::epoch_microseconds("discarded_at")
     )
 }
 
 fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
-    let (stored_id, tenant) = (row.optional_text(3)?, row.optional_text(16)?);
-    let reason = row.text(6)?;
+    let (stored_id, tenant) = (
+        row.optional_text("message_id")?,
+        row.optional_text("tenant")?,
+    );
+    let reason = row.text("reason")?;
     let valid_id = stored_id
         .as_deref()
         .filter(|_| reason != DeadLetterReason::InvalidId.as_str())
         .filter(|_| reason != DeadLetterReason::InvalidTenant.as_str())
         .and_then(|id| MessageId::from_stored(id).ok());
     Ok(DeadLetterEntry {
-        id: row.integer(0)?,
-        source: row.text(1)?,
-        consumer: row.optional_text(2)?,
+        id: row.integer("id")?,
+        source: row.text("source")?,
+        consumer: row.optional_text("consumer_name")?,
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
         tenant,
         valid_id,
-        message_type: row.optional_text(4)?,
-        handler: row.optional_text(5)?,
+        message_type: row.optional_text("message_type")?,
+        handler: row.optional_text("handler")?,
         reason,
-        failure: row.text(7)?,
-        replayed_by: row.optional_text(8)?,
-        attempts: row.integer(9)?,
-        rerun: row.optional_text(19)?,
+        failure: row.text("failure")?,
+        replayed_by: row.optional_text("replayed_by")?,
+        attempts: row.integer("attempts")?,
+        rerun: row.optional_text("rerun")?,
         recipients: row
-            .text(20)?
+            .text("recipients")?
             .split_whitespace()
             .map(str::to_owned)
             .collect(),
-        replays: row.integer(10)?,
-        payload_bytes: row.integer(11)?,
-        is_erased: row.flag(17)?,
-        first_failed_at: moment(row.integer(12)?),
-        last_failed_at: moment(row.integer(13)?),
-        created_at: row.optional_integer(15)?.map(moment),
-        discarded_at: row.optional_integer(18)?.map(moment),
-        replayed_at: row.optional_integer(14)?.map(moment),
+        replays: row.integer("replays")?,
+        payload_bytes: row.integer("payload_bytes")?,
+        is_erased: row.flag("is_erased")?,
+        first_failed_at: row.time("first_failed_at_micros")?,
+        last_failed_at: row.time("last_failed_at_micros")?,
+        created_at: row.optional_time("created_at_micros")?,
+        discarded_at: row.optional_time("discarded_at_micros")?,
+        replayed_at: row.optional_time("replayed_at_micros")?,
     })
 }

@@ -68,7 +68,7 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Returns an expression that converts `time` to microseconds since 1970.
     fn epoch_microseconds(time: &str) -> String;
 
-    /// Returns a SELECT of the estimated rows and bytes, including indexes, of the table `$2` in the schema `$1`.
+    /// Returns a SELECT of the estimated `row_count` and `bytes`, with indexes, of the table `$2` in the schema `$1`.
     fn size_of(statements: &Self::Statements, table: &str) -> String;
 
     /// Returns the statements that drop whatever the migration has created besides the tables.
@@ -130,6 +130,12 @@ impl fmt::Display for Hex<'_> {
 /// Returns a subquery that counts up to `limit` rows. `rows` is the SQL that follows FROM.
 pub(super) fn count_up_to(limit: u64, rows: &str) -> String {
     format!("(SELECT count(*) FROM (SELECT 1 AS one FROM {rows} LIMIT {limit}) AS counted)")
+}
+
+/// Selects a time column as `{column}_micros`. Under its own name, it would take the column's place in ORDER BY, which
+/// could then use no index.
+pub(super) fn as_micros<Db: Dialect>(column: &str) -> String {
+    format!("{} AS {column}_micros", Db::epoch_microseconds(column))
 }
 
 /// Returns an expression for the microseconds since `time`.

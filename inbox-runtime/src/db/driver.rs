@@ -1,15 +1,15 @@
 //! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
 
 use std::marker::PhantomData;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use smallvec::SmallVec;
-use sqlx::{Database, Either};
+use sqlx::{Column as _, Database, Either};
 use sqlx_core::transaction::TransactionManager;
 
-use super::time::microseconds;
+use super::time::{microseconds, moment};
 
 /// A driver's stream of rows and statement results.
 type Replies<'c, Db> =
@@ -211,39 +211,88 @@ impl<'a, Db: Driver> Query<'a, Db> {
     }
 }
 
+/// The name or the position of a column in a result.
+///
+/// Use names, unless the result has only one column, or is read on the path of a delivery.
+pub(super) trait ColumnIndex {
+    fn position(self, row: &impl sqlx::Row) -> sqlx::Result<usize>;
+}
+
+impl ColumnIndex for usize {
+    fn position(self, _row: &impl sqlx::Row) -> sqlx::Result<usize> {
+        Ok(self)
+    }
+}
+
+impl ColumnIndex for &str {
+    fn position(self, row: &impl sqlx::Row) -> sqlx::Result<usize> {
+        // SQLite and MySQL may spell a name as its table does, instead of as the query does.
+        row.columns()
+            .iter()
+            .position(|column| column.name().eq_ignore_ascii_case(self))
+            .ok_or_else(|| sqlx::Error::ColumnNotFound(self.to_owned()))
+    }
+}
+
 /// A result row. NULL reads as empty or zero, except through the `optional_` methods.
 pub(super) struct Row<Db: Driver>(pub(super) Db::Row);
 
 impl<Db: Driver> Row<Db> {
-    pub(super) fn optional_bytes(&self, column: usize) -> sqlx::Result<Option<Vec<u8>>> {
-        Db::column_bytes(&self.0, column)
+    pub(super) fn optional_bytes(&self, column: impl ColumnIndex) -> sqlx::Result<Option<Vec<u8>>> {
+        Db::column_bytes(&self.0, column.position(&self.0)?)
     }
 
-    pub(super) fn bytes(&self, column: usize) -> sqlx::Result<Vec<u8>> {
+    pub(super) fn bytes(&self, column: impl ColumnIndex) -> sqlx::Result<Vec<u8>> {
         Ok(self.optional_bytes(column)?.unwrap_or_default())
     }
 
-    pub(super) fn optional_text(&self, column: usize) -> sqlx::Result<Option<String>> {
+    pub(super) fn optional_text(&self, column: impl ColumnIndex) -> sqlx::Result<Option<String>> {
         let bytes = self.optional_bytes(column)?;
         Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    pub(super) fn text(&self, column: usize) -> sqlx::Result<String> {
+    pub(super) fn text(&self, column: impl ColumnIndex) -> sqlx::Result<String> {
         Ok(self.optional_text(column)?.unwrap_or_default())
     }
 
-    pub(super) fn optional_integer(&self, column: usize) -> sqlx::Result<Option<i64>> {
-        Db::column_integer(&self.0, column)
+    pub(super) fn optional_integer(&self, column: impl ColumnIndex) -> sqlx::Result<Option<i64>> {
+        Db::column_integer(&self.0, column.position(&self.0)?)
     }
 
     /// Reads a number. Returns zero if it does not fit into `T`, such as a negative count.
-    pub(super) fn integer<T: TryFrom<i64> + Default>(&self, column: usize) -> sqlx::Result<T> {
+    pub(super) fn integer<T: TryFrom<i64> + Default>(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<T> {
         let number = self.optional_integer(column)?.unwrap_or_default();
         Ok(T::try_from(number).unwrap_or_default())
     }
 
-    pub(super) fn flag(&self, column: usize) -> sqlx::Result<bool> {
+    pub(super) fn flag(&self, column: impl ColumnIndex) -> sqlx::Result<bool> {
         Ok(self.integer::<i64>(column)? != 0)
+    }
+
+    /// Reads a number of microseconds since 1970.
+    pub(super) fn optional_time(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<SystemTime>> {
+        Ok(self.optional_integer(column)?.map(moment))
+    }
+
+    pub(super) fn time(&self, column: impl ColumnIndex) -> sqlx::Result<SystemTime> {
+        self.integer(column).map(moment)
+    }
+
+    /// Reads a number of seconds. A negative one reads as `None`.
+    pub(super) fn optional_seconds(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<Duration>> {
+        let seconds = self.optional_integer(column)?;
+        Ok(seconds
+            .and_then(|seconds| seconds.try_into().ok())
+            .map(Duration::from_secs))
     }
 }
 

@@ -34,8 +34,8 @@ pub(crate) struct ErasableRow {
 impl ErasableRow {
     pub(super) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
-            number: row.integer(0)?,
-            message_id: row.text(1)?,
+            number: row.integer("id")?,
+            message_id: row.text("message_id")?,
         })
     }
 }
@@ -84,7 +84,12 @@ impl Erasable {
             Self::PartitionedClaims => Db::epoch_microseconds("created_at"),
             _ => "0".to_owned(),
         };
-        let select = self.select::<Db>(statements, filter, &format!("{number}, message_id"), limit);
+        let select = self.select::<Db>(
+            statements,
+            filter,
+            &format!("{number} AS id, message_id"),
+            limit,
+        );
         select
             .all(conn)
             .await?

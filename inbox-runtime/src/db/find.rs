@@ -14,7 +14,6 @@ use super::placeholder::OF_LETTER;
 use super::stored::WaitingState;
 use super::tables::TableNames;
 use super::tenant::without_tenant;
-use super::time::moment;
 
 /// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
 ///
@@ -271,24 +270,29 @@ impl<'c, Db: Dialect> Search<'c, Db> {
     }
 
     async fn add(&mut self, select: Select<'_>) -> sqlx::Result<()> {
+        let tenant = format!("COALESCE({}, NULL)", select.tenant);
+        let time = Db::epoch_microseconds(select.time);
+        let is_erased = format!("CASE WHEN NOT ({}) THEN 1 ELSE 0 END", select.has_content);
         let columns = [
-            select.kind,
-            &Db::epoch_microseconds(select.time),
-            "message_id",
-            &format!("COALESCE({}, NULL)", select.tenant),
-            select.consumer,
-            select.id,
-            select.message_type,
-            select.correlation_id,
-            select.detail,
-            select.published_id,
-            select.failure,
-            &format!("CASE WHEN NOT ({}) THEN 1 ELSE 0 END", select.has_content),
+            ("kind", select.kind),
+            ("time_micros", &time),
+            ("tenant", &tenant),
+            ("consumer_name", select.consumer),
+            ("id", select.id),
+            ("message_type", select.message_type),
+            ("correlation_id", select.correlation_id),
+            ("detail", select.detail),
+            ("published_id", select.published_id),
+            ("failure", select.failure),
+            ("is_erased", &is_erased),
         ]
+        .map(|(name, value)| format!("{value} AS {name}"))
         .join(", ");
         let (from, condition, limit) = (select.from, select.condition, self.filter.page_size());
         let query = self.filter.query::<Db>(select.tenant, |matches| {
-            format!("SELECT {columns} FROM {from} WHERE {condition}{matches} LIMIT {limit}")
+            format!(
+                "SELECT message_id, {columns} FROM {from} WHERE {condition}{matches} LIMIT {limit}"
+            )
         });
         for row in query.all(self.conn).await? {
             self.records.push(record(&row)?);
@@ -332,9 +336,12 @@ pub(crate) async fn existing_ids<Db: Dialect>(
 }
 
 fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
-    let (stored_id, tenant) = (row.optional_text(2)?, row.optional_text(3)?);
+    let (stored_id, tenant) = (
+        row.optional_text("message_id")?,
+        row.optional_text("tenant")?,
+    );
     Ok(MessageRecord {
-        kind: match &*row.text(0)? {
+        kind: match &*row.text("kind")? {
             "processed" => RecordKind::Processed,
             "done" => RecordKind::Stored,
             "processing" => RecordKind::Running,
@@ -349,16 +356,18 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
             "sent" => RecordKind::Sent,
             why => RecordKind::Waiting(WaitingState::parse(why)),
         },
-        time: moment(row.integer(1)?),
+        time: row.time("time_micros")?,
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
         tenant,
-        consumer: row.optional_text(4)?,
-        id: row.optional_integer(5)?,
-        message_type: row.optional_text(6)?,
-        correlation_id: row.optional_text(7)?,
-        detail: row.optional_text(8)?,
-        published_id: row.optional_text(9)?,
-        failure: row.optional_text(10)?.filter(|text| !text.is_empty()),
-        is_erased: row.flag(11)?,
+        consumer: row.optional_text("consumer_name")?,
+        id: row.optional_integer("id")?,
+        message_type: row.optional_text("message_type")?,
+        correlation_id: row.optional_text("correlation_id")?,
+        detail: row.optional_text("detail")?,
+        published_id: row.optional_text("published_id")?,
+        failure: row
+            .optional_text("failure")?
+            .filter(|text| !text.is_empty()),
+        is_erased: row.flag("is_erased")?,
     })
 }

@@ -5,9 +5,8 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::dialect::Dialect;
+use super::dialect::{Dialect, as_micros};
 use super::driver::{Query, changed};
-use super::time::moment;
 
 /// A kind of report. Other versions read it too, so only add fields, and give each a default.
 pub(crate) trait Report: Serialize + DeserializeOwned {
@@ -71,13 +70,13 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
     pub(crate) async fn all<R: Report>(&mut self, limit: u32) -> sqlx::Result<Vec<Timestamped<R>>> {
         let select = Query::<Db>::new(format!(
             "SELECT {}, report FROM {} WHERE kind = $1 ORDER BY written_at DESC, name DESC LIMIT {limit}",
-            Db::epoch_microseconds("written_at"),
+            as_micros::<Db>("written_at"),
             self.table,
         ));
         let mut all = Vec::new();
         for row in select.id(R::KIND).all(self.conn).await? {
-            if let Ok(report) = serde_json::from_slice(&row.bytes(1)?) {
-                let written_at = moment(row.integer(0)?);
+            if let Ok(report) = serde_json::from_slice(&row.bytes("report")?) {
+                let written_at = row.time("written_at_micros")?;
                 all.push(Timestamped { written_at, report });
             }
         }

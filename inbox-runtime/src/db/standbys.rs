@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::dialect::Dialect;
-use super::driver::Row;
+use super::driver::{ColumnIndex, Row};
 
 /// The standbys of each record that has any. The empty name belongs to the outbox.
 pub(crate) type RecordedStandbys = BTreeMap<String, Standbys>;
@@ -44,7 +44,10 @@ impl Standbys {
     }
 
     /// Reads the `standbys` column, which is NULL if none is required.
-    pub(super) fn read<Db: Dialect>(row: &Row<Db>, column: usize) -> sqlx::Result<Option<Self>> {
+    pub(super) fn read<Db: Dialect>(
+        row: &Row<Db>,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<Self>> {
         let parsed = row
             .optional_text(column)?
             .map(|json| serde_json::from_str(&json));

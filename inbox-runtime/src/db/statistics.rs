@@ -94,28 +94,29 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
                 "{messages} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'"
             )
         };
-        let counts = [
+        let [open, pending, waiting, stopped] = [
             format!("{dead_letters} WHERE {IS_OPEN_LETTER}"),
             format!("{messages} WHERE status = 'pending'"),
             in_key_index("waiting"),
             in_key_index("stopped"),
-        ];
+        ]
+        .map(|rows| count_up_to(MAX_COUNT, &rows));
         let select = format!(
-            "SELECT {counts}, (SELECT {age} FROM ( \
+            "SELECT {open} AS dead_letters, {pending} AS pending, {waiting} AS waiting, {stopped} AS blocked_keys, \
+             (SELECT {age} FROM ( \
                  SELECT COALESCE(not_before, received_at, \
                      (SELECT first_failed_at FROM {attempts} AS failed \
                       WHERE failed.message_id = waiting.message_id AND failed.consumer_name = waiting.consumer_name), \
                      stored_at) AS since \
-                 FROM {messages} AS waiting WHERE status = 'pending' LIMIT {SAMPLE}) AS sample)",
-            counts = counts.map(|rows| count_up_to(MAX_COUNT, &rows)).join(", "),
+                 FROM {messages} AS waiting WHERE status = 'pending' LIMIT {SAMPLE}) AS sample) AS oldest_age",
             age = age::<Db>("min(since)"),
         );
         let row = one_row::<Db>(self.conn, select).await?;
         Ok(Unfinished {
-            dead_letters: row.integer(0)?,
-            waiting: MAX_COUNT.min(row.integer::<u64>(1)? + row.integer::<u64>(2)?),
-            blocked_keys: row.integer(3)?,
-            oldest_waiting: Duration::from_micros(row.integer(4)?),
+            dead_letters: row.integer("dead_letters")?,
+            waiting: MAX_COUNT.min(row.integer::<u64>("pending")? + row.integer::<u64>("waiting")?),
+            blocked_keys: row.integer("blocked_keys")?,
+            oldest_waiting: Duration::from_micros(row.integer("oldest_age")?),
             outbox: OutboxRows::<Db>::new(self.conn, self.statements)
                 .size()
                 .await?,
@@ -146,10 +147,10 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             let mut measured = TableSize {
                 name: name.to_owned(),
                 rows: match found.integer(0)? {
-                    MAX_COUNT => MAX_COUNT.max(size.integer(0)?),
+                    MAX_COUNT => MAX_COUNT.max(size.integer("row_count")?),
                     counted => counted,
                 },
-                bytes: size.integer(1)?,
+                bytes: size.integer("bytes")?,
                 retention: None,
                 purge_lag: None,
                 oldest: None,

@@ -66,9 +66,10 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             let (messages, until) = (&self.tables.messages, until::<Db>("next_attempt_at"));
             format!("(SELECT min({until}) FROM {messages} WHERE {condition})")
         };
-        let firsts = list(["claimed_at IS NOT NULL", "status = 'pending'"], first);
-        let row = one_row::<Db>(self.conn, format!("SELECT {firsts}")).await?;
-        let (lease, due) = (row.optional_integer(0)?, row.optional_integer(1)?);
+        let [lease, due] = ["claimed_at IS NOT NULL", "status = 'pending'"].map(first);
+        let row =
+            one_row::<Db>(self.conn, format!("SELECT {lease} AS lease, {due} AS due")).await?;
+        let (lease, due) = (row.optional_integer("lease")?, row.optional_integer("due")?);
         Ok(WorkLeft {
             has_leases: lease.is_some(),
             has_stale: lease.is_some_and(|left| left <= 0),
@@ -80,8 +81,8 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         const KEY: &str = "WHERE message_id = $1 AND consumer_name = $2";
         let select = Query::<Db>::new(format!(
             "SELECT (SELECT failure FROM {} {KEY} AND replayed_at IS NULL AND reason <> 'invalid_created_at' \
-             AND (discarded_at IS NULL OR {IS_BLOCKING}) ORDER BY id DESC LIMIT 1), \
-             (SELECT last_failure FROM {} {KEY} AND attempts > 0)",
+             AND (discarded_at IS NULL OR {IS_BLOCKING}) ORDER BY id DESC LIMIT 1) AS dead_letter, \
+             (SELECT last_failure FROM {} {KEY} AND attempts > 0) AS last_failure",
             self.tables.dead_letters, self.tables.attempts,
         ));
         let row = select
@@ -91,9 +92,9 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             .await?;
         let claim = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
         Ok(MessageState {
-            dead_letter: row.optional_text(0)?,
+            dead_letter: row.optional_text("dead_letter")?,
             is_claimed: claim.is_some(),
-            failure: row.optional_text(1)?,
+            failure: row.optional_text("last_failure")?,
         })
     }
 

@@ -50,7 +50,7 @@ impl Dialect for MySql {
     }
 
     fn size_of(_statements: &Self::Statements, _table: &str) -> String {
-        "SELECT CAST(TABLE_ROWS AS SIGNED), CAST(DATA_LENGTH + INDEX_LENGTH AS SIGNED) \
+        "SELECT CAST(TABLE_ROWS AS SIGNED) AS row_count, CAST(DATA_LENGTH + INDEX_LENGTH AS SIGNED) AS bytes \
          FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2"
             .to_owned()
     }

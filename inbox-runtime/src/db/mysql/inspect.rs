@@ -253,7 +253,9 @@ struct Settings(HashMap<String, String>);
 impl Settings {
     async fn read(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
         let rows = all_rows::<MySql>(conn, "SHOW VARIABLES").await?;
-        let pairs = rows.iter().map(|row| Ok((row.text(0)?, row.text(1)?)));
+        let pairs = rows
+            .iter()
+            .map(|row| Ok((row.text("variable_name")?, row.text("value")?)));
         pairs.collect::<sqlx::Result<_>>().map(Self)
     }
 

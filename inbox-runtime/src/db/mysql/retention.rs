@@ -37,12 +37,17 @@ impl Purging for MySql {
         let current = list(&limits, |(name, _)| {
             format!("CONCAT('{name} = ', @@{name})")
         });
-        let select = format!("SELECT GET_LOCK('{lock}', 0), CONCAT_WS(', ', {current})");
+        let select = format!(
+            "SELECT GET_LOCK('{lock}', 0) AS is_locked, CONCAT_WS(', ', {current}) AS settings"
+        );
         let row = one_row::<Self>(conn, select).await?;
-        if row.text(0)? != "1" {
+        if row.text("is_locked")? != "1" {
             return Ok(Purged::Elsewhere);
         }
-        let restore = format!("SET SESSION {}; DO RELEASE_LOCK('{lock}')", row.text(1)?);
+        let restore = format!(
+            "SET SESSION {}; DO RELEASE_LOCK('{lock}')",
+            row.text("settings")?
+        );
         let begin = format!(
             "SET SESSION {}; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
             list(&limits, |(name, value)| format!("{name} = {value}"))
@@ -69,7 +74,7 @@ async fn delete_expired(
     let cutoff = cutoff.integer(microseconds(batch.cutoff));
     let cutoff = cutoff.one(conn).await?.text(0)?;
     let rows = Query::<MySql>::new(format!(
-        "SELECT CAST({time} AS CHAR), {}, {} FROM {table} AS old \
+        "SELECT CAST({time} AS CHAR) AS time_text, {} AS is_needed, {} FROM {table} AS old \
          WHERE {is_in_scope} AND {time} >= $1 AND {time} < $2 ORDER BY {time} LIMIT $3 OFFSET $4",
         is_needed(batch.expiry.rows, tables),
         key.join(", "),
@@ -86,14 +91,14 @@ async fn delete_expired(
     let mut keys = Vec::with_capacity(rows.len());
     let mut next = None;
     for row in &rows {
-        let is_needed = row.flag(1)?;
+        let is_needed = row.flag("is_needed")?;
         if !is_needed {
             keys.push(select_key(row, key)?);
         }
         let previous = next.as_ref().or(batch.from);
         next = Some(PurgePosition::after(
             previous,
-            row.text(0)?,
+            row.text("time_text")?,
             is_needed.into(),
         ));
     }
@@ -114,13 +119,13 @@ async fn delete_expired(
     finish_batch::<MySql>(conn, tables, batch, rows.len() as u64, removed, next).await
 }
 
-/// Returns a SELECT of literals for the key in the last columns of `row`.
+/// Returns a SELECT of literals for the key in `row`.
 fn select_key(row: &Row<MySql>, key: &[&str]) -> sqlx::Result<String> {
     let mut values = Vec::new();
-    for (position, column) in (2..).zip(key) {
-        let value = match *column {
-            "id" => row.integer::<i64>(position)?.to_string(),
-            _ => binary(row.bytes(position)?),
+    for &column in key {
+        let value = match column {
+            "id" => row.integer::<i64>(column)?.to_string(),
+            _ => binary(row.bytes(column)?),
         };
         values.push(format!("{value} AS expired_{column}"));
     }

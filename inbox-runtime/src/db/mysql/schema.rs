@@ -15,22 +15,23 @@ use crate::db::schema::{Catalog, Column, Content, Index, Table};
 const ER_TABLEACCESS_DENIED: u16 = 1142;
 
 const TABLE: &str = "
-    SELECT LOWER(TABLE_TYPE), ENGINE, EXISTS (SELECT 1 FROM information_schema.REFERENTIAL_CONSTRAINTS
-        WHERE CONSTRAINT_SCHEMA = $1 AND TABLE_NAME = $2 AND DELETE_RULE = 'CASCADE')
+    SELECT LOWER(TABLE_TYPE) AS kind, ENGINE, EXISTS (SELECT 1 FROM information_schema.REFERENTIAL_CONSTRAINTS
+        WHERE CONSTRAINT_SCHEMA = $1 AND TABLE_NAME = $2 AND DELETE_RULE = 'CASCADE') AS cascades
     FROM information_schema.TABLES WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2";
 
 /// All collations except these two ignore trailing spaces, even `utf8mb4_bin`.
 const COLUMNS: &str = "
-    SELECT LOWER(COLUMN_NAME), CONCAT_WS(' CHARACTER SET ', COLUMN_TYPE, CHARACTER_SET_NAME),
-        CAST(CHARACTER_MAXIMUM_LENGTH AS SIGNED),
-        IF(COLLATION_NAME IN ('utf8mb4_nopad_bin', 'utf8mb4_0900_bin'), NULL, COLLATION_NAME),
-        IS_NULLABLE = 'YES', COLUMN_DEFAULT, EXTRA LIKE '%auto_increment%'
+    SELECT LOWER(COLUMN_NAME) AS name, CONCAT_WS(' CHARACTER SET ', COLUMN_TYPE, CHARACTER_SET_NAME) AS type_name,
+        CAST(CHARACTER_MAXIMUM_LENGTH AS SIGNED) AS max_length,
+        IF(COLLATION_NAME IN ('utf8mb4_nopad_bin', 'utf8mb4_0900_bin'), NULL, COLLATION_NAME) AS loose_collation,
+        IS_NULLABLE = 'YES' AS is_nullable, COLUMN_DEFAULT AS default_value, EXTRA LIKE '%auto_increment%' AS is_serial
     FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2 ORDER BY ORDINAL_POSITION";
 
 /// MariaDB enforces a key that is too long for InnoDB with a hash, outside InnoDB's locks.
 const INDEXES: &str = "
-    SELECT INDEX_NAME, NON_UNIQUE = 0, IF(INDEX_TYPE = 'HASH', 'is a hash', NULL), NULL,
+    SELECT INDEX_NAME AS name, NON_UNIQUE = 0 AS is_unique, IF(INDEX_TYPE = 'HASH', 'is a hash', NULL) AS gap, NULL AS defect,
         IF(SUB_PART < $3, CONCAT(COLUMN_NAME, '(', SUB_PART, ')'), COALESCE(LOWER(COLUMN_NAME), 'an expression'))
+            AS part_name
     FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = $1 AND TABLE_NAME = $2
     ORDER BY INDEX_NAME, SEQ_IN_INDEX";
 
@@ -44,12 +45,12 @@ impl Catalog for MySql {
         let Some(table) = select(TABLE).optional(conn).await? else {
             return Ok(None);
         };
-        match table.text(0)?.as_str() {
+        match table.text("kind")?.as_str() {
             "base table" => {}
             "view" => return Ok(Some(Err("a view".to_owned()))),
             other => return Ok(Some(Err(other.to_owned()))),
         }
-        let engine = table.text(1)?;
+        let engine = table.text("engine")?;
         let wrong_engine = (engine != "InnoDB").then(|| {
             format!("has the engine {engine}, but the inbox needs InnoDB's transactions; run `ALTER TABLE {name} \
              ENGINE = InnoDB`")
@@ -59,7 +60,7 @@ impl Catalog for MySql {
         Ok(Some(Ok(Table {
             columns: columns.iter().map(Column::read).collect::<Result<_, _>>()?,
             indexes: Index::read_all(&indexes)?,
-            cascades: table.flag(2)?,
+            cascades: table.flag("cascades")?,
             denied: denied(conn, &[schema, name].map(Self::quoted).join(".")).await?,
             flaws: Vec::from_iter(wrong_engine),
         })))

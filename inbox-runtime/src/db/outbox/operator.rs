@@ -6,11 +6,10 @@ use inbox_core::{Envelope, InvalidDocument};
 
 use super::record::unsent;
 use super::rows::{OutboxRows, OutboxState};
-use crate::db::dialect::{Dialect, has_id};
+use crate::db::dialect::{Dialect, as_micros, has_id};
 use crate::db::driver::{Query, Row, changed};
 use crate::db::filter::Filter;
 use crate::db::tenant::without_tenant;
-use crate::db::time::moment;
 
 /// An unsent outbox message, without its payload.
 ///
@@ -49,16 +48,16 @@ pub struct OutboxEntry {
 
 impl OutboxEntry {
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
-        let (held_key, tenant) = (row.optional_text(3)?, row.optional_text(7)?);
+        let (held_key, tenant) = (row.optional_text("held_key")?, row.optional_text("tenant")?);
         Ok(Self {
-            id: row.integer(0)?,
-            message_id: row.text(1)?,
-            destination: row.text(2)?,
+            id: row.integer("id")?,
+            message_id: row.text("message_id")?,
+            destination: row.text("destination")?,
             held_key: held_key.map(|key| without_tenant(&key, tenant.as_deref())),
             tenant,
-            created_at: moment(row.integer(4)?),
-            attempts: row.integer(5)?,
-            failure: row.optional_text(6)?,
+            created_at: row.time("created_at_micros")?,
+            attempts: row.integer("attempts")?,
+            failure: row.optional_text("failure")?,
         })
     }
 }
@@ -73,7 +72,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
         let select = Query::<Db>::new(format!(
             "SELECT id, message_id, destination, held_key, {}, attempts, failure, tenant FROM {} WHERE {} LIMIT $2",
-            Db::epoch_microseconds("created_at"),
+            as_micros::<Db>("created_at"),
             self.table,
             state.oldest_first("AND id > $1"),
         ));
@@ -92,7 +91,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(None);
         };
-        let envelope = Envelope::from_document(&row.text(0)?, row.bytes(1)?);
+        let envelope = Envelope::from_document(&row.text("headers")?, row.bytes("payload")?);
         let corrupt = |error: InvalidDocument| sqlx::Error::Decode(error.into());
         envelope.map(Some).map_err(corrupt)
     }

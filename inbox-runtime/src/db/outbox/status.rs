@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::rows::{OutboxRows, OutboxState, is_due};
 use crate::db::database::Storage;
-use crate::db::dialect::{Dialect, age, count_up_to, list};
+use crate::db::dialect::{Dialect, age, count_up_to};
 use crate::db::driver::{all_rows, one_row};
 use crate::db::position::{Position, due_time};
 
@@ -85,9 +85,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             ),
         };
         let select = format!(
-            "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1), \
-             (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1), \
-             (SELECT max(id) FROM {table}), {now}",
+            "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1) AS first_pending, \
+             (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1) AS first_due, \
+             (SELECT max(id) FROM {table}) AS last_id, {now} AS now_micros",
             table = self.table,
             due_time = due_time::<Db>(),
             is_due = is_due::<Db>(),
@@ -96,10 +96,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         );
         let row = one_row::<Db>(self.conn, select).await?;
         Ok(OutboxStatus {
-            first_pending: row.optional_integer(0)?,
-            first_due: row.optional_integer(1)?.map(Position::at),
-            last_id: row.integer(2)?,
-            horizon: Position::horizon(row.integer(3)?),
+            first_pending: row.optional_integer("first_pending")?,
+            first_due: row.optional_integer("first_due")?.map(Position::at),
+            last_id: row.integer("last_id")?,
+            horizon: Position::horizon(row.integer("now_micros")?),
         })
     }
 
@@ -107,23 +107,29 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     pub(crate) async fn size(&mut self) -> sqlx::Result<OutboxSize> {
         use OutboxState::{Dead, Delayed, Pending, Waiting};
         let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
-        let counts = list([Pending, Delayed, Waiting, Dead], |state| {
-            count_up_to(OutboxSize::MAX_COUNT, &rows(state))
-        });
-        let ages = list([Pending, Waiting], |state| {
+        let [pending, delayed, waiting, dead] = [Pending, Delayed, Waiting, Dead]
+            .map(|state| count_up_to(OutboxSize::MAX_COUNT, &rows(state)));
+        let [pending_age, waiting_age] = [Pending, Waiting].map(|state| {
             format!(
                 "(SELECT {} FROM {} LIMIT 1)",
                 age::<Db>("created_at"),
                 rows(state)
             )
         });
-        let row = one_row::<Db>(self.conn, format!("SELECT {counts}, {ages}")).await?;
+        let select = format!(
+            "SELECT {pending} AS pending_rows, {delayed} AS delayed_rows, {waiting} AS waiting_rows, \
+             {dead} AS dead_rows, {pending_age} AS pending_age, {waiting_age} AS waiting_age"
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
         Ok(OutboxSize {
-            pending: row.integer(0)?,
-            delayed: row.integer(1)?,
-            waiting: row.integer(2)?,
-            dead: row.integer(3)?,
-            lag: Duration::from_micros(u64::max(row.integer(4)?, row.integer(5)?)),
+            pending: row.integer("pending_rows")?,
+            delayed: row.integer("delayed_rows")?,
+            waiting: row.integer("waiting_rows")?,
+            dead: row.integer("dead_rows")?,
+            lag: Duration::from_micros(u64::max(
+                row.integer("pending_age")?,
+                row.integer("waiting_age")?,
+            )),
         })
     }
 }

@@ -115,7 +115,7 @@ impl Dialect for Postgres {
         {
             return citus.size_of(table);
         }
-        "SELECT reltuples::bigint, pg_total_relation_size(pg_class.oid) FROM pg_class \
+        "SELECT reltuples::bigint AS row_count, pg_total_relation_size(pg_class.oid) AS bytes FROM pg_class \
          JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE nspname = $1 AND relname = $2"
             .to_owned()
     }

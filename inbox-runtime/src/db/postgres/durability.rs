@@ -129,25 +129,25 @@ pub(super) async fn check(
     conn: &mut PgConnection,
     options: &InspectOptions,
 ) -> sqlx::Result<Vec<Finding>> {
-    let select = "SELECT quote_ident(current_user), pg_has_role('pg_read_all_stats', 'USAGE')::int, \
-         (SELECT count(*) FROM pg_extension WHERE extname = 'citus'), \
+    let select = "SELECT quote_ident(current_user) AS role, pg_has_role('pg_read_all_stats', 'USAGE')::int AS reads_stats, \
+         (SELECT count(*) FROM pg_extension WHERE extname = 'citus') AS has_citus, \
          (SELECT min(oid::regprocedure::text) FROM pg_proc WHERE proname = 'pg_logical_emit_message' \
-             AND proargtypes[2] = 'text'::regtype AND NOT has_function_privilege(oid, 'EXECUTE'))";
+             AND proargtypes[2] = 'text'::regtype AND NOT has_function_privilege(oid, 'EXECUTE')) AS denied_function";
     let row = one_row::<Postgres>(conn, select).await?;
-    let (role, mut findings) = (row.text(0)?, Vec::new());
-    if options.waits_for_standbys && !row.flag(1)? {
+    let (role, mut findings) = (row.text("role")?, Vec::new());
+    if options.waits_for_standbys && !row.flag("reads_stats")? {
         findings.push(Finding::problem(format!(
             "standby durability needs the positions in pg_stat_replication, which the role {role} cannot read; run \
              `GRANT pg_read_all_stats TO {role}`"
         )));
     }
-    if options.waits_for_standbys && row.flag(2)? {
+    if options.waits_for_standbys && row.flag("has_citus")? {
         findings.push(Finding::problem(
             "standby durability does not work with Citus, because it cannot see the standbys of the worker nodes; \
              remove `.durability(..)`, and use synchronous replication on every node",
         ));
     }
-    if let Some(function) = row.optional_text(3)? {
+    if let Some(function) = row.optional_text("denied_function")? {
         findings.push(Finding::problem(format!(
             "the role {role} cannot call {function}, which the inbox needs to wait until a row is durable; run \
              `GRANT EXECUTE ON FUNCTION {function} TO {role}`"

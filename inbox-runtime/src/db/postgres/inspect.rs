@@ -164,29 +164,30 @@ struct Settings {
 impl Settings {
     async fn read(conn: &mut PgConnection) -> sqlx::Result<Self> {
         let row = sqlx::query(
-            "SELECT current_setting('server_version_num')::bigint, current_setting('server_encoding'), \
-                 current_setting('client_encoding'), pg_is_in_recovery(), \
-                 current_setting('synchronous_commit'), current_setting('fsync'), \
-                 current_setting('max_prepared_transactions')::bigint, \
-                 (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'), \
-                 current_setting('role')",
+            "SELECT current_setting('server_version_num')::bigint AS version, \
+             current_setting('server_encoding') AS encoding, current_setting('client_encoding') AS client_encoding, \
+             pg_is_in_recovery() AS in_recovery, current_setting('synchronous_commit') AS synchronous_commit, \
+             current_setting('fsync') AS fsync, \
+             current_setting('max_prepared_transactions')::bigint AS prepared_transactions, \
+             (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout') AS idle_ms, \
+             current_setting('role') AS role",
         )
         .fetch_one(conn)
         .await?;
-        let idle: i64 = row.try_get(7)?;
+        let idle: i64 = row.try_get("idle_ms")?;
         Ok(Self {
-            version: row.try_get(0)?,
-            encoding: row.try_get(1)?,
-            client_encoding: row.try_get(2)?,
-            in_recovery: row.try_get(3)?,
-            synchronous_commit: row.try_get(4)?,
-            fsync: row.try_get(5)?,
-            prepared_transactions: row.try_get(6)?,
+            version: row.try_get("version")?,
+            encoding: row.try_get("encoding")?,
+            client_encoding: row.try_get("client_encoding")?,
+            in_recovery: row.try_get("in_recovery")?,
+            synchronous_commit: row.try_get("synchronous_commit")?,
+            fsync: row.try_get("fsync")?,
+            prepared_transactions: row.try_get("prepared_transactions")?,
             idle_limit: match idle {
                 0 => Duration::MAX,
                 _ => Duration::from_millis(idle.unsigned_abs()),
             },
-            role: row.try_get(8)?,
+            role: row.try_get("role")?,
         })
     }
 

@@ -347,7 +347,7 @@ async fn size_of_shards(
     };
     let select = citus.size_of(&qualified(&statements.tables, &table.name));
     let row = one_row::<Postgres>(conn, select).await?;
-    Ok(Some((row.integer(0)?, row.integer(1)?)))
+    Ok(Some((row.integer("row_count")?, row.integer("bytes")?)))
 }
 
 fn compare(record: &ConsumerRow, tables: &[Table]) -> Coverage {
@@ -398,18 +398,19 @@ async fn list(
     }
     let prefix = prefix(names, &record.name);
     let select = format!(
-        "SELECT relname::text, inhdetachpending::int, GREATEST(reltuples::bigint, pg_stat_get_live_tuples(oid)) \
+        "SELECT relname::text, inhdetachpending::int, \
+             GREATEST(reltuples::bigint, pg_stat_get_live_tuples(oid)) AS row_count \
          FROM pg_class LEFT JOIN pg_inherits ON inhrelid = oid \
          WHERE relname ~ '^{prefix}' AND relkind = 'r' AND relnamespace = (SELECT relnamespace {})",
         from_parent(names)
     );
     let mut tables = Vec::new();
     for row in all_rows::<Postgres>(conn, select).await? {
-        let name = row.text(0)?;
+        let name = row.text("relname")?;
         let Some(period) = name.strip_prefix(&prefix).and_then(parse_period) else {
             continue;
         };
-        let state = match row.optional_integer(1)? {
+        let state = match row.optional_integer("inhdetachpending")? {
             None => State::Detached,
             Some(0) => State::Attached,
             Some(_) => State::Detaching,
@@ -418,7 +419,7 @@ async fn list(
             name,
             period,
             state,
-            rows: row.integer(2)?,
+            rows: row.integer("row_count")?,
         });
     }
     tables.sort_by_key(|table| table.period.start);

@@ -37,16 +37,16 @@ pub(super) fn cache_finding(conn: &PgConnection) -> Option<Finding> {
 async fn keeps_settings(conn: &mut PgConnection) -> sqlx::Result<bool> {
     let value = fastrand::u64(..);
     let probe = format!(
-        "SELECT pg_backend_pid(), (current_setting('inbox.session', true) = '{value}')::int; \
+        "SELECT pg_backend_pid() AS pid, (current_setting('inbox.session', true) = '{value}')::int AS is_kept; \
          SET inbox.session = '{value}'"
     );
     let mut seen = Vec::<i64>::new();
     for _ in 0..TRIES {
         let row = one_row::<Postgres>(conn, &probe).await?;
-        let session = row.integer(0)?;
+        let session = row.integer("pid")?;
         if seen.contains(&session) {
             run::<Postgres>(conn, "RESET inbox.session").await?;
-            return row.flag(1);
+            return row.flag("is_kept");
         }
         seen.push(session);
     }

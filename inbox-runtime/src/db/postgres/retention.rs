@@ -41,8 +41,8 @@ impl Purging for Postgres {
              removed AS ( \
                  DELETE FROM {table} WHERE {first} = ANY (ARRAY (SELECT {first} FROM examined)) \
                  AND (({key}, {time}) IN (SELECT {key}, at FROM examined WHERE NOT is_needed)) IS TRUE RETURNING 1) \
-             SELECT count(*), (SELECT count(*) FROM removed), max(at)::text, \
-                 count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) \
+             SELECT count(*) AS examined, (SELECT count(*) FROM removed) AS removed, max(at)::text AS last_at, \
+                 count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) AS kept \
              FROM examined",
             is_needed = is_needed(batch.expiry.rows, &statements.tables),
             is_in_scope = is_in_scope(batch.expiry.rows, &statements.tables),
@@ -58,8 +58,12 @@ impl Purging for Postgres {
         .uncached()
         .one(&mut tx)
         .await?;
-        let removed = row.integer(1)?;
-        let (examined, last, kept) = (row.integer(0)?, row.optional_text(2)?, row.integer(3)?);
+        let removed = row.integer("removed")?;
+        let (examined, last, kept) = (
+            row.integer("examined")?,
+            row.optional_text("last_at")?,
+            row.integer("kept")?,
+        );
         let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
         let purged =
             finish_batch::<Self>(&mut tx, &statements.tables, batch, examined, removed, next)

@@ -8,16 +8,16 @@ use crate::db::schema::{Catalog, Column, Content, Index, Table};
 /// Only plain tables are accepted. The other checks do not inspect partitions or child tables, and a unique key does
 /// not cover the rows of child tables.
 const TABLE: &str = "
-    SELECT c.oid::bigint,
+    SELECT c.oid::bigint AS oid,
         CASE WHEN relkind = 'p' THEN 'partitioned'
             WHEN relkind IN ('v', 'm') THEN 'a view'
             WHEN relkind = 'f' THEN 'a foreign table'
             WHEN relispartition THEN 'a partition'
             WHEN relpersistence = 't' THEN 'temporary'
-            WHEN EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid) THEN 'inherited by other tables' END,
-        EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND confdeltype = 'c')::int,
+            WHEN EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid) THEN 'inherited by other tables' END AS kind,
+        EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND confdeltype = 'c')::int AS cascades,
         (SELECT string_agg(privilege, ' ') FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) AS privilege
-            WHERE NOT has_table_privilege(c.oid, privilege))
+            WHERE NOT has_table_privilege(c.oid, privilege)) AS denied
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE nspname = $1 AND relname = $2 AND relkind IN ('r', 'p', 'v', 'm', 'f')";
 
@@ -37,21 +37,22 @@ const FLAWS: &str = "
             WHERE polrelid = $1::oid AND (grantee = 0 OR pg_has_role(grantee, 'USAGE'))) IS NOT TRUE";
 
 const COLUMNS: &str = "
-    SELECT attname::text, format_type(atttypid, atttypmod), NULLIF(atttypmod, -1) - 4,
-        (SELECT collname::text FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic),
-        (NOT attnotnull)::int, pg_get_expr(adbin, adrelid),
-        (attidentity <> '' OR pg_get_expr(adbin, adrelid) LIKE 'nextval(%')::int
+    SELECT attname::text AS name, format_type(atttypid, atttypmod) AS type_name, NULLIF(atttypmod, -1) - 4 AS max_length,
+        (SELECT collname::text FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic) AS loose_collation,
+        (NOT attnotnull)::int AS is_nullable, pg_get_expr(adbin, adrelid) AS default_value,
+        (attidentity <> '' OR pg_get_expr(adbin, adrelid) LIKE 'nextval(%')::int AS is_serial
     FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
     WHERE attrelid = $1::oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
 
 /// ON CONFLICT rejects a deferrable key, even if there is also an immediate one.
 const INDEXES: &str = "
-    SELECT relname::text, (indisunique OR indisexclusion)::int,
-        CASE WHEN NOT indisvalid THEN 'is invalid' WHEN indpred IS NOT NULL THEN 'covers only some rows' END,
-        CASE WHEN indisexclusion THEN 'is an exclusion constraint' WHEN NOT indimmediate THEN 'is deferrable' END,
+    SELECT relname::text AS name, (indisunique OR indisexclusion)::int AS is_unique,
+        CASE WHEN NOT indisvalid THEN 'is invalid' WHEN indpred IS NOT NULL THEN 'covers only some rows' END AS gap,
+        CASE WHEN indisexclusion THEN 'is an exclusion constraint' WHEN NOT indimmediate THEN 'is deferrable' END
+            AS defect,
         concat(COALESCE(attname::text, pg_get_indexdef(indexrelid, part + 1, true)),
             (SELECT ' COLLATE ' || collname FROM pg_collation
-                WHERE oid = indcollation[part] AND oid <> attcollation AND NOT collisdeterministic))
+                WHERE oid = indcollation[part] AND oid <> attcollation AND NOT collisdeterministic)) AS part_name
     FROM pg_index JOIN pg_class c ON c.oid = indexrelid
         CROSS JOIN generate_series(0, indnkeyatts - 1) AS part
         LEFT JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[part]
@@ -67,10 +68,10 @@ impl Catalog for Postgres {
         let Some(table) = select.optional(conn).await? else {
             return Ok(None);
         };
-        if let Some(kind) = table.optional_text(1)? {
+        if let Some(kind) = table.optional_text("kind")? {
             return Ok(Some(Err(kind)));
         }
-        let oid: i64 = table.integer(0)?;
+        let oid: i64 = table.integer("oid")?;
         let select = |text: &str| Query::<Self>::new(text).integer(oid);
         let columns = select(COLUMNS).all(conn).await?;
         let indexes = select(INDEXES).all(conn).await?;
@@ -78,8 +79,12 @@ impl Catalog for Postgres {
         Ok(Some(Ok(Table {
             columns: columns.iter().map(Column::read).collect::<Result<_, _>>()?,
             indexes: Index::read_all(&indexes)?,
-            cascades: table.flag(2)?,
-            denied: table.text(3)?.split_whitespace().map(From::from).collect(),
+            cascades: table.flag("cascades")?,
+            denied: table
+                .text("denied")?
+                .split_whitespace()
+                .map(From::from)
+                .collect(),
             flaws: flaws
                 .iter()
                 .map(|row| row.text(0))

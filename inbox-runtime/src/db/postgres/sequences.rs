@@ -18,9 +18,13 @@ pub(super) async fn check(
 ) -> sqlx::Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for row in all_rows::<Postgres>(conn, select_sequences(statements)).await? {
-        let (table, name, sequence) = (row.text(0)?, row.text(1)?, row.text(2)?);
-        let (column, step) = (Postgres::quoted(&name), row.integer::<i64>(3)?);
-        let next = if row.flag(4)? {
+        let (table, name, sequence) = (
+            row.text("table_name")?,
+            row.text("column_name")?,
+            row.text("sequence_name")?,
+        );
+        let (column, step) = (Postgres::quoted(&name), row.integer::<i64>("seqincrement")?);
+        let next = if row.flag("is_readable")? {
             format!("SELECT last_value + is_called::int * {step} FROM {sequence}")
         } else {
             // Inserting needs no privilege on the sequence. A role without one can only take a value, through a row.
@@ -57,8 +61,9 @@ fn select_sequences(statements: &Statements) -> String {
     let schema = text(tables.schema_name());
     let names = list(TableKind::ALL, |&kind| text(tables.name(kind)).to_string());
     format!(
-        "SELECT DISTINCT format('%I.%I', nspname, t.relname), attname::text, format('%I.%I', nspname, s.relname), \
-             seqincrement, has_table_privilege(seqrelid, 'SELECT')::int \
+        "SELECT DISTINCT format('%I.%I', nspname, t.relname) AS table_name, attname::text AS column_name, \
+             format('%I.%I', nspname, s.relname) AS sequence_name, \
+             seqincrement, has_table_privilege(seqrelid, 'SELECT')::int AS is_readable \
          FROM pg_namespace n JOIN pg_class t ON t.relnamespace = n.oid \
              JOIN pg_index ON indrelid = t.oid AND indisunique AND indnkeyatts = 1 \
              JOIN pg_attribute ON attrelid = t.oid AND attnum = indkey[0] \

@@ -49,17 +49,17 @@ pub(crate) struct Column {
 }
 
 impl Column {
-    /// Reads a row whose columns are in the order of the fields.
+    /// Reads a row of a database's `COLUMNS` query.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
-        let default = row.optional_text(5)?;
+        let default = row.optional_text("default_value")?;
         Ok(Self {
-            name: row.text(0)?,
-            type_name: row.text(1)?,
-            length: row.optional_integer(2)?,
-            loose_collation: row.optional_text(3)?,
-            is_nullable: row.flag(4)?,
+            name: row.text("name")?,
+            type_name: row.text("type_name")?,
+            length: row.optional_integer("max_length")?,
+            loose_collation: row.optional_text("loose_collation")?,
+            is_nullable: row.flag("is_nullable")?,
             default: default.filter(|default| !bare(default).eq_ignore_ascii_case("NULL")),
-            is_serial: row.flag(6)?,
+            is_serial: row.flag("is_serial")?,
         })
     }
 
@@ -98,18 +98,18 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// Reads one row per index part, sorted by index. The columns are in the order of the fields.
+    /// Reads one row per index part, sorted by index.
     pub(in crate::db) fn read_all<Db: Dialect>(rows: &[Row<Db>]) -> sqlx::Result<Vec<Self>> {
         let mut indexes = Vec::<Self>::new();
         for row in rows {
-            let (name, part) = (row.text(0)?, row.text(4)?);
+            let (name, part) = (row.text("name")?, row.text("part_name")?);
             match indexes.last_mut() {
                 Some(index) if index.name == name => index.parts.push(part),
                 _ => indexes.push(Self {
                     name,
-                    is_unique: row.flag(1)?,
-                    gap: row.optional_text(2)?,
-                    defect: row.optional_text(3)?,
+                    is_unique: row.flag("is_unique")?,
+                    gap: row.optional_text("gap")?,
+                    defect: row.optional_text("defect")?,
                     parts: vec![part],
                 }),
             }

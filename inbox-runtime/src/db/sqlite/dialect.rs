@@ -57,8 +57,8 @@ impl Dialect for Sqlite {
     // SQLite keeps no estimate, so this reads the table.
     fn size_of(_statements: &Self::Statements, table: &str) -> String {
         format!(
-            "SELECT (SELECT count(*) FROM {table}), \
-             sum((SELECT pgsize FROM dbstat($1, TRUE) WHERE dbstat.name = part.name)) \
+            "SELECT (SELECT count(*) FROM {table}) AS row_count, \
+             sum((SELECT pgsize FROM dbstat($1, TRUE) WHERE dbstat.name = part.name)) AS bytes \
              FROM sqlite_schema AS part WHERE tbl_name = $2"
         )
     }

@@ -39,7 +39,11 @@ impl Purging for Sqlite {
             });
         let row = examine.one(&mut tx).await?;
         let removed = delete.execute(&mut tx).await?;
-        let (examined, last, kept) = (row.integer(0)?, row.optional_text(1)?, row.integer(2)?);
+        let (examined, last, kept) = (
+            row.integer("examined")?,
+            row.optional_text("last_at")?,
+            row.integer("kept")?,
+        );
         let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
         let purged =
             finish_batch::<Self>(&mut tx, &statements.tables, batch, examined, removed, next)
@@ -64,7 +68,8 @@ fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
     [
         format!(
             "WITH examined AS MATERIALIZED ({examined}) \
-             SELECT count(*), max(at), count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) \
+             SELECT count(*) AS examined, max(at) AS last_at, \
+                 count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) AS kept \
              FROM examined"
         ),
         format!(
@@ -85,7 +90,7 @@ mod tests {
         let explain = explain.text("").text("2").integer(10).integer(0);
         let explain = explain.id("billing").integer(60);
         let rows = explain.all(conn).await.unwrap();
-        rows.iter().map(|row| row.text(3).unwrap()).collect()
+        rows.iter().map(|row| row.text("detail").unwrap()).collect()
     }
 
     /// This holds regardless of the tables' sizes, because the planner has no statistics until ANALYZE runs.

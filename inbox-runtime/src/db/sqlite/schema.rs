@@ -7,20 +7,23 @@ use crate::db::driver::{Query, one_row};
 use crate::db::schema::{Catalog, Column, Content, Index, Table};
 
 const TABLE: &str = "
-    SELECT CASE WHEN type = 'view' THEN 'a view' WHEN rootpage = 0 THEN 'virtual' END,
-        EXISTS (SELECT 1 FROM pragma_foreign_key_list($1, $2) WHERE on_delete = 'CASCADE')
+    SELECT CASE WHEN type = 'view' THEN 'a view' WHEN rootpage = 0 THEN 'virtual' END AS kind,
+        EXISTS (SELECT 1 FROM pragma_foreign_key_list($1, $2) WHERE on_delete = 'CASCADE') AS cascades
     FROM sqlite_master WHERE name = $1 COLLATE NOCASE AND type IN ('table', 'view')";
 
 /// A primary key without an index is the rowid.
 const COLUMNS: &str = "
-    SELECT lower(name), upper(type), NULL, NULL, NOT \"notnull\", dflt_value,
-        pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list($1, $2) WHERE origin = 'pk')
+    SELECT lower(name) AS name, upper(type) AS type_name, NULL AS max_length, NULL AS loose_collation,
+        NOT \"notnull\" AS is_nullable, dflt_value AS default_value,
+        pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list($1, $2) WHERE origin = 'pk') AS is_serial
     FROM pragma_table_info($1, $2)";
 
 /// A key's own ON CONFLICT clause needs no check, because the clause in the inbox's statements takes precedence.
 const INDEXES: &str = "
-    SELECT list.name, list.\"unique\", iif(partial, 'covers only some rows', NULL), NULL,
-        coalesce(lower(part.name), 'an expression') || iif(upper(coll) = 'BINARY', '', ' COLLATE ' || upper(coll)), seqno
+    SELECT list.name AS name, list.\"unique\" AS is_unique, iif(partial, 'covers only some rows', NULL) AS gap, NULL AS defect,
+        coalesce(lower(part.name), 'an expression') || iif(upper(coll) = 'BINARY', '', ' COLLATE ' || upper(coll))
+            AS part_name,
+        seqno
     FROM pragma_index_list($1, $2) AS list, pragma_index_xinfo(list.name, $2) AS part WHERE part.key
     UNION ALL SELECT 'rowid', 1, NULL, NULL, lower(name), 0 FROM pragma_table_info($1, $2)
     WHERE pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list($1, $2) WHERE origin = 'pk')
@@ -36,12 +39,12 @@ impl Catalog for Sqlite {
         let Some(row) = select(TABLE).optional(conn).await? else {
             return Ok(None);
         };
-        if let Some(kind) = row.optional_text(0)? {
+        if let Some(kind) = row.optional_text("kind")? {
             return Ok(Some(Err(kind)));
         }
         let mut table = Table {
             indexes: Index::read_all(&select(INDEXES).all(conn).await?)?,
-            cascades: row.flag(1)?,
+            cascades: row.flag("cascades")?,
             ..Table::default()
         };
         for row in select(COLUMNS).all(conn).await? {

@@ -46,10 +46,10 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         let Some(row) = select.uncached().optional(self.conn).await? else {
             return Ok(false);
         };
-        if row.optional_text(1)? != message.rerun {
+        if row.optional_text("rerun")? != message.rerun {
             return Ok(false);
         }
-        let (key, now) = (row.optional_text(0)?, Db::CURRENT_TIME);
+        let (key, now) = (row.optional_text("ordering_key")?, Db::CURRENT_TIME);
         if message.unidentified.is_some() {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
         } else {

@@ -69,11 +69,15 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         });
         let mut keys = Vec::new();
         for row in select.all(self.conn).await? {
-            let (consumer, stored_id, ordering_key) = (row.text(1)?, row.text(2)?, row.text(3)?);
+            let (consumer, stored_id, ordering_key) = (
+                row.text("consumer_name")?,
+                row.text("message_id")?,
+                row.text("ordering_key")?,
+            );
             let key = ClaimKey::new(&consumer, &stored_id);
             let (message_id, tenant) = id_and_tenant(&stored_id);
             keys.push(BlockedKey {
-                head: row.integer(0)?,
+                head: row.integer("id")?,
                 dead_letter: self.open_letter(key).await?,
                 waiting: self.count_waiting(&consumer, &ordering_key).await?,
                 consumer,
@@ -185,9 +189,9 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             return Ok(None);
         };
         Ok(Some(Locked {
-            id: row.integer(0)?,
-            status: row.text(1)?,
-            ordering_key: row.optional_text(2)?,
+            id: row.integer("id")?,
+            status: row.text("status")?,
+            ordering_key: row.optional_text("ordering_key")?,
         }))
     }
 

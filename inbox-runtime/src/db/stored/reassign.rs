@@ -7,9 +7,9 @@ use super::order::Advancing;
 use super::rows::StoredRows;
 use super::waiting::IS_WAITING;
 use crate::db::claim::ClaimKey;
+use crate::db::dialect::as_micros;
 use crate::db::driver::{Query, Row};
 use crate::db::placeholder;
-use crate::db::time::moment;
 
 /// The number of rows per transaction. Each takes a few statements.
 const BATCH_SIZE: usize = 200;
@@ -115,12 +115,12 @@ struct Selected {
 impl Selected {
     fn read<Db: Advancing>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
-            id: row.integer(0)?,
-            message_id: row.text(1)?,
-            recipients: row.optional_text(2)?,
-            ordering_key: row.optional_text(3)?,
-            is_rerun: row.optional_text(4)?.is_some(),
-            created_at: row.optional_integer(5)?.map(moment),
+            id: row.integer("id")?,
+            message_id: row.text("message_id")?,
+            recipients: row.optional_text("recipients")?,
+            ordering_key: row.optional_text("ordering_key")?,
+            is_rerun: row.optional_text("rerun")?.is_some(),
+            created_at: row.optional_time("created_at_micros")?,
         })
     }
 }
@@ -172,7 +172,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             "SELECT id, message_id, recipients, ordering_key, rerun, {} FROM {} WHERE {IS_WAITING} \
              AND consumer_name = $1 AND source = $2 AND ($3 IS NULL OR COALESCE(message_type, '') = $3) \
              AND id > {after} ORDER BY id LIMIT {BATCH_SIZE} {}",
-            Db::epoch_microseconds("created_at"),
+            as_micros::<Db>("created_at"),
             self.table,
             Db::FOR_UPDATE,
         ));

@@ -7,11 +7,10 @@ use super::order::Advancing;
 use super::rows::StoredRows;
 use super::scan::{RowKey, Scan};
 use crate::db::dead_letter::FailureText;
-use crate::db::dialect::has_id;
+use crate::db::dialect::{as_micros, has_id};
 use crate::db::driver::Query;
 use crate::db::erase::HAS_PAYLOAD;
 use crate::db::filter::Filter;
-use crate::db::time::moment;
 
 /// The id, the operator and the reason of a replay of stored messages. None of them may be blank.
 ///
@@ -78,8 +77,8 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     pub(crate) async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
         let select = format!(
             "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE audit_id = $1",
-            Db::epoch_microseconds("started_at"),
-            Db::epoch_microseconds("finished_at"),
+            as_micros::<Db>("started_at"),
+            as_micros::<Db>("finished_at"),
             Db::table_names(self.statements).audit,
         );
         let Some(row) = Query::<Db>::new(select).id(id).optional(self.conn).await? else {
@@ -87,13 +86,13 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         };
         Ok(Some(ReplayRecord {
             id: id.to_owned(),
-            by: row.text(0)?,
-            reason: row.text(1)?,
-            filter: row.text(2)?,
-            messages: row.integer(3)?,
-            last_row: row.integer(4)?,
-            started_at: moment(row.integer(5)?),
-            finished_at: row.optional_integer(6)?.map(moment),
+            by: row.text("actor")?,
+            reason: row.text("replay_reason")?,
+            filter: row.text("replay_filter")?,
+            messages: row.integer("replay_messages")?,
+            last_row: row.integer("replay_position")?,
+            started_at: row.time("started_at_micros")?,
+            finished_at: row.optional_time("finished_at_micros")?,
         }))
     }
 

@@ -8,7 +8,7 @@ use crate::db::driver::{Query, Row};
 use crate::db::erase::HAS_PAYLOAD;
 use crate::db::filter::Filter;
 use crate::db::tenant::id_and_tenant;
-use crate::db::time::{microseconds, moment};
+use crate::db::time::microseconds;
 
 /// How many ids one statement of a scan covers, so that no plan can make it read the whole table.
 const WINDOW: i64 = 10_000;
@@ -80,10 +80,10 @@ pub(crate) struct RowKey {
 impl RowKey {
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
-            id: row.integer(0)?,
-            consumer: row.text(1)?,
-            message_id: row.text(2)?,
-            ordering_key: row.optional_text(3)?,
+            id: row.integer("id")?,
+            consumer: row.text("consumer_name")?,
+            message_id: row.text("message_id")?,
+            ordering_key: row.optional_text("ordering_key")?,
         })
     }
 }
@@ -117,11 +117,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Counts the rows of a scan, and makes the last of them its end, so that new messages do not prolong it.
     pub(crate) async fn measure(&mut self, scan: &mut Scan<'_>) -> sqlx::Result<u64> {
         let row = scan
-            .query::<Db>("count(*), max(id)", self.table, "")
+            .query::<Db>("count(*) AS row_count, max(id) AS last_id", self.table, "")
             .one(self.conn)
             .await?;
-        scan.through = row.integer(1)?;
-        row.integer(0)
+        scan.through = row.integer("last_id")?;
+        row.integer("row_count")
     }
 
     /// Returns the last rows of a scan, newest first.
@@ -130,20 +130,23 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         scan: &Scan<'_>,
         limit: u32,
     ) -> sqlx::Result<Vec<StoredEntry>> {
-        let columns = format!("{KEY}, message_type, {}", Db::epoch_microseconds(RECEIVED));
+        let columns = format!(
+            "{KEY}, message_type, {} AS received_micros",
+            Db::epoch_microseconds(RECEIVED)
+        );
         let select = scan.query::<Db>(
             &columns,
             self.table,
             &format!("ORDER BY id DESC LIMIT {limit}"),
         );
         let read = |row: &Row<Db>| {
-            let (message_id, tenant) = id_and_tenant(&row.text(2)?);
+            let (message_id, tenant) = id_and_tenant(&row.text("message_id")?);
             Ok(StoredEntry {
-                consumer: row.text(1)?,
+                consumer: row.text("consumer_name")?,
                 message_id,
                 tenant,
-                message_type: row.optional_text(4)?,
-                received_at: moment(row.integer(5)?),
+                message_type: row.optional_text("message_type")?,
+                received_at: row.time("received_micros")?,
             })
         };
         select.all(self.conn).await?.iter().map(read).collect()

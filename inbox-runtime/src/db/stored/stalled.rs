@@ -40,13 +40,13 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let select = format!(
             "WITH sampled AS (SELECT * FROM {soonest} AS soonest UNION SELECT * FROM {latest} AS latest) SELECT \
              (SELECT id {pending} = $1 \
-              AND next_attempt_at < {lag_ago} ORDER BY next_attempt_at LIMIT 1), \
-             (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}), \
+              AND next_attempt_at < {lag_ago} ORDER BY next_attempt_at LIMIT 1) AS overdue_id, \
+             (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_id, \
              (SELECT min(id) FROM sampled WHERE next_attempt_at > {delay_ahead} AND \
               (SELECT CASE WHEN {is_unscheduled} THEN 1 END FROM {table} WHERE consumer_name = $1 \
                AND ordering_key = sampled.ordering_key AND status >= 'pending' AND status = 'waiting' \
-               ORDER BY id LIMIT 1) = 1), \
-             (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1)",
+               ORDER BY id LIMIT 1) = 1) AS blocking_id, \
+             (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1) AS next_consumer",
             soonest = sample("ASC"),
             latest = sample("DESC"),
             lag_ago = ago(max_lag),
@@ -57,12 +57,12 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         while let Some(consumer) = next {
             let query = Query::<Db>::new(select.clone()).id(&*consumer);
             let row = query.uncached().one(self.conn).await?;
-            next = row.optional_text(3)?;
+            next = row.optional_text("next_consumer")?;
             all.push(Stalled {
                 consumer,
-                overdue: row.optional_integer(0)?,
-                delayed: row.optional_integer(1)?,
-                blocking: row.optional_integer(2)?,
+                overdue: row.optional_integer("overdue_id")?,
+                delayed: row.optional_integer("delayed_id")?,
+                blocking: row.optional_integer("blocking_id")?,
             });
         }
         Ok(all)

@@ -9,11 +9,10 @@ use super::rows::{BATCH_SIZE, StoredRows};
 use super::unidentified::Unidentified;
 use crate::db::claim::KEY_COLUMNS;
 use crate::db::content::Received;
-use crate::db::dialect::{Dialect, count_up_to, has_id};
+use crate::db::dialect::{Dialect, as_micros, count_up_to, has_id};
 use crate::db::driver::{Query, Row};
 use crate::db::filter::Filter;
 use crate::db::tenant::{id_and_tenant, without_tenant};
-use crate::db::time::moment;
 
 /// The condition for a message that is neither leased nor finished.
 pub(super) const IS_WAITING: &str = "status IN ('pending', 'waiting')";
@@ -141,18 +140,20 @@ fn is_delayed<Db: Dialect>(filter: &Filter) -> String {
 
 /// Reads a row of [`StoredRows::select_entries`].
 fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
-    let (message_id, tenant) = id_and_tenant(&row.text(2)?);
-    let ordering_key = row.optional_text(3)?;
+    let (message_id, tenant) = id_and_tenant(&row.text("message_id")?);
+    let ordering_key = row.optional_text("ordering_key")?;
     Ok(WaitingEntry {
-        id: row.integer(0)?,
-        state: WaitingState::parse(&row.text(7)?),
-        consumer: row.text(1)?,
+        id: row.integer("id")?,
+        state: WaitingState::parse(&row.text("state")?),
+        consumer: row.text("consumer_name")?,
         message_id,
         ordering_key: ordering_key.map(|key| without_tenant(&key, tenant.as_deref())),
         tenant,
-        attempts: row.integer(4)?,
-        next_attempt_at: moment(row.integer(5)?),
-        failure: row.optional_text(6)?.filter(|failure| !failure.is_empty()),
+        attempts: row.integer("attempts")?,
+        next_attempt_at: row.time("next_attempt_at_micros")?,
+        failure: row
+            .optional_text("last_failure")?
+            .filter(|failure| !failure.is_empty()),
     })
 }
 
@@ -183,7 +184,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Returns the message in a row, if it is waiting.
     pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
-        let created_at = Db::epoch_microseconds("created_at");
+        let created_at = as_micros::<Db>("created_at");
         let columns =
             format!(", headers, payload, source, message_type, recipients, {created_at}, rerun");
         let select = format!(
@@ -197,31 +198,32 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         else {
             return Ok(None);
         };
-        let payload = Bytes::from(row.bytes(9)?);
-        let received = Received::from_document(&row.text(8)?, payload.clone())
+        let payload = Bytes::from(row.bytes("payload")?);
+        let received = Received::from_document(&row.text("headers")?, payload.clone())
             .unwrap_or_else(|_| Received::new(Envelope::new(payload)));
         Ok(Some(StoredMessage {
             entry: entry(&row)?,
-            source: row.text(10)?,
-            message_type: row.optional_text(11)?,
+            source: row.text("source")?,
+            message_type: row.optional_text("message_type")?,
             envelope: received.original,
             needs_transform: received.needs_transform,
             unidentified: Unidentified::of_row(
                 id,
-                &row.text(2)?,
-                row.optional_text(12)?.as_deref(),
+                &row.text("message_id")?,
+                row.optional_text("recipients")?.as_deref(),
             ),
-            created_at: row.optional_integer(13)?.map(moment),
-            rerun: row.optional_text(14)?,
+            created_at: row.optional_time("created_at_micros")?,
+            rerun: row.optional_text("rerun")?,
         }))
     }
 
     /// Returns a SELECT, without WHERE, of the columns of an entry followed by `more_columns`.
     fn select_entries(&self, more_columns: &str) -> String {
         format!(
-            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure, {state}{more_columns} \
+            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure, \
+             {state} AS state{more_columns} \
              FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS})",
-            due = Db::epoch_microseconds("next_attempt_at"),
+            due = as_micros::<Db>("next_attempt_at"),
             state = WaitingState::expression::<Db>(),
             messages = self.table,
             attempts = Db::table_names(self.statements).attempts,

@@ -29,24 +29,25 @@ impl Layout {
         conn: &mut PgConnection,
         tables: &Tables,
     ) -> sqlx::Result<Option<Self>> {
-        let select = "SELECT (to_regclass('pg_dist_partition') IS NOT NULL)::int, \
-            (to_regclass('pg_dist_schema') IS NOT NULL)::int";
+        let select = "SELECT (to_regclass('pg_dist_partition') IS NOT NULL)::int AS has_citus, \
+            (to_regclass('pg_dist_schema') IS NOT NULL)::int AS is_supported";
         let catalog = one_row::<Postgres>(conn, select).await?;
-        if !catalog.flag(0)? {
+        if !catalog.flag("has_citus")? {
             return Ok(None);
         }
-        if !catalog.flag(1)? {
+        if !catalog.flag("is_supported")? {
             return Err(sqlx::Error::Configuration(
                 "Citus is older than version 12; upgrade it, and run `ALTER EXTENSION citus UPDATE`".into(),
             ));
         }
         let select = format!(
-            "SELECT (groupid = 0)::int, \
-                 EXISTS (SELECT FROM pg_dist_partition WHERE logicalrelid = to_regclass({two_phase}))::int, \
-                 (to_regproc({tenant}) IS NOT NULL)::int, \
-                 (current_setting('citus.propagate_set_commands', true) = 'local')::int, \
-                 (current_setting('synchronous_commit') = 'off')::int, \
+            "SELECT (groupid = 0)::int AS is_coordinator, \
+                 EXISTS (SELECT FROM pg_dist_partition WHERE logicalrelid = to_regclass({two_phase}))::int AS has_two_phase, \
+                 (to_regproc({tenant}) IS NOT NULL)::int AS has_tenant, \
+                 (current_setting('citus.propagate_set_commands', true) = 'local')::int AS propagates_settings, \
+                 (current_setting('synchronous_commit') = 'off')::int AS commits_asynchronously, \
                  EXISTS (SELECT FROM pg_dist_schema WHERE schemaid = to_regnamespace(quote_ident({schema})))::int \
+                    AS has_distributed_schema \
              FROM pg_dist_local_group",
             schema = text(tables.schema_name()),
             two_phase = text(&*name(tables, "two_phase")),
@@ -54,39 +55,40 @@ impl Layout {
         );
         let node = one_row::<Postgres>(conn, select).await?;
         let select = format!(
-            "SELECT relname::text, (logicalrelid IS NOT NULL)::int, \
-                 CASE partmethod WHEN 'h' THEN column_to_column_name(logicalrelid, partkey) = 'tenant' END::int, \
+            "SELECT relname::text, (logicalrelid IS NOT NULL)::int AS is_managed, \
+                 CASE partmethod WHEN 'h' THEN column_to_column_name(logicalrelid, partkey) = 'tenant' END::int \
+                    AS is_by_tenant, \
                  EXISTS (SELECT FROM pg_trigger \
-                     WHERE tgrelid = class.oid AND tgname = 'inbox_two_phase' AND tgenabled = 'A')::int \
+                     WHERE tgrelid = class.oid AND tgname = 'inbox_two_phase' AND tgenabled = 'A')::int AS has_trigger \
              FROM unnest({}) AS name JOIN pg_class AS class ON class.oid = to_regclass(name) \
                  LEFT JOIN pg_dist_partition ON logicalrelid = class.oid ORDER BY 1",
             written_tables(tables)
         );
         let claims = [TableKind::Processed, TableKind::Partitioned].map(|kind| tables.name(kind));
         let (mut forces_two_phase, mut misplaced, mut by_tenant) =
-            (node.flag(1)?, Vec::new(), Vec::new());
+            (node.flag("has_two_phase")?, Vec::new(), Vec::new());
         for row in all_rows::<Postgres>(conn, select).await? {
-            let (table, is_managed) = (row.text(0)?, row.flag(1)?);
+            let (table, is_managed) = (row.text("relname")?, row.flag("is_managed")?);
             if !is_managed {
-                forces_two_phase &= row.flag(3)?;
-            } else if row.flag(2)? && claims.contains(&&*table) {
+                forces_two_phase &= row.flag("has_trigger")?;
+            } else if row.flag("is_by_tenant")? && claims.contains(&&*table) {
                 by_tenant.push(table);
             } else {
                 misplaced.push(table);
             }
         }
-        let is_distributed = node.flag(2)? && by_tenant.len() == claims.len();
+        let is_distributed = node.flag("has_tenant")? && by_tenant.len() == claims.len();
         if !is_distributed {
             misplaced.append(&mut by_tenant);
         }
         Ok(Some(Self {
-            is_coordinator: node.flag(0)?,
-            has_distributed_schema: node.flag(5)?,
+            is_coordinator: node.flag("is_coordinator")?,
+            has_distributed_schema: node.flag("has_distributed_schema")?,
             is_distributed,
             forces_two_phase,
             misplaced,
-            propagates_settings: node.flag(3)?,
-            commits_asynchronously: node.flag(4)?,
+            propagates_settings: node.flag("propagates_settings")?,
+            commits_asynchronously: node.flag("commits_asynchronously")?,
         }))
     }
 
