@@ -23,7 +23,8 @@ pub use crate::handler::{
     StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
 };
 pub use crate::message::{
-    broker_side_time, restore_unsigned, split_stored_id, stored_id, take_unsigned,
+    broker_side_time, read_document, restore_unsigned, split_stored_id, stored_id, take_unsigned,
+    write_document,
 };
 pub use crate::outgoing::{Cause, RunningCall, Target};
 pub use crate::publish::application_writes;

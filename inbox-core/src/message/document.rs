@@ -15,23 +15,7 @@ impl Envelope {
     /// headers contain binary data.
     #[must_use]
     pub fn to_document(&self) -> String {
-        let published_at = self
-            .published_at
-            .and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok())
-            .and_then(|since| u64::try_from(since.as_micros()).ok());
-        let mut document = json!({
-            "id": self.id,
-            "type": self.message_type,
-            "content_type": self.content_type,
-            "correlation_id": self.correlation_id,
-            "key": self.key,
-            "published_at": published_at,
-            "headers": headers_as_json(&self.headers),
-        });
-        if !self.unsigned_headers.is_empty() {
-            document["unsigned"] = json!(self.unsigned_headers);
-        }
-        ascii(&document.to_string())
+        write_document(self, false)
     }
 
     /// Creates an envelope from the output of [`to_document`](Self::to_document) and a payload.
@@ -43,32 +27,67 @@ impl Envelope {
         document: &str,
         payload: impl Into<Bytes>,
     ) -> Result<Self, InvalidDocument> {
-        let read: Document = serde_json::from_str(document)
-            .map_err(|error| InvalidDocument(without_values(&error)))?;
-        let mut headers = Headers::new();
-        for (name, value) in read.headers {
-            match value {
-                HeaderValue::Text(text) => headers.push(name, text),
-                HeaderValue::Bytes { bytes } => headers.push(name, bytes),
-                HeaderValue::Null => headers.push_null(name),
-            }
-        }
-        let published_at = read
-            .published_at
-            .and_then(|at| SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(at)));
-        Ok(Self {
-            id: read.id,
-            deduplication_id: None,
-            message_type: read.message_type,
-            content_type: read.content_type,
-            correlation_id: read.correlation_id,
-            key: read.key,
-            published_at,
-            headers,
-            unsigned_headers: read.unsigned,
-            payload: payload.into(),
-        })
+        read_document(document, payload.into()).map(|(envelope, _)| envelope)
     }
+}
+
+/// Like [`Envelope::to_document`], and records whether handlers may get the message only through a transform.
+#[must_use]
+pub fn write_document(envelope: &Envelope, needs_transform: bool) -> String {
+    let published_at = envelope
+        .published_at
+        .and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok())
+        .and_then(|since| u64::try_from(since.as_micros()).ok());
+    let mut document = json!({
+        "id": envelope.id,
+        "type": envelope.message_type,
+        "content_type": envelope.content_type,
+        "correlation_id": envelope.correlation_id,
+        "key": envelope.key,
+        "published_at": published_at,
+        "headers": headers_as_json(&envelope.headers),
+    });
+    if !envelope.unsigned_headers.is_empty() {
+        document["unsigned"] = json!(envelope.unsigned_headers);
+    }
+    if needs_transform {
+        document["transform"] = json!(true);
+    }
+    ascii(&document.to_string())
+}
+
+/// Reverses [`write_document`].
+///
+/// # Errors
+///
+/// Returns an error if `document` is not in that format.
+pub fn read_document(document: &str, payload: Bytes) -> Result<(Envelope, bool), InvalidDocument> {
+    let read: Document =
+        serde_json::from_str(document).map_err(|error| InvalidDocument(without_values(&error)))?;
+    let mut headers = Headers::new();
+    for (name, value) in read.headers {
+        match value {
+            HeaderValue::Text(text) => headers.push(name, text),
+            HeaderValue::Bytes { bytes } => headers.push(name, bytes),
+            HeaderValue::Null => headers.push_null(name),
+        }
+    }
+    let published_at = read
+        .published_at
+        .and_then(|at| SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(at)));
+    let envelope = Envelope {
+        id: read.id,
+        deduplication_id: None,
+        message_type: read.message_type,
+        content_type: read.content_type,
+        correlation_id: read.correlation_id,
+        key: read.key,
+        published_at,
+        headers,
+        unsigned_headers: read.unsigned,
+        payload,
+    };
+    Ok((envelope, read.transform))
 }
 
 /// The error returned when the stored properties and headers of a message cannot be parsed.
@@ -89,6 +108,8 @@ struct Document {
     headers: Vec<(String, HeaderValue)>,
     #[serde(default)]
     unsigned: Vec<String>,
+    #[serde(default)]
+    transform: bool,
 }
 
 #[derive(Deserialize)]

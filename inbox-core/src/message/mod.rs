@@ -25,7 +25,7 @@ mod unsigned;
 pub use cloud_event::CLOUD_EVENTS_JSON;
 pub use consumer::{ConsumerName, InvalidConsumerName};
 pub use created::{InvalidCreatedAt, MAX_CREATED_AHEAD};
-pub use document::InvalidDocument;
+pub use document::{InvalidDocument, read_document, write_document};
 pub use due::InvalidTime;
 pub use encoding::CONTENT_ENCODING;
 pub use envelope::{Envelope, UnreadablePayload};

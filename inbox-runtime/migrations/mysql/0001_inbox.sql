@@ -70,9 +70,7 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
     KEY inbox_attempts_last_failed_at (consumer_name, last_failed_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- Stored, parked and replayed messages, one row per (consumer, message). `recipients` is NULL once the message is
--- identified. Until then, `message_id` is a placeholder, and `recipients` lists the consumers that may take the message,
--- or is empty if it was already routed. `status` is one of:
+-- Stored, parked and replayed messages, one row per (consumer, message). `status` is one of:
 --
 --   waiting     behind an earlier message with the same consumer and ordering key
 --   pending     can be leased from next_attempt_at on
@@ -81,12 +79,15 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+--
+-- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
+-- `parked` and a random number, or `replayed` and the id of a dead letter. If the message has yet to be routed too,
+-- `recipients` lists the consumers that got a row for it, and `declined_by` those of them that do not take it.
 CREATE TABLE IF NOT EXISTS inbox_messages (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     consumer_name   VARBINARY(255) NOT NULL,
-    message_id      VARBINARY(255) NOT NULL,
+    message_id      VARBINARY(255),
     source          TEXT NOT NULL,
-    recipients      TEXT,
     status          VARCHAR(16) NOT NULL DEFAULT 'pending'
                     CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
     headers         LONGTEXT NOT NULL,
@@ -105,10 +106,15 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     lost_leases     INT NOT NULL DEFAULT 0,
     created_at      DATETIME(6),
     rerun           TEXT,
+    origin          VARCHAR(16),
+    origin_id       BIGINT,
+    recipients      TEXT,
+    declined_by     TEXT,
     UNIQUE (message_id, consumer_name),
     KEY inbox_messages_due (status, consumer_name, next_attempt_at),
     KEY inbox_messages_claimed (status, claimed_at),
     KEY inbox_messages_order (ordering_key, consumer_name, status, id),
+    KEY inbox_messages_origin (origin_id),
     KEY inbox_messages_done_at (consumer_name, done_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 

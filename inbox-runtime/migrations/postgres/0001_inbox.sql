@@ -92,9 +92,7 @@ CREATE TABLE inbox_attempts (
 CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, last_failed_at)
     WHERE last_failed_at IS NOT NULL;
 
--- Stored, parked and replayed messages, one row per (consumer, message). `recipients` is NULL once the message is
--- identified. Until then, `message_id` is a placeholder, and `recipients` lists the consumers that may take the message,
--- or is empty if it was already routed. `status` is one of:
+-- Stored, parked and replayed messages, one row per (consumer, message). `status` is one of:
 --
 --   waiting     behind an earlier message with the same consumer and ordering key
 --   pending     can be leased from next_attempt_at on
@@ -106,12 +104,15 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 -- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
 -- Autovacuum runs early, because polls scan the dead index entries that leases leave.
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+--
+-- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
+-- `parked` and a random number, or `replayed` and the id of a dead letter. If the message has yet to be routed too,
+-- `recipients` lists the consumers that got a row for it, and `declined_by` those of them that do not take it.
 CREATE TABLE inbox_messages (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     consumer_name   text COLLATE "C" NOT NULL,
-    message_id      text COLLATE "C" NOT NULL,
+    message_id      text COLLATE "C",
     source          text NOT NULL,
-    recipients      text,
     status          text COLLATE "C" NOT NULL DEFAULT 'pending',
     headers         text NOT NULL,
     payload         bytea NOT NULL,
@@ -129,6 +130,10 @@ CREATE TABLE inbox_messages (
     lost_leases     integer NOT NULL DEFAULT 0,
     created_at      timestamptz,
     rerun           text,
+    origin          text,
+    origin_id       bigint,
+    recipients      text,
+    declined_by     text,
     UNIQUE (message_id, consumer_name)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, next_attempt_at, id) WHERE status = 'pending';
@@ -137,6 +142,7 @@ CREATE INDEX inbox_messages_order ON inbox_messages (consumer_name, ordering_key
     WHERE ordering_key IS NOT NULL AND status >= 'pending';
 CREATE INDEX inbox_messages_done_at ON inbox_messages (consumer_name, done_at) WHERE done_at IS NOT NULL;
 CREATE INDEX inbox_messages_stopped ON inbox_messages (id) WHERE status = 'stopped';
+CREATE INDEX inbox_messages_origin ON inbox_messages (origin_id) WHERE origin_id IS NOT NULL;
 
 -- Named locks. A transaction takes one by locking its row.
 CREATE TABLE IF NOT EXISTS inbox_locks (

@@ -69,9 +69,7 @@ CREATE TABLE inbox_attempts (
 ) WITHOUT ROWID;
 CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, last_failed_at);
 
--- Stored, parked and replayed messages, one row per (consumer, message). `recipients` is NULL once the message is
--- identified. Until then, `message_id` is a placeholder, and `recipients` lists the consumers that may take the message,
--- or is empty if it was already routed. `status` is one of:
+-- Stored, parked and replayed messages, one row per (consumer, message). `status` is one of:
 --
 --   waiting     behind an earlier message with the same consumer and ordering key
 --   pending     can be leased from next_attempt_at on
@@ -80,12 +78,15 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+--
+-- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
+-- `parked` and a random number, or `replayed` and the id of a dead letter. If the message has yet to be routed too,
+-- `recipients` lists the consumers that got a row for it, and `declined_by` those of them that do not take it.
 CREATE TABLE inbox_messages (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
     consumer_name   TEXT NOT NULL,
-    message_id      TEXT NOT NULL,
+    message_id      TEXT,
     source          TEXT NOT NULL,
-    recipients      TEXT,
     status          TEXT NOT NULL DEFAULT 'pending'
                     CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
     headers         TEXT NOT NULL,
@@ -104,6 +105,10 @@ CREATE TABLE inbox_messages (
     lost_leases     INTEGER NOT NULL DEFAULT 0,
     created_at      TEXT,
     rerun           TEXT,
+    origin          TEXT,
+    origin_id       INTEGER,
+    recipients      TEXT,
+    declined_by     TEXT,
     UNIQUE (message_id, consumer_name)
 );
 CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, next_attempt_at, id) WHERE status = 'pending';
@@ -112,6 +117,7 @@ CREATE INDEX inbox_messages_order ON inbox_messages (consumer_name, ordering_key
     WHERE ordering_key IS NOT NULL AND status >= 'pending';
 CREATE INDEX inbox_messages_done_at ON inbox_messages (consumer_name, done_at) WHERE done_at IS NOT NULL;
 CREATE INDEX inbox_messages_stopped ON inbox_messages (id) WHERE status = 'stopped';
+CREATE INDEX inbox_messages_origin ON inbox_messages (origin_id) WHERE origin_id IS NOT NULL;
 
 -- Named locks. A transaction takes one by locking its row.
 CREATE TABLE IF NOT EXISTS inbox_locks (

@@ -38,7 +38,7 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', next_attempt_at),
     rerun,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at),
-    message_type, recipients
+    message_type, origin, origin_id, recipients, declined_by
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND {is_subscribed}
     AND next_attempt_at <= UTC_TIMESTAMP(6)

@@ -51,8 +51,8 @@ WITH due AS MATERIALIZED (
     SELECT id, next_attempt_at AS at
     FROM {messages}
     WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= statement_timestamp()
-        AND (source = ANY ($8) OR (source, message_type) IN (SELECT * FROM unnest($9, $10)) OR recipients <> '')
-        AND (recipients IS NULL OR source = ANY ($11))
+        AND (source = ANY ($8) OR (source, message_type) IN (SELECT * FROM unnest($9, $10)) OR recipients IS NOT NULL)
+        AND (message_id IS NOT NULL OR source = ANY ($11))
         AND (next_attempt_at, id) >=
             (CASE WHEN $6 = 0 THEN '-infinity' ELSE timestamptz 'epoch' + $6 * interval '1 microsecond' END, $7)
     ORDER BY next_attempt_at, id LIMIT $2
@@ -71,7 +71,9 @@ RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), conver
         THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END,
     convert_to(rerun, 'UTF8'),
     (extract(epoch FROM created_at) * 1000000)::bigint,
-    convert_to(message_type, 'UTF8'), convert_to(recipients, 'UTF8');
+    convert_to(message_type, 'UTF8'),
+    convert_to(origin, 'UTF8') AS origin, origin_id,
+    convert_to(recipients, 'UTF8') AS recipients, convert_to(declined_by, 'UTF8') AS declined_by;
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it

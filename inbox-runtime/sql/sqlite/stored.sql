@@ -39,7 +39,7 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     0,
     rerun,
     CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000,
-    message_type, recipients
+    message_type, origin, origin_id, recipients, declined_by
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND {is_subscribed}
     AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')

@@ -3,12 +3,10 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use inbox_core::__private::{read_document, write_document};
 use inbox_core::{Envelope, InvalidDocument};
 
 use super::dead_letter::failure_text::storable;
-
-/// The start of the stored document of a message that no handler may get without its source's transform.
-const NEEDS_TRANSFORM: &str = r#"{"transform":true,"#;
 
 /// The owned form of [`Content`].
 #[derive(Debug, Clone)]
@@ -35,9 +33,10 @@ impl Received {
         document: &str,
         payload: impl Into<Bytes>,
     ) -> Result<Self, InvalidDocument> {
+        let (original, needs_transform) = read_document(document, payload.into())?;
         Ok(Self {
-            needs_transform: document.starts_with(NEEDS_TRANSFORM),
-            ..Self::new(Envelope::from_document(document, payload)?)
+            needs_transform,
+            ..Self::new(original)
         })
     }
 
@@ -76,12 +75,7 @@ impl<'a> Content<'a> {
 
     /// Returns the value of the `headers` column.
     pub(super) fn document(self) -> String {
-        let document = self.original.to_document();
-        if self.needs_transform {
-            document.replacen('{', NEEDS_TRANSFORM, 1)
-        } else {
-            document
-        }
+        write_document(self.original, self.needs_transform)
     }
 }
 

@@ -11,8 +11,7 @@ use super::dead_letters::{DeadLetterRows, IS_BLOCKING, check_written};
 use super::dialect::{Dialect, has_id, time_literal};
 use super::driver::Query;
 use super::erase::HAS_PAYLOAD;
-use super::placeholder;
-use super::retention::{PurgeBatch, PurgeTarget, is_letter_in_scope, is_needed};
+use super::retention::{PurgeBatch, PurgeTarget, is_all_identified, is_letter_in_scope, is_needed};
 use super::tables::TableNames;
 
 impl<Db: Dialect> DeadLetterRows<'_, Db> {
@@ -90,7 +89,7 @@ pub(super) async fn purge<Db: Dialect>(
         format!("discarded_at < {cutoff} AND (created_at IS NULL OR created_at < {cutoff})");
     let select = Query::<Db>::new(format!(
         "SELECT id FROM {letters} AS old WHERE {is_expired} AND {} AND {} AND NOT {} LIMIT {}",
-        placeholder::none_in(&tables.messages, "$1"),
+        is_all_identified(tables, "$1"),
         is_letter_in_scope(PurgeTarget::Claims, tables),
         is_needed(PurgeTarget::Claims, tables),
         batch.limit,

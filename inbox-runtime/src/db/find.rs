@@ -10,8 +10,7 @@ use super::dialect::Dialect;
 use super::driver::{Row, run};
 use super::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants};
 use super::filter::{Filter, MAX_ID_RANGES};
-use super::placeholder::OF_LETTER;
-use super::stored::WaitingState;
+use super::stored::{IS_REPLAY_OF_LETTER, WaitingState};
 use super::tables::TableNames;
 use super::tenant::without_tenant;
 
@@ -211,11 +210,11 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         };
         self.add(stored).await?;
 
-        // A replayed dead letter without a claim key waits under a placeholder id.
+        // A replayed dead letter without a claim key waits in rows without an id.
         let from = &format!(
             "(SELECT letter.message_id, letter.tenant, queued.consumer_name, letter.message_type, queued.id, \
                  queued.headers, status, claimed_at, next_attempt_at, not_before \
-             FROM {letters} AS letter JOIN {messages} AS queued ON queued.message_id = {OF_LETTER}) AS unidentified"
+             FROM {letters} AS letter JOIN {messages} AS queued ON {IS_REPLAY_OF_LETTER}) AS unidentified"
         );
         self.add(Select {
             from,

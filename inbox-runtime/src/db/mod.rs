@@ -28,7 +28,7 @@
 //! | `find`, `erase` | finding a message in all tables, and erasing its content |
 //! | `reports`, `statistics` | monitoring reports and table statistics |
 //! | `testing` | the test kit's queries and simulated time |
-//! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time`, `placeholder` | building, sending and reading shared SQL |
+//! | `dialect`, `driver`, `sql`, `tables`, `tenant`, `time` | building, sending and reading shared SQL |
 
 // Some types are public only for `testing::storage`.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
@@ -64,7 +64,6 @@ mod namespace;
 mod outbox;
 mod partitions;
 mod periods;
-mod placeholder;
 mod position;
 #[cfg(feature = "postgres")]
 mod postgres;

@@ -7,7 +7,7 @@ use super::dialect::{Dialect, time_literal};
 use super::discarded;
 use super::driver::{Query, one_row};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
-use super::placeholder::{self, OF_LETTER};
+use super::stored::IS_REPLAY_OF_LETTER;
 use super::tables::TableNames;
 use super::time::moment;
 
@@ -239,7 +239,7 @@ async fn erase_replayed<Db: Dialect>(
 /// A purge can run for hours, and must stop when a deploy raises the retention.
 pub(super) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
     let all_identified = match rows {
-        PurgeTarget::Claims => format!(" AND {}", placeholder::none_in(&tables.messages, "$5")),
+        PurgeTarget::Claims => format!(" AND {}", is_all_identified(tables, "$5")),
         _ => String::new(),
     };
     format!(
@@ -247,6 +247,16 @@ pub(super) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
         rows.belongs_to("$5"),
         rows.retention_column(),
         tables.consumers,
+    )
+}
+
+/// Returns the condition that `consumer`, which is an SQL expression, has no unidentified message.
+///
+/// Such a message may be a copy of any other, so the purge must forget none.
+pub(super) fn is_all_identified(tables: &TableNames, consumer: &str) -> String {
+    format!(
+        "0 = (SELECT count(*) FROM {} AS queued WHERE message_id IS NULL AND consumer_name = {consumer})",
+        tables.messages
     )
 }
 
@@ -264,12 +274,12 @@ pub(super) fn is_letter_in_scope(rows: PurgeTarget, tables: &TableNames) -> Stri
 /// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
 /// a consumer counts for every consumer, and an unfinished stored message protects its own row.
 pub(super) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
-    // A dead letter without a consumer is closed while its replay waits under a placeholder id.
+    // A dead letter without a consumer is closed while its replay waits to be identified.
     // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
         "AND (letter.replayed_at IS NULL AND letter.discarded_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
              SELECT count(*) FROM {messages} AS queued \
-             WHERE queued.message_id = {OF_LETTER})))",
+             WHERE {IS_REPLAY_OF_LETTER})))",
         messages = tables.messages,
     );
     let (is_open, is_unfinished) = match rows {

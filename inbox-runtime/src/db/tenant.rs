@@ -2,14 +2,13 @@
 
 use inbox_core::__private::split_stored_id;
 
-/// Takes the tenant's place in placeholder ids, and in the id of an `invalid_tenant` dead letter. It is not a valid
-/// tenant, so such a row can be found by its id without blocking another message.
+/// Takes the tenant's place in the id of an `invalid_tenant` dead letter. It is not a valid tenant, so such a row can
+/// be found by its id without blocking another message.
 pub(crate) const UNKNOWN_TENANT: &str = " ";
 
 /// Splits a valid stored id into the producer's id and the tenant.
 pub(crate) fn id_and_tenant(stored: &str) -> (String, Option<String>) {
     let (id, tenant) = split_stored_id(stored);
-    let tenant = tenant.filter(|name| *name != UNKNOWN_TENANT);
     (id.to_owned(), tenant.map(str::to_owned))
 }
 

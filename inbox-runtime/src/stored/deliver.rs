@@ -5,7 +5,6 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__private::split_stored_id;
 use inbox_core::{Capabilities, Delivery, Envelope, MessageId, Peer};
 
 use super::leases::Leases;
@@ -53,27 +52,30 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         let Some(slot) = self.unsettled.slot().await else {
             return;
         };
-        dispatcher
-            .cx
-            .hook
-            .reach(FailPoint::AfterLease, &message.message_id);
+        let id = message
+            .message_id
+            .and_then(|id| MessageId::from_stored(&id).ok());
+        dispatcher.cx.hook.reach(
+            FailPoint::AfterLease,
+            id.as_ref().map_or("", MessageId::stored),
+        );
         let (received, unreadable) = match message.received {
             Ok(received) => (received, None),
-            Err(error) => (
-                Received::new(
-                    Envelope::new(message.payload).id(split_stored_id(&message.message_id).0),
-                ),
-                Some(format!("{error}; row {}", message.lease.row)),
-            ),
+            Err(error) => {
+                let mut envelope = Envelope::new(message.payload);
+                envelope.id = id.as_ref().map(ToString::to_string);
+                (
+                    Received::new(envelope),
+                    Some(format!("{error}; row {}", message.lease.row)),
+                )
+            }
         };
         let backlog = &dispatcher.backlog.lanes[lane];
         let is_identified = message.unidentified.is_none();
         let row = Arc::new(LeasedRow {
             consumer: backlog.name().to_owned(),
             unidentified: message.unidentified,
-            id: MessageId::from_stored(&message.message_id)
-                .ok()
-                .filter(|_| is_identified),
+            id,
             created_at: message.created_at,
             lease: message.lease,
             // During a rolling update, the row and the handler can have different modes.

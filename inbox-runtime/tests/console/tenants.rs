@@ -275,7 +275,7 @@ on_each_database_tiered!(
         all_acked(&scene.broker).await;
         let unrouted = async || {
             scene
-                .id("inbox_messages WHERE recipients IS NOT NULL")
+                .id("inbox_messages WHERE message_id IS NULL")
                 .await
                 .to_string()
         };
@@ -307,7 +307,7 @@ on_each_database_tiered!(
         scene
             .until(
                 0,
-                "inbox_messages WHERE consumer_name = 'removed' OR recipients IS NOT NULL",
+                "inbox_messages WHERE consumer_name = 'removed' OR message_id IS NULL",
             )
             .await;
 

@@ -175,8 +175,10 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
             return Ok(0);
         };
         let result = messages.dead_letter(entry.id, BY).await;
-        if may_have_committed(&result) {
-            let key = (entry.consumer, entry.message_id);
+        if may_have_committed(&result)
+            && let Some(message_id) = entry.message_id
+        {
+            let key = (entry.consumer, message_id);
             self.counts.now().canceled.insert(key);
         }
         result.map(|()| 1)

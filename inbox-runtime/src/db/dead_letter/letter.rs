@@ -95,7 +95,9 @@ impl<'a> DeadLetter<'a> {
             }
             Some(id) if is_identified => (b"id", id.as_bytes()),
             // The rows of one message share an entry.
-            _ if let Some(row) = self.waited_in => (b"placeholder", row.placeholder.as_bytes()),
+            _ if let Some(row) = self.waited_in => {
+                (row.origin.name().as_bytes(), &row.origin.id().to_be_bytes())
+            }
             _ => (b"random", &fastrand::u128(..).to_be_bytes()),
         };
         let parts: [&[u8]; 5] = [

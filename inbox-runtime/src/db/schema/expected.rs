@@ -123,9 +123,12 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
         columns: vec![
             ("id", Integer(4), WithSerial),
             ("consumer_name", CONSUMER, Always),
-            ("message_id", MESSAGE_ID, Always),
+            ("message_id", MESSAGE_ID, Sometimes),
             ("source", NAME, Always),
+            ("origin", Text(10), Sometimes),
+            ("origin_id", Integer(8), Sometimes),
             ("recipients", NOTE, Sometimes),
+            ("declined_by", NOTE, Sometimes),
             ("status", Text(10), ByDefault("'pending'")),
             ("headers", HEADERS, Always),
             ("payload", PAYLOAD, Always),

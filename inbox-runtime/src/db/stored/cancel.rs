@@ -6,7 +6,6 @@ use inbox_core::__private::stored_id;
 
 use super::order::Advancing;
 use super::rows::StoredRows;
-use super::unidentified::Recipients;
 use super::waiting::{IS_WAITING, StoredMessage};
 use crate::db::content::Received;
 use crate::db::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry, FailureText};
@@ -77,7 +76,10 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             Some(failure) => FailureText::new(format!("{why}; its last error was: {failure}")),
             None => FailureText::new(why),
         };
-        let id = stored_id(&entry.message_id, entry.tenant.as_deref());
+        let id = entry
+            .message_id
+            .as_deref()
+            .map(|id| stored_id(id, entry.tenant.as_deref()));
         let mut letter = DeadLetter::new(&message.source, received.content(), reason, &text);
         let recipients;
         if let Some(row) = &message.unidentified {
@@ -88,14 +90,14 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             }
             letter.waited_in = Some(row);
             if row.is_unrouted() {
-                recipients = Recipients::from_iter(row.recipients.iter()).to_string();
+                recipients = row.recipients.to_string();
                 letter.recipients = Some(&recipients);
             } else {
                 letter.consumer = Some(&entry.consumer);
             }
         } else {
             letter.consumer = Some(&entry.consumer);
-            letter.id = Some(&id);
+            letter.id = id.as_deref();
             letter.tenant = entry.tenant.as_deref();
             letter.created_at = message.created_at;
             letter.attempts = entry.attempts;

@@ -89,7 +89,8 @@ pub(crate) enum FinalStatus {
 /// A message leased to one process.
 pub(crate) struct LeasedMessage {
     pub(crate) lease: Lease,
-    pub(crate) message_id: String,
+    /// `None` if the message is `unidentified`.
+    pub(crate) message_id: Option<String>,
     pub(crate) created_at: Option<SystemTime>,
     /// The source that first delivered the message.
     pub(crate) source: String,
@@ -115,7 +116,7 @@ pub(crate) struct LeasedMessage {
 impl LeasedMessage {
     /// Reads a row of the `lease` or `select_due` statement.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
-        let message_id = row.text(1)?;
+        let message_id = row.optional_text(1)?;
         let payload = Bytes::from(row.bytes(5)?);
         let time = |microseconds: i64| Duration::from_micros(microseconds.max(0).unsigned_abs());
         Ok(Self {
@@ -123,11 +124,10 @@ impl LeasedMessage {
                 row: row.integer(0)?,
                 nonce,
             },
-            unidentified: Unidentified::of_row(
-                row.integer(0)?,
-                &message_id,
-                row.optional_text(13)?.as_deref(),
-            ),
+            unidentified: message_id
+                .is_none()
+                .then(|| Unidentified::read(row))
+                .transpose()?,
             message_id,
             message_type: row.optional_text(12)?,
             source: row.text(2)?,

@@ -37,5 +37,6 @@ pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;
 pub(crate) use scan::{RowKey, Scan};
 pub(crate) use subscriptions::Subscriptions;
+pub(super) use unidentified::IS_REPLAY_OF_LETTER;
 pub(crate) use unidentified::{Recipients, Unidentified};
 pub use waiting::{StoredMessage, WaitingEntry, WaitingState};

@@ -5,11 +5,11 @@ use std::time::SystemTime;
 
 use super::order::Advancing;
 use super::rows::StoredRows;
+use super::unidentified::Origin;
 use super::waiting::IS_WAITING;
-use crate::db::claim::ClaimKey;
+use crate::db::claim::{self, ClaimKey};
 use crate::db::dialect::as_micros;
 use crate::db::driver::{Query, Row};
-use crate::db::placeholder;
 
 /// The number of rows per transaction. Each takes a few statements.
 const BATCH_SIZE: usize = 200;
@@ -105,8 +105,8 @@ impl fmt::Display for Reassignment {
 /// A locked row that a reassignment selects.
 struct Selected {
     id: i64,
-    message_id: String,
-    recipients: Option<String>,
+    message_id: Option<String>,
+    is_unrouted: bool,
     ordering_key: Option<String>,
     is_rerun: bool,
     created_at: Option<SystemTime>,
@@ -116,8 +116,8 @@ impl Selected {
     fn read<Db: Advancing>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             id: row.integer("id")?,
-            message_id: row.text("message_id")?,
-            recipients: row.optional_text("recipients")?,
+            message_id: row.optional_text("message_id")?,
+            is_unrouted: row.optional_text("recipients")?.is_some(),
             ordering_key: row.optional_text("ordering_key")?,
             is_rerun: row.optional_text("rerun")?.is_some(),
             created_at: row.optional_time("created_at_micros")?,
@@ -144,7 +144,7 @@ impl<Db: Advancing> StoredRows<'_, Db> {
         for row in &rows {
             let might_run_twice = match to {
                 Some(_) => row.is_rerun || self.is_claimed(from, row).await?,
-                None => row.recipients.is_some() && !keeps_ids,
+                None => row.message_id.is_none() && !keeps_ids,
             };
             if might_run_twice {
                 continue;
@@ -190,22 +190,22 @@ impl<Db: Advancing> StoredRows<'_, Db> {
     }
 
     async fn is_claimed(&mut self, consumer: &str, row: &Selected) -> sqlx::Result<bool> {
+        let Some(message_id) = &row.message_id else {
+            return Ok(false);
+        };
         let key = ClaimKey {
             consumer,
-            message_id: &row.message_id,
+            message_id,
             created_at: row.created_at,
         };
-        for (table, by_key) in key.locations::<Db>(Db::table_names(self.statements)) {
-            let select = key.query::<Db>(format!("SELECT 1 FROM {table} WHERE {by_key}"));
-            if select.uncached().optional(self.conn).await?.is_some() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        let tables = Db::table_names(self.statements);
+        Ok(claim::select::<Db>(self.conn, tables, key, "1")
+            .await?
+            .is_some())
     }
 
     async fn change_consumer(&mut self, row: &Selected, from: &str, to: &str) -> sqlx::Result<()> {
-        if row.recipients.as_ref().is_some_and(|it| !it.is_empty()) {
+        if row.is_unrouted {
             let replacing = self.update_recipients(row.id, from, |recipients| {
                 recipients.remove(from);
                 recipients.add(to);
@@ -213,16 +213,14 @@ impl<Db: Advancing> StoredRows<'_, Db> {
             return replacing.await.map(drop);
         }
         // An id, a creation time and a key are valid only under their consumer's rules.
-        let update = Query::<Db>::new(format!(
-            "UPDATE {} SET consumer_name = $1, message_id = $2, recipients = '', status = 'pending', \
+        let update = Origin::parked().query::<Db>(format!(
+            "UPDATE {} SET origin = $1, origin_id = $2, consumer_name = $3, message_id = NULL, status = 'pending', \
              ordering_key = NULL, created_at = NULL, lost_leases = 0, \
-             delayed_since = COALESCE(received_at, delayed_since, stored_at) WHERE id = $3",
+             delayed_since = COALESCE(received_at, delayed_since, stored_at) WHERE id = $4",
             self.table
         ));
-        let id = placeholder::of_parked();
         update
             .id(to)
-            .id(&*id)
             .integer(row.id)
             .execute(self.conn)
             .await

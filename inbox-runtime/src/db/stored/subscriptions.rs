@@ -31,7 +31,7 @@ impl Subscriptions {
         }
         // COALESCE hides the condition from the planner, which would expect few matches and sort the whole backlog.
         format!(
-            "COALESCE(({has_handler} OR recipients <> '') AND (recipients IS NULL OR source IN ({})), FALSE)",
+            "COALESCE(({has_handler} OR recipients IS NOT NULL) AND (message_id IS NOT NULL OR source IN ({})), FALSE)",
             literals(&self.identifies)
         )
     }

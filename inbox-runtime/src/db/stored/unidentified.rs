@@ -6,113 +6,173 @@
 //! roles differ. Its rows therefore list their *recipients*. Each consumer that does not take the message
 //! *declines* it in that list, and the last one to decline dead-letters it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use super::lease::Lease;
-use super::park::WaitingMessage;
 use super::rows::StoredRows;
-use crate::db::claim::ClaimKey;
 use crate::db::content::Content;
 use crate::db::dead_letter::DeadLetterEntry;
 use crate::db::dead_letters::check_written;
 use crate::db::dialect::Dialect;
-use crate::db::driver::{Query, run};
+use crate::db::driver::{Query, Row, run};
 use crate::db::lock::lock;
-use crate::db::placeholder;
 
 /// The columns that hold a message, both here and in the dead letters.
 const CONTENT: &str = "source, message_type, headers, payload";
 
-/// The consumers that got a row for an unrouted message, and whether each has declined it.
+/// The other columns that every insert sets.
+const NEW_ROW: &str =
+    "origin, origin_id, consumer_name, recipients, delayed_since, next_attempt_at";
+
+/// The columns that [`Unidentified::read`] needs besides `id`. The statements that lease rows repeat them.
+pub(super) const UNIDENTIFIED: &str = "origin, origin_id, recipients, declined_by";
+
+/// The condition that the row `queued` holds the unidentified replay of the dead letter `letter`.
 ///
-/// Displays as the value of the `recipients` column, such as `!audit billing` after `audit` has declined.
+/// `origin_id` is nearly always NULL, so MySQL may find its index useless. The last term offers it another one.
+pub(in crate::db) const IS_REPLAY_OF_LETTER: &str =
+    "queued.origin_id = letter.id AND queued.origin = 'replayed' AND queued.message_id IS NULL";
+
+/// Where an unidentified message comes from. Its rows share this in place of an id.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::db) enum Origin {
+    /// It was parked or reassigned, and got this random number.
+    Parked(i64),
+    /// It was replayed from the dead letter with this id.
+    Replayed(i64),
+}
+
+impl Origin {
+    pub(super) fn parked() -> Self {
+        // `fastrand` can start from the same seed in different processes, but `RandomState` is seeded by the system.
+        Self::Parked(RandomState::new().hash_one(()).cast_signed())
+    }
+
+    fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        let id = row.integer("origin_id")?;
+        Ok(match &*row.text("origin")? {
+            "replayed" => Self::Replayed(id),
+            _ => Self::Parked(id),
+        })
+    }
+
+    /// Returns the value of the `origin` column.
+    pub(in crate::db) const fn name(self) -> &'static str {
+        match self {
+            Self::Parked(_) => "parked",
+            Self::Replayed(_) => "replayed",
+        }
+    }
+
+    /// Returns the value of the `origin_id` column.
+    pub(in crate::db) const fn id(self) -> i64 {
+        let (Self::Parked(id) | Self::Replayed(id)) = self;
+        id
+    }
+
+    /// Builds a query with `origin` as `$1` and `origin_id` as `$2`.
+    pub(super) fn query<'a, Db: Dialect>(self, text: String) -> Query<'a, Db> {
+        Query::new(text)
+            .text(self.name())
+            .integer(self.id())
+            .uncached()
+    }
+}
+
+/// The consumers that got a row for an unrouted message. Displays as the value of the `recipients` column.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Recipients(BTreeMap<String, bool>);
+pub(crate) struct Recipients {
+    all: BTreeSet<String>,
+    declined: BTreeSet<String>,
+}
 
 impl Recipients {
-    fn parse(column: &str) -> Self {
-        let parse = |word: &str| {
-            (
-                word.trim_start_matches('!').to_owned(),
-                word.starts_with('!'),
-            )
-        };
-        Self(column.split_whitespace().map(parse).collect())
+    fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        let split = |names: String| names.split_whitespace().map(str::to_owned).collect();
+        Ok(Self {
+            all: split(row.text("recipients")?),
+            declined: split(row.text("declined_by")?),
+        })
     }
 
     /// Returns all names, including those that have declined, because a replay asks them again.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.all.iter().map(String::as_str)
     }
 
     /// Returns `true` if the consumer has taken the message, or still has a row for it.
     pub(crate) fn reaches(&self, consumer: &str) -> bool {
-        self.0.get(consumer) == Some(&false)
+        self.all.contains(consumer) && !self.declined.contains(consumer)
     }
 
     pub(super) fn add(&mut self, consumer: &str) {
-        self.0.insert(consumer.to_owned(), false);
+        self.all.insert(consumer.to_owned());
+        self.declined.remove(consumer);
     }
 
     pub(super) fn remove(&mut self, consumer: &str) {
-        self.0.remove(consumer);
+        self.all.remove(consumer);
+        self.declined.remove(consumer);
     }
 
     fn decline(&mut self, consumer: &str) {
-        self.0.insert(consumer.to_owned(), true);
+        self.all.insert(consumer.to_owned());
+        self.declined.insert(consumer.to_owned());
     }
 }
 
 impl<'a> FromIterator<&'a str> for Recipients {
     fn from_iter<I: IntoIterator<Item = &'a str>>(consumers: I) -> Self {
-        Self(
-            consumers
-                .into_iter()
-                .map(|name| (name.to_owned(), false))
-                .collect(),
-        )
+        Self {
+            all: consumers.into_iter().map(str::to_owned).collect(),
+            declined: BTreeSet::new(),
+        }
     }
 }
 
 impl fmt::Display for Recipients {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = |name: &str| match self.reaches(name) {
-            true => name.to_owned(),
-            false => format!("!{name}"),
-        };
-        f.write_str(&Vec::from_iter(self.iter().map(word)).join(" "))
+        f.write_str(&join(&self.all))
     }
+}
+
+/// Joins consumer names with spaces, which no name can contain.
+fn join(names: &BTreeSet<String>) -> String {
+    Vec::from_iter(names.iter().map(String::as_str)).join(" ")
 }
 
 /// A row whose message has yet to be identified.
 #[derive(Debug, Clone)]
 pub(crate) struct Unidentified {
     pub(in crate::db) row: i64,
-    /// The id that the message's rows share.
-    pub(in crate::db) placeholder: String,
+    pub(in crate::db) origin: Origin,
     /// Empty if the message was already routed to the row's consumer.
     pub(crate) recipients: Recipients,
 }
 
 impl Unidentified {
-    /// Interprets a row's `id`, `message_id` and `recipients`. Returns `None` if the message is identified.
-    pub(super) fn of_row(row: i64, message_id: &str, recipients: Option<&str>) -> Option<Self> {
-        Some(Self {
-            recipients: Recipients::parse(recipients?),
-            placeholder: message_id.to_owned(),
-            row,
+    /// Reads a row whose `message_id` is NULL.
+    pub(super) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            row: row.integer("id")?,
+            origin: Origin::read(row)?,
+            recipients: Recipients::read(row)?,
         })
     }
 
     pub(crate) fn is_unrouted(&self) -> bool {
-        !self.recipients.0.is_empty()
+        !self.recipients.all.is_empty()
     }
 
     /// Returns the dead letter that the message was replayed from.
-    pub(crate) fn dead_letter(&self) -> Option<i64> {
-        placeholder::letter(&self.placeholder)
+    pub(crate) const fn dead_letter(&self) -> Option<i64> {
+        match self.origin {
+            Origin::Parked(_) => None,
+            Origin::Replayed(letter) => Some(letter),
+        }
     }
 }
 
@@ -126,31 +186,28 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         content: Content<'_>,
         delay: Duration,
     ) -> sqlx::Result<()> {
-        let id = placeholder::of_parked();
-        let (consumers, column) = rows_for(routed_to, recipients)?;
+        let origin = Origin::parked();
+        let document = content.document();
+        let message_type = content.message_type();
+        let (consumers, recipients) = rows_for(routed_to, recipients)?;
         for consumer in consumers {
-            let key = ClaimKey::new(consumer, &id);
-            self.park(
-                &WaitingMessage {
-                    key,
-                    source,
-                    content,
-                },
-                delay,
-            )
-            .await?;
+            let insert = origin.query::<Db>(format!(
+                "INSERT INTO {} ({NEW_ROW}, {CONTENT}) VALUES ($1, $2, $3, $4, {}, {}, $6, $7, $8, $9)",
+                self.table,
+                Db::CURRENT_TIME,
+                Db::now_plus("$5"),
+            ));
+            let insert = insert
+                .id(consumer)
+                .text(recipients.as_deref())
+                .integer(delay.as_micros())
+                .text(source)
+                .text(message_type.as_deref())
+                .text(&*document)
+                .bytes(&content.original.payload);
+            self.insert_copy(insert).await?;
         }
-        let update = Query::<Db>::new(format!(
-            "UPDATE {} SET recipients = $2, delayed_since = stored_at WHERE message_id = $1",
-            self.table
-        ));
-        update
-            .id(&*id)
-            .text(&*column)
-            .uncached()
-            .execute(self.conn)
-            .await
-            .map(drop)
+        Ok(())
     }
 
     /// Queues a locked dead letter that has no claim key. Returns `false` if its last replay still has a row.
@@ -160,27 +217,21 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let letters = &Db::table_names(self.statements).dead_letters;
-        let id = placeholder::of_replay(entry.id);
-        let select = Query::<Db>::new(format!(
-            "SELECT id FROM {table} WHERE message_id = $1 LIMIT 1"
+        let origin = Origin::Replayed(entry.id);
+        let select = origin.query::<Db>(format!(
+            "SELECT id FROM {table} WHERE origin = $1 AND origin_id = $2 LIMIT 1"
         ));
-        if select
-            .id(&*id)
-            .uncached()
-            .optional(self.conn)
-            .await?
-            .is_some()
-        {
+        if select.optional(self.conn).await?.is_some() {
             return Ok(false);
         }
         let recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
-        let (consumers, column) = rows_for(entry.consumer.as_deref(), &recipients)?;
+        let (consumers, recipients) = rows_for(entry.consumer.as_deref(), &recipients)?;
         for consumer in consumers {
-            let insert = ClaimKey::new(consumer, &id).query::<Db>(format!(
-                "INSERT INTO {table} (message_id, consumer_name, recipients, {CONTENT}, delayed_since, next_attempt_at) \
-                 SELECT $1, $2, $3, {CONTENT}, first_failed_at, {now} FROM {letters} WHERE id = $4"
+            let insert = origin.query::<Db>(format!(
+                "INSERT INTO {table} ({NEW_ROW}, {CONTENT}) \
+                 SELECT $1, $2, $3, $4, first_failed_at, {now}, {CONTENT} FROM {letters} WHERE id = $2"
             ));
-            self.insert_copy(insert.text(&*column).integer(entry.id))
+            self.insert_copy(insert.id(consumer).text(recipients.as_deref()))
                 .await?;
         }
         Ok(true)
@@ -222,23 +273,22 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!(
-            "SELECT message_id, recipients FROM {table} WHERE id = {row}"
+            "SELECT {UNIDENTIFIED} FROM {table} WHERE id = {row}"
         ));
         let found = select.uncached().one(self.conn).await?;
-        let (id, before) = (found.text(0)?, Recipients::parse(&found.text(1)?));
+        let before = Recipients::read(&found)?;
         let mut after = before.clone();
         change(&mut after);
         let reached = Vec::from_iter(after.iter().filter(|name| after.reaches(name)));
         if reached.is_empty() {
             return Ok(false);
         }
-        let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET recipients = $2 WHERE message_id = $1"
+        let update = Origin::read(&found)?.query::<Db>(format!(
+            "UPDATE {table} SET recipients = $3, declined_by = $4 WHERE origin = $1 AND origin_id = $2"
         ));
         update
-            .id(&*id)
-            .text(&*after.to_string())
-            .uncached()
+            .text(&*join(&after.all))
+            .text(&*join(&after.declined))
             .execute(self.conn)
             .await?;
         for added in reached {
@@ -246,8 +296,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 continue;
             }
             let insert = Query::<Db>::new(format!(
-                "INSERT INTO {table} (message_id, consumer_name, recipients, {CONTENT}, delayed_since, next_attempt_at) \
-                 SELECT message_id, $1, recipients, {CONTENT}, delayed_since, {now} FROM {table} WHERE id = {row}"
+                "INSERT INTO {table} ({NEW_ROW}, declined_by, {CONTENT}) \
+                 SELECT origin, origin_id, $1, recipients, delayed_since, {now}, declined_by, {CONTENT} \
+                 FROM {table} WHERE id = {row}"
             ));
             self.insert_copy(insert.id(added)).await?;
         }
@@ -267,12 +318,12 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 fn rows_for<'a>(
     routed_to: Option<&'a str>,
     recipients: &'a Recipients,
-) -> sqlx::Result<(Vec<&'a str>, String)> {
+) -> sqlx::Result<(Vec<&'a str>, Option<String>)> {
     match routed_to {
-        Some(consumer) => Ok((vec![consumer], String::new())),
-        None if recipients.0.is_empty() => Err(sqlx::Error::Protocol(
+        Some(consumer) => Ok((vec![consumer], None)),
+        None if recipients.all.is_empty() => Err(sqlx::Error::Protocol(
             "the message has neither a consumer nor recipients".to_owned(),
         )),
-        None => Ok((recipients.iter().collect(), recipients.to_string())),
+        None => Ok((recipients.iter().collect(), Some(recipients.to_string()))),
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use inbox_core::Envelope;
 
 use super::rows::{BATCH_SIZE, StoredRows};
-use super::unidentified::Unidentified;
+use super::unidentified::{UNIDENTIFIED, Unidentified};
 use crate::db::claim::KEY_COLUMNS;
 use crate::db::content::Received;
 use crate::db::dialect::{Dialect, as_micros, count_up_to, has_id};
@@ -24,7 +24,7 @@ pub(super) const IS_WAITING: &str = "status IN ('pending', 'waiting')";
 /// ```
 /// # use inbox_runtime::admin::{Filter, WaitingEntry};
 /// # fn example(entry: WaitingEntry) {
-/// println!("{} has failed {} times", entry.message_id, entry.attempts);
+/// println!("{:?} has failed {} times", entry.message_id, entry.attempts);
 /// let only_this_message = Filter::new().id(entry.id);
 /// # }
 /// ```
@@ -37,8 +37,8 @@ pub struct WaitingEntry {
     pub state: WaitingState,
     /// The consumer.
     pub consumer: String,
-    /// The message id, or a placeholder if the message has yet to be identified.
-    pub message_id: String,
+    /// The message id, or `None` if the message has yet to be identified.
+    pub message_id: Option<String>,
     /// The message's tenant, if it has one.
     pub tenant: Option<String>,
     /// The ordering key, whose later messages wait for this one.
@@ -140,7 +140,12 @@ fn is_delayed<Db: Dialect>(filter: &Filter) -> String {
 
 /// Reads a row of [`StoredRows::select_entries`].
 fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
-    let (message_id, tenant) = id_and_tenant(&row.text("message_id")?);
+    let (message_id, tenant) = row
+        .optional_text("message_id")?
+        .as_deref()
+        .map(id_and_tenant)
+        .unzip();
+    let tenant = tenant.flatten();
     let ordering_key = row.optional_text("ordering_key")?;
     Ok(WaitingEntry {
         id: row.integer("id")?,
@@ -185,8 +190,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Returns the message in a row, if it is waiting.
     pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
         let created_at = as_micros::<Db>("created_at");
-        let columns =
-            format!(", headers, payload, source, message_type, recipients, {created_at}, rerun");
+        let columns = format!(
+            ", headers, payload, source, message_type, {UNIDENTIFIED}, {created_at}, rerun"
+        );
         let select = format!(
             "{} WHERE id = {id} AND {IS_WAITING}",
             self.select_entries(&columns)
@@ -201,17 +207,15 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let payload = Bytes::from(row.bytes("payload")?);
         let received = Received::from_document(&row.text("headers")?, payload.clone())
             .unwrap_or_else(|_| Received::new(Envelope::new(payload)));
+        let entry = entry(&row)?;
+        let unidentified = entry.message_id.is_none().then(|| Unidentified::read(&row));
         Ok(Some(StoredMessage {
-            entry: entry(&row)?,
+            entry,
             source: row.text("source")?,
             message_type: row.optional_text("message_type")?,
             envelope: received.original,
             needs_transform: received.needs_transform,
-            unidentified: Unidentified::of_row(
-                id,
-                &row.text("message_id")?,
-                row.optional_text("recipients")?.as_deref(),
-            ),
+            unidentified: unidentified.transpose()?,
             created_at: row.optional_time("created_at_micros")?,
             rerun: row.optional_text("rerun")?,
         }))

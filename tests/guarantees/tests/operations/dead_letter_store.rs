@@ -94,7 +94,8 @@ async fn opened<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> DeadLetters<Db> {
 
 /// Returns `consumer|id|source|status` for each queued message, in order.
 async fn waiting<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
-    let sql = "SELECT consumer_name || '|' || message_id || '|' || source || '|' || status FROM inbox_messages ORDER BY id";
+    let sql = "SELECT consumer_name || '|' || COALESCE(message_id, origin || ' ' || origin_id) \
+        || '|' || source || '|' || status FROM inbox_messages ORDER BY id";
     Db::texts(&sandbox.pool, sql).await
 }
 
@@ -726,10 +727,9 @@ on_each_database_tiered!(
                 dead_letters.replay(id, "ada").await.unwrap(),
                 ReplayOutcome::AlreadyQueued
             );
-            expected
-                .extend(["audit", "billing"].map(|name| {
-                    format!("{name}|inbox:dead-letter:{id}\x1F \x1F|{source}|pending")
-                }));
+            expected.extend(
+                ["audit", "billing"].map(|name| format!("{name}|replayed {id}|{source}|pending")),
+            );
         }
         assert_eq!(waiting(&sandbox).await, expected);
     }

@@ -624,9 +624,13 @@ on_each_database!(
             "UPDATE inbox_dead_letters SET replayed_at = first_failed_at",
         )
         .await;
-        stored(pool, "billing", "inbox:dead-letter:1\x1F \x1F", "pending").await;
+        stored(pool, "billing", "replay", "pending").await;
         // For its own consumer, the row may turn out to be any message.
-        Db::run(pool, "UPDATE inbox_messages SET recipients = 'billing'").await;
+        Db::run(
+            pool,
+            "UPDATE inbox_messages SET message_id = NULL, origin = 'replayed', origin_id = 1",
+        )
+        .await;
         dead_letter(pool, "billing", "discarded").await;
         let long_ago = Db::in_seconds(-5_000_000);
         Db::run(

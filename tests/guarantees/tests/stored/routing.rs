@@ -274,7 +274,7 @@ on_each_database_tiered!(
             .clerk
             .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
         let running = start(scene.transforming(&[INLINE], Transform::Up)).await;
-        scene.until_rows(0, "recipients IS NOT NULL").await;
+        scene.until_rows(0, "message_id IS NULL").await;
         scene.clerk.repair();
 
         let row = scene
