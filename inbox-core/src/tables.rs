@@ -38,6 +38,8 @@ pub enum TableKind {
     Reports,
     /// One record per consumer. Defaults to `inbox_consumers`.
     Consumers,
+    /// The outbox's record, which its relays write. Defaults to `inbox_relay`.
+    Relay,
     /// The namespace of this installation. Defaults to `inbox_namespace`.
     Namespace,
     /// The migrations that have run. Defaults to `_inbox_migrations`.
@@ -58,6 +60,7 @@ impl TableKind {
         Self::Steps,
         Self::Reports,
         Self::Consumers,
+        Self::Relay,
         Self::Namespace,
         Self::Migrations,
     ];
@@ -76,6 +79,7 @@ impl TableKind {
             Self::Steps => ("inbox_steps", "steps"),
             Self::Reports => ("inbox_reports", "reports"),
             Self::Consumers => ("inbox_consumers", "consumers"),
+            Self::Relay => ("inbox_relay", "relay"),
             Self::Namespace => ("inbox_namespace", "namespace"),
             Self::Migrations => ("_inbox_migrations", "migrations"),
         }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{
-    Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase,
+    Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase, Owner,
     RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
 };
 use crate::observe::Monitor;
@@ -242,10 +242,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
             }
             Err(error) => FailureText::of_error(error).as_str().to_owned(),
         };
-        let reset = |name: &String| match name.as_str() {
-            "" => ", then run `inbox outbox reset-durability`".to_owned(),
-            name => format!(", then run `inbox consumers reset-durability {name}`"),
-        };
+        let reset = |owner: &Owner| format!(", then run `{}`", owner.command("reset-durability"));
         let resets = String::from_iter(self.recorded(records).keys().map(reset));
         format!(
             "acknowledgments and outbox messages have waited {} s for {} ({state}); restore replication, or change \

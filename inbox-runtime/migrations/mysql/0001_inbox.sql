@@ -203,9 +203,9 @@ CREATE TABLE IF NOT EXISTS inbox_reports (
     PRIMARY KEY (kind, name)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- One row per consumer, written when an inbox starts. The row with an empty name belongs to the outbox.
+-- One row per consumer, written when an inbox starts.
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
--- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
+-- only grows until an operator resets it.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Only PostgreSQL uses `partitioned_from`, `partition_secs` and `partition_ranges`.
 -- `standbys` is a JSON object with the standbys that the consumer's processes and all relays wait for, on PostgreSQL.
@@ -215,17 +215,25 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
     id_rules                 LONGTEXT NOT NULL,
     processed_retention_secs BIGINT,
     stored_retention_secs    BIGINT,
-    sent_retention_secs      BIGINT,
     retention_reset_at       DATETIME(6),
     watermark                DATETIME(6),
     partitioned_from         DATETIME(6),
     partition_secs           BIGINT,
     partition_ranges         TEXT,
     standbys                 TEXT,
-    brokers                  TEXT,
     breaker_closed_at        DATETIME(6),
     paused_at                DATETIME(6),
     paused_by                TEXT
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
+-- of its broker. The retention and the standbys work like those of a consumer.
+CREATE TABLE IF NOT EXISTS inbox_relay (
+    id                  INT NOT NULL PRIMARY KEY CHECK (id = 1),
+    brokers             TEXT,
+    sent_retention_secs BIGINT,
+    retention_reset_at  DATETIME(6),
+    standbys            TEXT
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- One row with a random name for this installation, which goes into idempotency keys and outgoing message ids. It is

@@ -230,9 +230,9 @@ CREATE TABLE inbox_reports (
     PRIMARY KEY (kind, name)
 );
 
--- One row per consumer, written when an inbox starts. The row with an empty name belongs to the outbox.
+-- One row per consumer, written when an inbox starts.
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
--- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
+-- only grows until an operator resets it.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Messages that were created at or after `partitioned_from` are claimed in partitions of `partition_secs` each.
 -- `partition_ranges` is a JSON array with the periods that have had a partition, so that a lost one is noticed.
@@ -243,17 +243,25 @@ CREATE TABLE inbox_consumers (
     id_rules                 text NOT NULL,
     processed_retention_secs bigint,
     stored_retention_secs    bigint,
-    sent_retention_secs      bigint,
     retention_reset_at       timestamptz,
     watermark                timestamptz,
     partitioned_from         timestamptz,
     partition_secs           bigint,
     partition_ranges         text,
     standbys                 text,
-    brokers                  text,
     breaker_closed_at        timestamptz,
     paused_at                timestamptz,
     paused_by                text
+);
+
+-- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
+-- of its broker. The retention and the standbys work like those of a consumer.
+CREATE TABLE inbox_relay (
+    id                  integer NOT NULL PRIMARY KEY CHECK (id = 1),
+    brokers             text,
+    sent_retention_secs bigint,
+    retention_reset_at  timestamptz,
+    standbys            text
 );
 
 -- One row with a random name for this installation, which goes into idempotency keys and outgoing message ids. It is

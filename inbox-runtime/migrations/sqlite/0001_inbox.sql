@@ -205,9 +205,9 @@ CREATE TABLE inbox_reports (
     PRIMARY KEY (kind, name)
 );
 
--- One row per consumer, written when an inbox starts. The row with an empty name belongs to the outbox.
+-- One row per consumer, written when an inbox starts.
 -- `id_rules` is a JSON array with the id rule of each subscription. Every purge uses the retention in this row, which
--- only grows until an operator resets it. The outbox's `brokers` is a JSON array with the accepted names of its broker.
+-- only grows until an operator resets it.
 -- The claim of a message that was created before `watermark` may have been purged.
 -- Only PostgreSQL uses `partitioned_from`, `partition_secs` and `partition_ranges`.
 -- `standbys` is a JSON object with the standbys that the consumer's processes and all relays wait for, on PostgreSQL.
@@ -217,17 +217,25 @@ CREATE TABLE inbox_consumers (
     id_rules                 TEXT NOT NULL,
     processed_retention_secs INTEGER,
     stored_retention_secs    INTEGER,
-    sent_retention_secs      INTEGER,
     retention_reset_at       TEXT,
     watermark                TEXT,
     partitioned_from         TEXT,
     partition_secs           INTEGER,
     partition_ranges         TEXT,
     standbys                 TEXT,
-    brokers                  TEXT,
     breaker_closed_at        TEXT,
     paused_at                TEXT,
     paused_by                TEXT
+);
+
+-- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
+-- of its broker. The retention and the standbys work like those of a consumer.
+CREATE TABLE inbox_relay (
+    id                  INTEGER NOT NULL PRIMARY KEY CHECK (id = 1),
+    brokers             TEXT,
+    sent_retention_secs INTEGER,
+    retention_reset_at  TEXT,
+    standbys            TEXT
 );
 
 -- One row with a random name for this installation, which goes into idempotency keys and outgoing message ids. It is

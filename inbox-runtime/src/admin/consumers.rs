@@ -72,8 +72,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Returns an error if the query fails.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRecord>, AdminError> {
         let rows = self.consumer_rows().await?.into_iter();
-        let named = rows.filter(|row| !row.name.is_empty());
-        Ok(named.map(ConsumerRecord::new).collect())
+        Ok(rows.map(ConsumerRecord::new).collect())
     }
 
     pub(super) async fn consumer_rows(&self) -> Result<Vec<ConsumerRow>, AdminError> {

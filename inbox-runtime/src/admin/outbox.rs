@@ -230,13 +230,16 @@ impl<Db: InboxDatabase> Outbox<Db> {
         check_text("broker name", name, FailureText::MAX_BYTES)?;
         let work = self.admin.write(SUBJECT, move |session, _| {
             Box::pin(async move {
-                let mut accepted = session.consumers().lock_brokers().await?;
-                let is_new = !accepted.iter().any(|one| one == name);
-                if is_new {
-                    accepted.push(name.to_owned());
-                    session.consumers().set_brokers(&accepted).await?;
-                }
-                Ok(is_new)
+                session
+                    .relay()
+                    .update(|record| {
+                        let is_new = !record.brokers.iter().any(|one| one == name);
+                        if is_new {
+                            record.brokers.push(name.to_owned());
+                        }
+                        is_new
+                    })
+                    .await
             })
         });
         let action = format!("accept the broker `{name}` for the outbox");
@@ -263,7 +266,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// ```
     pub async fn reset_retention(&self, by: &str) -> Result<(), AdminError> {
         let work = self.admin.write(SUBJECT, |session, _| {
-            Box::pin(async move { session.consumers().reset_retention("").await })
+            Box::pin(async move { session.relay().reset_retention().await })
         });
         let action = "reset the retention of the outbox".to_owned();
         self.admin
@@ -291,7 +294,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// ```
     pub async fn reset_durability(&self, by: &str) -> Result<(), AdminError> {
         let work = self.admin.write(SUBJECT, |session, _| {
-            Box::pin(async move { session.consumers().reset_standbys("").await })
+            Box::pin(async move { session.relay().reset_standbys().await })
         });
         let action = "reset the durability of the outbox".to_owned();
         self.admin

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Progress};
 use crate::connection::{ConnectionGuard, limited};
-use crate::db::{ConsumerRows, Expiry, InboxDatabase, StatisticsRows};
+use crate::db::{Expiry, InboxDatabase, StatisticsRows, read_expiries};
 use crate::maintenance::partitions;
 use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
 use crate::observe::Clock;
@@ -148,11 +148,12 @@ impl<Db: InboxDatabase> Admin<Db> {
         if let Some(name) = &filter.consumer {
             self.check_consumer(name).await?;
         }
-        let reading = self.read(|conn, statements| {
-            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).expiries().await })
-        });
+        let reading =
+            self.read(|conn, statements| Box::pin(read_expiries::<Db>(conn, *statements)));
         let mut expiries = reading.await?;
-        expiries.retain(|expiry| filter.includes_consumer(&expiry.owner));
+        if let Some(name) = &filter.consumer {
+            expiries.retain(|expiry| expiry.owner.consumer() == Some(name));
+        }
         if expiries.is_empty() {
             return Err(AdminError::NoRetention);
         }

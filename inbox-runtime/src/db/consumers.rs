@@ -2,20 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::MAX_CREATED_AHEAD;
-
-use super::dialect::{Dialect, as_micros, list, time_literal};
-use super::driver::{Query, all_rows};
+use super::dialect::{Dialect, as_micros, time_literal};
+use super::driver::Query;
 use super::periods::Periods;
-use super::retention::{Expiry, PurgeTarget};
-use super::standbys::{RecordedStandbys, Standbys};
+use super::standbys::Standbys;
 use super::tables::TableNames;
 
-/// How long nothing is purged after a retention was reset. Every running process records its own several times in
-/// that period, so a shorter one cannot take effect just because it was written first.
-const RESET_PERIOD: Duration = Duration::from_mins(5);
-
-/// A row of the consumers table. The empty name belongs to the outbox.
+/// A row of the consumers table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ConsumerRow {
     pub(crate) name: String,
@@ -41,7 +34,6 @@ pub(crate) struct ConsumerRow {
 pub(crate) struct RecordedRetention {
     pub(crate) processed: Option<Duration>,
     pub(crate) stored: Option<Duration>,
-    pub(crate) sent: Option<Duration>,
 }
 
 /// The consumers table on one connection.
@@ -67,7 +59,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
     /// Returns all rows, sorted by name.
     pub(crate) async fn all(&mut self) -> sqlx::Result<Vec<ConsumerRow>> {
         let select = Query::<Db>::new(format!(
-            "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, sent_retention_secs, \
+            "SELECT consumer_name, id_rules, processed_retention_secs, stored_retention_secs, \
              {}, paused_by, {}, {}, partition_secs, partition_ranges, standbys FROM {} ORDER BY consumer_name",
             as_micros::<Db>("paused_at"),
             as_micros::<Db>("watermark"),
@@ -82,7 +74,6 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
                 retention: RecordedRetention {
                     processed: row.optional_seconds("processed_retention_secs")?,
                     stored: row.optional_seconds("stored_retention_secs")?,
-                    sent: row.optional_seconds("sent_retention_secs")?,
                 },
                 paused_at: row.optional_time("paused_at_micros")?,
                 paused_by: row.optional_text("paused_by")?,
@@ -118,21 +109,20 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
 
     /// Writes the id rules, the retention, the standbys and the partition period of an existing row.
     pub(crate) async fn update(&mut self, row: &ConsumerRow) -> sqlx::Result<()> {
-        let RecordedRetention {
-            processed,
-            stored,
-            sent,
-        } = row.retention;
-        let [processed, stored, sent, period] = [processed, stored, sent, row.partition_period]
-            .map(|time| time.map_or_else(|| "NULL".to_owned(), |time| time.as_secs().to_string()));
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET id_rules = $1, processed_retention_secs = {processed}, stored_retention_secs = {stored}, \
-             sent_retention_secs = {sent}, partition_secs = {period}, standbys = $2 WHERE consumer_name = $3",
+            "UPDATE {} SET id_rules = $1, processed_retention_secs = $2, stored_retention_secs = $3, \
+             partition_secs = $4, standbys = $5 WHERE consumer_name = $6",
             self.table,
         ));
         let standbys = row.standbys.as_ref().map(Standbys::to_json);
-        let update = update.uncached().text(&*row.id_rules);
-        let update = update.text(standbys.as_deref()).id(&*row.name);
+        let update = update
+            .uncached()
+            .text(&*row.id_rules)
+            .seconds(row.retention.processed)
+            .seconds(row.retention.stored)
+            .seconds(row.partition_period)
+            .text(standbys.as_deref())
+            .id(&*row.name);
         update.execute(self.conn).await.map(drop)
     }
 
@@ -206,62 +196,15 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         update.execute(self.conn).await.map(drop)
     }
 
-    /// Returns the retentions that a purge may apply, sorted by table. Rows without one never expire.
-    pub(crate) async fn expiries(&mut self) -> sqlx::Result<Vec<Expiry>> {
-        let select = Query::<Db>::new(format!(
-            "SELECT consumer_name, {}, id_rules, {} FROM {} WHERE retention_reset_at IS NULL OR retention_reset_at < {}",
-            as_micros::<Db>("partitioned_from"),
-            list(PurgeTarget::ALL, |rows| rows.retention_column().to_owned()),
-            self.table,
-            Db::now_plus(&format!("(-{})", RESET_PERIOD.as_micros())),
-        ));
-        let mut all = Vec::new();
-        for row in select.uncached().all(self.conn).await? {
-            let owner = row.text("consumer_name")?;
-            for (column, rows) in (3..).zip(PurgeTarget::ALL) {
-                if let Some(Ok(seconds)) = row.optional_integer(column)?.map(u64::try_from)
-                    && owner.is_empty() == (rows == PurgeTarget::Sent)
-                {
-                    all.push(Expiry {
-                        rows,
-                        owner: owner.clone(),
-                        retention: Duration::from_secs(seconds),
-                        margin: match rows {
-                            PurgeTarget::Claims => claim_margin(&row.text("id_rules")?),
-                            _ => Duration::ZERO,
-                        },
-                        has_partitions: rows == PurgeTarget::Claims
-                            && row.flag("partitioned_from_micros")?,
-                    });
-                }
-            }
-        }
-        all.sort();
-        Ok(all)
-    }
-
     /// Clears a row's retention, so that the running processes record theirs.
     pub(crate) async fn reset_retention(&mut self, name: &str) -> sqlx::Result<()> {
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET processed_retention_secs = NULL, stored_retention_secs = NULL, sent_retention_secs = NULL, \
+            "UPDATE {} SET processed_retention_secs = NULL, stored_retention_secs = NULL, \
              retention_reset_at = {} WHERE consumer_name = $1",
             self.table,
             Db::CURRENT_TIME,
         ));
         update.id(name).execute(self.conn).await.map(drop)
-    }
-
-    /// Returns the standbys of all consumers and of the outbox, in one round trip.
-    pub(crate) async fn standbys(&mut self) -> sqlx::Result<RecordedStandbys> {
-        // A relay's transaction disables sequential scans. The order gives the planner an index to use instead.
-        let select = format!(
-            "SELECT consumer_name, standbys FROM {} WHERE standbys IS NOT NULL ORDER BY consumer_name",
-            self.table
-        );
-        let rows = all_rows::<Db>(self.conn, select).await?;
-        rows.iter()
-            .map(|row| Ok((row.text(0)?, Standbys::read(row, 1)?.unwrap_or_default())))
-            .collect()
     }
 
     /// Clears a row's standbys, so that the running processes record theirs.
@@ -271,33 +214,6 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             self.table
         ));
         update.id(name).execute(self.conn).await.map(drop)
-    }
-
-    /// Returns the accepted names of the outbox's broker. There are none until the first relay starts.
-    pub(crate) async fn brokers(&mut self) -> sqlx::Result<Vec<String>> {
-        let select = Query::<Db>::new(format!(
-            "SELECT (SELECT brokers FROM {} WHERE consumer_name = '')",
-            self.table
-        ));
-        let json = select.uncached().one(self.conn).await?.optional_text(0)?;
-        serde_json::from_str(json.as_deref().unwrap_or("[]"))
-            .map_err(|error| sqlx::Error::Decode(error.into()))
-    }
-
-    /// Locks the outbox's row and returns its [`brokers`](Self::brokers).
-    pub(crate) async fn lock_brokers(&mut self) -> sqlx::Result<Vec<String>> {
-        self.lock("").await?;
-        self.brokers().await
-    }
-
-    /// Replaces the names that [`lock_brokers`](Self::lock_brokers) returned.
-    pub(crate) async fn set_brokers(&mut self, names: &[String]) -> sqlx::Result<()> {
-        let json = serde_json::Value::from(names).to_string();
-        let update = Query::<Db>::new(format!(
-            "UPDATE {} SET brokers = $1 WHERE consumer_name = ''",
-            self.table
-        ));
-        update.text(&*json).execute(self.conn).await.map(drop)
     }
 
     /// Asks every process to close a consumer's circuit breakers.
@@ -327,22 +243,5 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
             self.table,
         ));
         Ok(update.id(name).execute(self.conn).await? > 0)
-    }
-}
-
-/// Returns how much longer a consumer's claims are kept if it has run both with and without `created_at`.
-///
-/// A claim that was made without it can be older than its message, if the producer's clock was ahead. It must still
-/// stay until the watermark has passed that message.
-fn claim_margin(id_rules: &str) -> Duration {
-    let items: Vec<serde_json::Value> = serde_json::from_str(id_rules).unwrap_or_default();
-    let has_rule = |is_timed| {
-        let mut rules = items.iter().filter(|item| item.get("id").is_some());
-        rules.any(|rule| rule.get("created_at").is_some() == is_timed)
-    };
-    if has_rule(true) && has_rule(false) {
-        MAX_CREATED_AHEAD
-    } else {
-        Duration::ZERO
     }
 }

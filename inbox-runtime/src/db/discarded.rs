@@ -95,7 +95,7 @@ pub(super) async fn purge<Db: Dialect>(
         batch.limit,
     ));
     let select = select
-        .id(&*batch.expiry.owner)
+        .id(batch.expiry.owner.consumer())
         .integer(batch.expiry.retention.as_secs());
     let rows = select.uncached().all(conn).await?;
     if rows.is_empty() {

@@ -146,6 +146,13 @@ impl<'a, Db: Driver> Query<'a, Db> {
         ))
     }
 
+    /// Binds a duration as whole seconds, saturating at `i64::MAX`.
+    pub(super) fn seconds(self, time: Option<Duration>) -> Self {
+        self.bind(Value::Integer(
+            time.map(|time| time.as_secs().try_into().unwrap_or(i64::MAX)),
+        ))
+    }
+
     fn bind(mut self, value: Value<'a>) -> Self {
         self.values.push(value);
         self

@@ -21,6 +21,7 @@
 //! | `steps` | the results of external calls |
 //! | `lock` | named locks |
 //! | `consumers` | each consumer's retention, id rules, standbys and pause |
+//! | `relay`, `owner` | the outbox's record, and whose a record is |
 //! | `namespace` | the installation's namespace |
 //! | `retention` | the purge and its watermark |
 //! | `partitions`, `periods` | listing, creating and dropping partitions of claims |
@@ -62,11 +63,13 @@ mod migrate;
 mod mysql;
 mod namespace;
 mod outbox;
+mod owner;
 mod partitions;
 mod periods;
 mod position;
 #[cfg(feature = "postgres")]
 mod postgres;
+mod relay;
 mod reports;
 mod rerun;
 mod response;
@@ -115,12 +118,14 @@ pub use outbox::{OutboxEntry, OutboxSize, OutboxState};
 pub(crate) use outbox::{
     OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, Round, RoundBegin,
 };
+pub(crate) use owner::Owner;
 pub use partitions::Partition;
 pub(crate) use partitions::{Coverage, period_start};
 pub(crate) use periods::Periods;
 pub(crate) use position::{FullPolls, Position};
+pub(crate) use relay::{RelayRow, RelayRows};
 pub(crate) use reports::{Report, ReportRows, Timestamped};
-pub(crate) use retention::{Expiry, PurgeBatch, PurgePosition, Purged};
+pub(crate) use retention::{Expiry, PurgeBatch, PurgePosition, Purged, read_expiries};
 pub(crate) use session::IDLE_MARGIN;
 pub use session::TransactionOptions;
 pub(crate) use standbys::{RecordedStandbys, Standbys};

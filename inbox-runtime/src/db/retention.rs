@@ -2,11 +2,14 @@
 
 use std::time::{Duration, SystemTime};
 
+use inbox_core::MAX_CREATED_AHEAD;
+
 use super::consumers::ConsumerRows;
-use super::dialect::{Dialect, time_literal};
+use super::dialect::{Dialect, as_micros, time_literal};
 use super::discarded;
-use super::driver::{Query, one_row};
+use super::driver::{Query, all_rows, one_row};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
+use super::owner::Owner;
 use super::stored::IS_REPLAY_OF_LETTER;
 use super::tables::TableNames;
 use super::time::moment;
@@ -16,6 +19,10 @@ pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for a batch's statements. Without one, a statement would keep its locks after its client is gone.
 pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long nothing is purged after a retention was reset. Every running process records its own several times in
+/// that period, so a shorter one cannot take effect just because it was written first.
+const RESET_PERIOD: Duration = Duration::from_mins(5);
 
 /// Deletes expired rows in batches.
 pub(crate) trait Purging: Dialect {
@@ -48,13 +55,72 @@ pub(crate) trait Purging: Dialect {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Expiry {
     pub(crate) rows: PurgeTarget,
-    /// The consumer, or `""` for the outbox.
-    pub(crate) owner: String,
+    pub(crate) owner: Owner,
     pub(crate) retention: Duration,
     /// How much longer than the retention the rows are kept.
     pub(crate) margin: Duration,
     /// Whether the owner has partitions of such rows, which expire too.
     pub(crate) has_partitions: bool,
+}
+
+/// Returns the retentions that a purge may apply, sorted by table. Rows without one never expire.
+pub(crate) async fn read_expiries<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+) -> sqlx::Result<Vec<Expiry>> {
+    use PurgeTarget::{Attempts, Claims, Sent, Steps, Stored};
+    let TableNames {
+        consumers, relay, ..
+    } = Db::table_names(statements);
+    let is_in_force = format!(
+        "retention_reset_at IS NULL OR retention_reset_at < {}",
+        Db::now_plus(&format!("(-{})", RESET_PERIOD.as_micros())),
+    );
+    let select = format!(
+        "SELECT consumer_name, id_rules, {}, processed_retention_secs, stored_retention_secs, \
+             NULL AS sent_retention_secs FROM {consumers} WHERE {is_in_force} \
+         UNION ALL SELECT NULL, NULL, NULL, NULL, NULL, sent_retention_secs FROM {relay} WHERE {is_in_force}",
+        as_micros::<Db>("partitioned_from"),
+    );
+    let mut all = Vec::new();
+    for row in all_rows::<Db>(conn, select).await? {
+        let owner = row
+            .optional_text("consumer_name")?
+            .map_or(Owner::Outbox, Owner::Consumer);
+        for rows in [Claims, Attempts, Stored, Sent, Steps] {
+            if let Some(retention) = row.optional_seconds(rows.retention_column())? {
+                all.push(Expiry {
+                    rows,
+                    owner: owner.clone(),
+                    retention,
+                    margin: match rows {
+                        Claims => claim_margin(&row.text("id_rules")?),
+                        _ => Duration::ZERO,
+                    },
+                    has_partitions: rows == Claims && row.flag("partitioned_from_micros")?,
+                });
+            }
+        }
+    }
+    all.sort();
+    Ok(all)
+}
+
+/// Returns how much longer a consumer's claims are kept if it has run both with and without `created_at`.
+///
+/// A claim that was made without it can be older than its message, if the producer's clock was ahead. It must still
+/// stay until the watermark has passed that message.
+fn claim_margin(id_rules: &str) -> Duration {
+    let items: Vec<serde_json::Value> = serde_json::from_str(id_rules).unwrap_or_default();
+    let has_rule = |is_timed| {
+        let mut rules = items.iter().filter(|item| item.get("id").is_some());
+        rules.any(|rule| rule.get("created_at").is_some() == is_timed)
+    };
+    if has_rule(true) && has_rule(false) {
+        MAX_CREATED_AHEAD
+    } else {
+        Duration::ZERO
+    }
 }
 
 /// The parameters of one purge batch.
@@ -87,16 +153,8 @@ pub(crate) enum PurgeTarget {
 }
 
 impl PurgeTarget {
-    pub(super) const ALL: [Self; 5] = [
-        Self::Claims,
-        Self::Attempts,
-        Self::Stored,
-        Self::Sent,
-        Self::Steps,
-    ];
-
-    /// Returns the column of the consumers table that holds the retention.
-    pub(super) const fn retention_column(self) -> &'static str {
+    /// Returns the column of the owner's record that holds the retention.
+    const fn retention_column(self) -> &'static str {
         match self {
             Self::Claims | Self::Attempts | Self::Steps => "processed_retention_secs",
             Self::Stored => "stored_retention_secs",
@@ -188,9 +246,11 @@ pub(super) async fn finish_batch<Db: Dialect>(
             }
             examined += forgotten;
             // Consumers without a creation time get a watermark too, so that they can add `created_at` later.
-            if removed + forgotten > 0 {
+            if removed + forgotten > 0
+                && let Owner::Consumer(consumer) = &batch.expiry.owner
+            {
                 ConsumerRows::<Db>::in_tables(conn, tables)
-                    .raise_watermark(&batch.expiry.owner, batch.watermark)
+                    .raise_watermark(consumer, batch.watermark)
                     .await?;
             }
         }
@@ -221,7 +281,7 @@ async fn erase_replayed<Db: Dialect>(
         cutoff = time_literal::<Db>(batch.cutoff),
     ));
     let select = select
-        .id(&*batch.expiry.owner)
+        .id(batch.expiry.owner.consumer())
         .integer(batch.expiry.retention.as_secs());
     let rows = select.uncached().all(conn).await?;
     let rows: Vec<_> = rows
@@ -242,11 +302,17 @@ pub(super) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
         PurgeTarget::Claims => format!(" AND {}", is_all_identified(tables, "$5")),
         _ => String::new(),
     };
+    let record = match rows {
+        PurgeTarget::Sent => format!("{} AS recorded WHERE recorded.id = 1", tables.relay),
+        _ => format!(
+            "{} AS recorded WHERE recorded.consumer_name = $5",
+            tables.consumers
+        ),
+    };
     format!(
-        "{} AND (SELECT {} FROM {} AS recorded WHERE recorded.consumer_name = $5) <= $6{all_identified}",
+        "{} AND (SELECT {} FROM {record}) <= $6{all_identified}",
         rows.belongs_to("$5"),
         rows.retention_column(),
-        tables.consumers,
     )
 }
 

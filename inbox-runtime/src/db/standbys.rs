@@ -1,13 +1,14 @@
-//! The standbys that a commit must reach, and their form in a consumer's record.
+//! The standbys that a commit must reach, and their form in a record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::dialect::Dialect;
 use super::driver::{ColumnIndex, Row};
+use super::owner::Owner;
 
-/// The standbys of each record that has any. The empty name belongs to the outbox.
-pub(crate) type RecordedStandbys = BTreeMap<String, Standbys>;
+/// The standbys of each record that has any.
+pub(crate) type RecordedStandbys = BTreeMap<Owner, Standbys>;
 
 /// Requires at least `count` standbys, including all of `names`. The default requires none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Deserialize)]

@@ -209,7 +209,11 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             now = Db::CURRENT_TIME,
             is_needed = is_needed(expiry.rows, self.tables),
         ));
-        let row = select.id(&*expiry.owner).uncached().one(self.conn).await?;
+        let row = select
+            .id(expiry.owner.consumer())
+            .uncached()
+            .one(self.conn)
+            .await?;
         let age = row.optional_integer(0)?;
         Ok(age.map(|age| Duration::from_micros(age.max(0).unsigned_abs())))
     }
@@ -233,7 +237,7 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             Db::now_plus(&ahead)
         );
         let select = Query::<Db>::new(format!("SELECT {}", count_up_to(limit, &rows)));
-        let select = select.id(&*expiry.owner).uncached();
+        let select = select.id(expiry.owner.consumer()).uncached();
         select.one(self.conn).await?.integer(0)
     }
 

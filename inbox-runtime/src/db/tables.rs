@@ -16,6 +16,7 @@ pub(crate) struct TableNames {
     pub(super) steps: String,
     pub(super) reports: String,
     pub(super) consumers: String,
+    pub(super) relay: String,
     pub(super) namespace: String,
     /// If the claims are distributed: the function that returns the value of their `tenant` column for a message id.
     pub(super) tenant: Option<String>,
@@ -39,6 +40,7 @@ impl TableNames {
             steps: qualified(TableKind::Steps),
             reports: qualified(TableKind::Reports),
             consumers: qualified(TableKind::Consumers),
+            relay: qualified(TableKind::Relay),
             namespace: qualified(TableKind::Namespace),
             tenant: None,
             plain,

@@ -14,6 +14,7 @@ use sqlx::Pool;
 
 use super::consumers::ConsumerRows;
 use super::dead_letters::DeadLetterRows;
+use super::relay::RelayRows;
 use crate::db::claim::{self, NextClaimed};
 use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::db::driver::check_depth;
@@ -533,6 +534,11 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Returns the consumers table, in the open transaction.
     pub(crate) fn consumers(&mut self) -> ConsumerRows<'_, Db> {
         ConsumerRows::new(self.tx.conn(), &self.config.statements)
+    }
+
+    /// Returns the relay table, in the open transaction.
+    pub(crate) fn relay(&mut self) -> RelayRows<'_, Db> {
+        RelayRows::new(self.tx.conn(), &self.config.statements)
     }
 
     /// Returns the outbox table, in the open transaction.

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::dispatcher::Dispatcher;
 use super::route::Route;
 use crate::barrier::Records;
-use crate::db::{ConsumerRow, InboxDatabase, RecordedStandbys};
+use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
 use crate::process::{Connection, Retry};
 
 #[derive(Default)]
@@ -52,13 +52,12 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
     /// Applies those of `records` that belong to this process's consumers.
     pub(crate) fn apply_records(&self, mut records: Vec<ConsumerRow>, read_at: Instant) {
         let lanes = &self.backlog.lanes;
-        records
-            .retain(|row| !row.name.is_empty() && lanes.iter().any(|lane| lane.name() == row.name));
+        records.retain(|row| lanes.iter().any(|lane| lane.name() == row.name));
         let paused = records.iter().filter(|row| row.paused_at.is_some());
         let paused = paused.map(|row| row.name.clone()).collect();
         let standbys = records
             .into_iter()
-            .filter_map(|row| Some((row.name, row.standbys?)));
+            .filter_map(|row| Some((Owner::Consumer(row.name), row.standbys?)));
         self.apply_controls(paused, standbys.collect(), read_at);
     }
 

@@ -1,4 +1,4 @@
-//! Keeps each consumer's row in `inbox_consumers` up to date with this process's configuration.
+//! Keeps the records of the consumers and of the outbox up to date with this process's configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use inbox_core::__private::ErrorClass;
 
 use super::id_rules::IdChange;
 use super::partitions;
+use super::relay::DeclaredRelay;
 use crate::connection::{STATEMENT_LIMIT, limited};
-use crate::db::{ConsumerRow, InboxDatabase, RecordedRetention, Standbys, period_start};
+use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
 use crate::process::Context;
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::in_words;
@@ -48,6 +49,7 @@ impl From<sqlx::Error> for NotRegistered {
 
 pub(crate) struct ConsumerRecords {
     by_name: BTreeMap<String, Declared>,
+    relay: Option<DeclaredRelay>,
     /// Whether the last attempt to update the rows succeeded.
     is_written: bool,
 }
@@ -75,14 +77,15 @@ impl ConsumerRecords {
                 declared.id_rules.insert(entry);
             }
         }
-        if has_relay {
-            all.entry(String::new()).or_default().retention.sent = whole_seconds(retention.sent);
-        }
         for declared in all.values_mut() {
             declared.standbys.clone_from(standbys);
         }
         Self {
             by_name: all,
+            relay: has_relay.then(|| DeclaredRelay {
+                retention: whole_seconds(retention.sent),
+                standbys: standbys.clone(),
+            }),
             is_written: false,
         }
     }
@@ -97,7 +100,8 @@ impl ConsumerRecords {
         let mut rows = cx.consumer_records().await?;
         self.check_ids(&rows)?;
         // Other processes must know about the standbys before this one commits a message.
-        let can_wait = self.by_name.values().all(|it| it.standbys.is_empty());
+        let can_wait = self.by_name.values().all(|it| it.standbys.is_empty())
+            && self.relay.as_ref().is_none_or(|it| it.standbys.is_empty());
         match self.write(cx, &mut rows, true).await {
             Ok(()) => self.is_written = true,
             // On SQLite, any long transaction in another process causes this, and it must not prevent startup.
@@ -221,13 +225,19 @@ impl ConsumerRecords {
         }
     }
 
-    /// Updates the table unless `rows` are already up to date. Replaces `rows` with the rows that it read under lock.
+    /// Updates the records that are not up to date. Replaces `rows` with the rows that it read under lock.
     async fn write<Db: InboxDatabase>(
         &self,
         cx: &Context<Db>,
         rows: &mut Vec<ConsumerRow>,
         is_starting: bool,
     ) -> sqlx::Result<()> {
+        if let Some(relay) = &self.relay {
+            let recorded = relay.write(cx).await?;
+            if is_starting {
+                warn_if_longer(&Owner::Outbox, "sent", relay.retention, recorded.retention);
+            }
+        }
         let is_current = |(name, declared): (&String, &Declared)| {
             let mut rows = rows.iter();
             rows.any(|row| row.name == *name && declared.merged_into(row) == *row)
@@ -276,27 +286,11 @@ impl Declared {
         Some(period_start(oldest.unwrap_or(UNIX_EPOCH), period))
     }
 
-    /// Another process may still need the recorded retention, so only an operator can shorten it.
     fn warn_of_longer_retention(&self, row: &ConsumerRow) {
+        let owner = Owner::Consumer(row.name.clone());
         let (own, recorded) = (self.retention, row.retention);
-        let command = match row.name.as_str() {
-            "" => "inbox outbox reset-retention".to_owned(),
-            name => format!("inbox consumers reset-retention {name}"),
-        };
-        for (setting, own, recorded) in [
-            ("processed", own.processed, recorded.processed),
-            ("stored", own.stored, recorded.stored),
-            ("sent", own.sent, recorded.sent),
-        ] {
-            if let Some((own, recorded)) = own.zip(recorded).filter(|(own, other)| own < other) {
-                tracing::warn!(
-                    "`Retention::{setting}` is {}, but the purge keeps using the {} that another process recorded; if \
-                     no process needs that anymore, run `{command}`",
-                    in_words(own),
-                    in_words(recorded),
-                );
-            }
-        }
+        warn_if_longer(&owner, "processed", own.processed, recorded.processed);
+        warn_if_longer(&owner, "stored", own.stored, recorded.stored);
     }
 
     /// Keeps the longer retention, and adds the standbys and the id rules that may start. A recorded rule is never
@@ -306,7 +300,6 @@ impl Declared {
         merged.retention = RecordedRetention {
             processed: self.retention.processed.max(row.retention.processed),
             stored: self.retention.stored.max(row.retention.stored),
-            sent: self.retention.sent.max(row.retention.sent),
         };
         merged.partition_period = self.partition_period.or(row.partition_period);
         if !self.standbys.is_empty() {
@@ -314,5 +307,18 @@ impl Declared {
         }
         merged.add_id_rules(&self.id_rules);
         merged
+    }
+}
+
+/// Warns if the recorded retention is longer. Another process may still need it, so only an operator can shorten it.
+fn warn_if_longer(owner: &Owner, setting: &str, own: Option<Duration>, recorded: Option<Duration>) {
+    if let Some((own, recorded)) = own.zip(recorded).filter(|(own, other)| own < other) {
+        tracing::warn!(
+            "`Retention::{setting}` is {}, but the purge keeps using the {} that another process recorded; if no \
+             process needs that anymore, run `{}`",
+            in_words(own),
+            in_words(recorded),
+            owner.command("reset-retention"),
+        );
     }
 }

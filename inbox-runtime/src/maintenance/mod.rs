@@ -1,6 +1,5 @@
 //! Background work on the tables: migrations, the startup inspection, the purge, and monitoring reports.
 
-mod broker;
 mod consumers;
 mod id_rules;
 mod inspect;
@@ -8,10 +7,10 @@ mod migrate;
 mod namespace;
 pub(crate) mod partitions;
 pub(crate) mod purge;
+mod relay;
 pub(crate) mod reporter;
 pub(crate) mod reports;
 
-pub(crate) use broker::{check_broker, record_broker};
 pub(crate) use consumers::{ConsumerRecords, NotRegistered};
 pub(crate) use id_rules::FINGERPRINT_DIGITS;
 pub(crate) use inspect::inspect;
@@ -20,4 +19,5 @@ pub(crate) use migrate::migrate_boxed;
 pub use migrate::{migrate, migrate_tables, migration_sql};
 pub(crate) use namespace::recorded_namespace;
 pub(crate) use purge::Purge;
+pub(crate) use relay::{check_broker, record_broker};
 pub(crate) use reporter::Reporter;

@@ -104,7 +104,9 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
     expiry: &Expiry,
     cutoff: SystemTime,
 ) -> sqlx::Result<u64> {
-    let consumer = expiry.owner.as_str();
+    let Some(consumer) = expiry.owner.consumer() else {
+        return Ok(0);
+    };
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
     loop {
         let dropping = Db::drop_partition(&mut conn.conn, statements, expiry, cutoff);

@@ -10,7 +10,7 @@ use sqlx::pool::PoolConnection;
 use super::partitions;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
-use crate::db::{ConsumerRows, Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged};
+use crate::db::{Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged, read_expiries};
 use crate::process::Context;
 use crate::settings::PurgePolicy;
 
@@ -72,7 +72,7 @@ impl Sweep {
             tracing::debug!("another process is purging");
             return Swept::Elsewhere;
         };
-        let (rows, consumer) = (self.expiry.rows, self.expiry.owner.as_str());
+        let (rows, consumer) = (self.expiry.rows, self.expiry.owner.consumer());
         tracing::trace!(?rows, consumer, examined, removed, "purged a batch");
         self.examined += examined;
         self.removed += removed;
@@ -183,9 +183,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         let reading = limited(STATEMENT_LIMIT, "reading the consumer records", async {
             let mut tx = conn.conn.begin().await?;
             let statements = self.cx.session_config.statements();
-            let expiries = ConsumerRows::<Db>::new(&mut tx, statements)
-                .expiries()
-                .await?;
+            let expiries = read_expiries::<Db>(&mut tx, statements).await?;
             tx.rollback().await?;
             Ok(expiries)
         });

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::reports::{MessageCounts, ProcessReport, TablesReport};
 use crate::connection::{Checkout, limited};
 use crate::db::{
-    ConsumerRows, InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions,
+    InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions, read_expiries,
 };
 use crate::observe::{Condition, Counts, record_table_stats};
 use crate::process::{Context, Registered};
@@ -203,7 +203,7 @@ pub(crate) async fn measure<Db: InboxDatabase>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
 ) -> sqlx::Result<TablesReport> {
-    let expiries = ConsumerRows::<Db>::new(conn, statements).expiries().await?;
+    let expiries = read_expiries::<Db>(conn, statements).await?;
     let mut rows = StatisticsRows::<Db>::new(conn, statements);
     Ok(TablesReport {
         unfinished: rows.unfinished().await?,

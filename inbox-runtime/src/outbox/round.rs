@@ -229,7 +229,7 @@ async fn wait_until_durable<Db: InboxDatabase>(
         let recorded = limited(
             STATEMENT_LIMIT,
             "reading the consumer records",
-            session.consumers().standbys(),
+            session.relay().standbys(),
         )
         .await?;
         cx.barrier.set_recorded(Records::All, recorded);

@@ -333,6 +333,7 @@ on_each_database_tiered!(
             1
         );
         Db::run(pool, "DELETE FROM inbox_consumers").await;
+        Db::run(pool, "DELETE FROM inbox_relay").await;
         assert!(
             inbox(url, "purge --all-consumers --yes", 2)
                 .await

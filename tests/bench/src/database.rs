@@ -136,7 +136,7 @@ impl Database {
     pub(crate) async fn empty(&mut self) -> Result<()> {
         let fill = format!(
             "TRUNCATE ledger, accounts, inbox_processed_messages, inbox_attempts, inbox_dead_letters, inbox_messages, \
-             inbox_outbox, inbox_consumers; \
+             inbox_outbox, inbox_consumers, inbox_relay; \
              INSERT INTO accounts SELECT n, 0 FROM generate_series(0, {ACCOUNTS} - 1) n"
         );
         self.admin

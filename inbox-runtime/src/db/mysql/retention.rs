@@ -83,7 +83,7 @@ async fn delete_expired(
     .text(&*cutoff)
     .integer(batch.limit)
     .integer(batch.from.map_or(0, |from| from.kept))
-    .id(&*batch.expiry.owner)
+    .id(batch.expiry.owner.consumer())
     .integer(batch.expiry.retention.as_secs())
     .all(conn)
     .await?;

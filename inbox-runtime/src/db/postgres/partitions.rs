@@ -227,7 +227,9 @@ impl Partitioning for Postgres {
         expiry: &Expiry,
         cutoff: SystemTime,
     ) -> sqlx::Result<Option<u64>> {
-        let consumer = expiry.owner.as_str();
+        let Some(consumer) = expiry.owner.consumer() else {
+            return Ok(None);
+        };
         let (names, parent) = (&statements.tables, &statements.tables.partitioned);
         loop {
             let mut tx = conn.begin_with(BEGIN).await?;

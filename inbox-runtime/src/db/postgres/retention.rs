@@ -53,7 +53,7 @@ impl Purging for Postgres {
         .integer(microseconds(batch.cutoff))
         .integer(batch.from.map_or(0, |from| from.kept))
         .integer(batch.limit)
-        .id(&*batch.expiry.owner)
+        .id(batch.expiry.owner.consumer())
         .integer(batch.expiry.retention.as_secs())
         .uncached()
         .one(&mut tx)

@@ -52,7 +52,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
+pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
     let claims = ExpectedTable {
         name: tables.name(TableKind::Processed),
         columns: vec![
@@ -236,19 +236,30 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
             ("id_rules", Text(1 << 30), Always),
             ("processed_retention_secs", Integer(8), Sometimes),
             ("stored_retention_secs", Integer(8), Sometimes),
-            ("sent_retention_secs", Integer(8), Sometimes),
             ("retention_reset_at", Time, Sometimes),
             ("watermark", Time, Sometimes),
             ("partitioned_from", Time, Sometimes),
             ("partition_secs", Integer(8), Sometimes),
             ("partition_ranges", NOTE, Sometimes),
             ("standbys", NOTE, Sometimes),
-            ("brokers", NOTE, Sometimes),
             ("breaker_closed_at", Time, Sometimes),
             ("paused_at", Time, Sometimes),
             ("paused_by", NAME, Sometimes),
         ],
         keys: &[&["consumer_name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let relay = ExpectedTable {
+        name: tables.name(TableKind::Relay),
+        columns: vec![
+            ("id", Integer(4), Always),
+            ("brokers", NOTE, Sometimes),
+            ("sent_retention_secs", Integer(8), Sometimes),
+            ("retention_reset_at", Time, Sometimes),
+            ("standbys", NOTE, Sometimes),
+        ],
+        keys: &[&["id"]],
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE"],
     };
@@ -270,6 +281,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 11] {
         steps,
         reports,
         consumers,
+        relay,
         namespace,
     ]
 }

@@ -34,7 +34,7 @@ impl Purging for Sqlite {
                     .text(&*cutoff)
                     .integer(batch.limit)
                     .integer(batch.from.map_or(0, |from| from.kept))
-                    .id(&*batch.expiry.owner)
+                    .id(batch.expiry.owner.consumer())
                     .integer(batch.expiry.retention.as_secs())
             });
         let row = examine.one(&mut tx).await?;

@@ -8,6 +8,7 @@ use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
 use crate::db::dialect::{Dialect, list};
 use crate::db::driver::one_row;
+use crate::db::owner::Owner;
 use crate::db::position::{Position, due_time};
 use crate::db::standbys::{RecordedStandbys, Standbys};
 use crate::db::time::moment;
@@ -91,7 +92,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 breaker_closings.insert((consumer.clone(), moment(time)));
             }
             if let Some(required) = Standbys::read(&row, column + 4)? {
-                standbys.insert(consumer.clone(), required);
+                standbys.insert(Owner::Consumer(consumer.clone()), required);
             }
             let is_paused = row.flag(column + 2)?;
             let due = row.optional_integer(column)?.filter(|_| !is_paused);

@@ -391,6 +391,7 @@ on_each_database_tiered!(
             "inbox_steps",
             "inbox_reports",
             "inbox_consumers",
+            "inbox_relay",
             "inbox_namespace",
         ] {
             assert_reported(&refused, &[table, "do not exist", "migrate_on_start"]);

@@ -125,9 +125,8 @@ async fn set_up(sandbox: &Sandbox<Postgres>, queue: &TestQueue) -> (Admin<Postgr
          CREATE FUNCTION shorten() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
              NEW.processed_retention_secs = {RETENTION_SECS}; RETURN NEW; END $$;
          CREATE TRIGGER shorten BEFORE UPDATE ON inbox_consumers
-             FOR EACH ROW WHEN (NEW.consumer_name <> '') EXECUTE FUNCTION shorten();
-         UPDATE inbox_consumers SET partition_secs = 1, partitioned_from = date_trunc('second', now())
-         WHERE consumer_name <> ''"
+             FOR EACH ROW EXECUTE FUNCTION shorten();
+         UPDATE inbox_consumers SET partition_secs = 1, partitioned_from = date_trunc('second', now())"
     );
     Postgres::run(&sandbox.pool, &sql).await;
     (admin, format!("{}&options[role]={role}", sandbox.url))

@@ -360,7 +360,7 @@ async fn acks_wait_with_an_alert_while_a_required_standby_is_missing() {
         // Otherwise, the standbys of the previous case would still be required.
         Postgres::run(
             &cluster.sandbox.pool,
-            "UPDATE inbox_consumers SET standbys = NULL",
+            "UPDATE inbox_consumers SET standbys = NULL; UPDATE inbox_relay SET standbys = NULL",
         )
         .await;
         let inbox = builder(&cluster, id, durability)

@@ -631,7 +631,7 @@ async fn after_a_restore_the_next_service_books_a_message_once() {
     for _ in 0..2 {
         // Restores a backup that is older than the service's first start.
         first
-            .run("TRUNCATE inbox_processed_messages, inbox_outbox, inbox_consumers")
+            .run("TRUNCATE inbox_processed_messages, inbox_outbox, inbox_consumers, inbox_relay")
             .await;
         let running = start(
             first
