@@ -260,11 +260,6 @@ impl<Db: Database> WorkerTx<Db> {
         self.0.last_error.met_conflict
     }
 
-    /// Clears [`last_error`](Self::last_error).
-    pub fn forget_error(&mut self) {
-        self.0.last_error.error = None;
-    }
-
     /// Sets the messages of the next handler call, from which published messages get their ids and metadata.
     pub fn set_causes(
         &mut self,

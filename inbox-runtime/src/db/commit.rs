@@ -2,12 +2,8 @@
 
 use inbox_core::{Isolation, Response};
 
-use super::claim::{self, ClaimKey, Claiming, Claims, NextClaimed};
-use super::driver::{Driver, run};
+use super::claim::{ClaimKey, Claiming, Claims, NextClaimed};
 use super::stored::Lease;
-
-/// Undoes the work since the last [`savepoint`].
-pub(super) const ROLL_BACK_MESSAGE: &str = "ROLLBACK TO SAVEPOINT inbox_message";
 
 /// The database-specific part of ending a handler's transaction.
 pub(crate) trait Committing: Claiming {
@@ -23,32 +19,6 @@ pub(crate) trait Committing: Claiming {
 
     /// Returns `true` if the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
     fn may_have_committed(state: &Self::State) -> bool;
-
-    /// Rolls back one message of a group, and deletes its claim.
-    fn roll_back_message(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        _state: &mut Self::State,
-        key: ClaimKey<'_>,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async move {
-            run::<Self>(conn, ROLL_BACK_MESSAGE).await?;
-            claim::withdraw::<Self>(conn, statements, key).await
-        }
-    }
-}
-
-/// Sets the savepoint for the next message, replacing the previous one.
-pub(crate) async fn savepoint<Db: Driver>(
-    conn: &mut Db::Connection,
-    has_previous: bool,
-) -> sqlx::Result<()> {
-    let text = if has_previous {
-        "RELEASE SAVEPOINT inbox_message; SAVEPOINT inbox_message"
-    } else {
-        "SAVEPOINT inbox_message"
-    };
-    run::<Db>(conn, text).await
 }
 
 /// The work to commit after the handlers of a transaction have succeeded.

@@ -21,7 +21,7 @@ use crate::db::driver::check_depth;
 use crate::db::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest,
     ExistingClaim, FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, RoundBegin,
-    Server, StepRows, StoredRows, TransactionOptions, attempts, commit, rerun, response,
+    Server, StepRows, StoredRows, TransactionOptions, attempts, rerun, response,
 };
 
 /// A commit that loses its connection after this long was probably stalled, and may still be.
@@ -143,8 +143,6 @@ pub struct Session<Db: InboxDatabase> {
     tx: WorkerTx<Db>,
     config: Arc<SessionConfig<Db>>,
     state: Db::State,
-    /// Whether the open transaction has a savepoint for a message.
-    has_savepoint: bool,
     /// Whether the open transaction holds a claim that an earlier one committed.
     holds_committed_claim: bool,
     is_interrupted: bool,
@@ -163,7 +161,6 @@ impl<Db: InboxDatabase> Session<Db> {
             tx,
             config,
             state,
-            has_savepoint: false,
             holds_committed_claim: false,
             is_interrupted: false,
             commit_began: None,
@@ -314,22 +311,6 @@ impl<Db: InboxDatabase> Session<Db> {
         self.tx.has_published()
     }
 
-    /// Sets a savepoint, so that the next message of a group can be rolled back alone. Fails if the previous message
-    /// left the transaction unusable.
-    pub async fn savepoint(&mut self) -> sqlx::Result<()> {
-        self.tx.forget_error();
-        check_depth::<Db>(self.tx.conn())?;
-        let has_previous = std::mem::replace(&mut self.has_savepoint, true);
-        commit::savepoint::<Db>(self.tx.conn(), has_previous).await
-    }
-
-    /// Rolls back to the last [`savepoint`](Self::savepoint), and deletes the claim of its message.
-    pub async fn roll_back_message(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
-        let (conn, statements, state) = self.parts();
-        check_depth::<Db>(conn)?;
-        Db::roll_back_message(conn, statements, state, key).await
-    }
-
     /// Proves that the transaction is the one that made the claims, commits it, and then claims `next`. This takes one
     /// round trip if the database allows it. Dropping this future leaves the commit in doubt.
     ///
@@ -370,7 +351,6 @@ impl<Db: InboxDatabase> Session<Db> {
 
     fn forget_transaction(&mut self) {
         self.tx.forget_transaction();
-        self.has_savepoint = false;
         self.holds_committed_claim = false;
     }
 }

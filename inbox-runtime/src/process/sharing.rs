@@ -11,9 +11,6 @@ const SLOW: Duration = Duration::from_millis(100);
 /// each conflict takes a quarter of the size. The two balance when about one transaction in ten gives way.
 const FRACTIONS: usize = 32;
 
-/// How many messages get a savepoint after a failure. Up to here, that is cheaper than another failed transaction.
-const SAVEPOINTS_AFTER_A_FAILURE: usize = 200;
-
 /// These values are heuristics, so an update that is lost in a race is harmless.
 #[derive(Debug)]
 pub(crate) struct Sharing {
@@ -22,8 +19,6 @@ pub(crate) struct Sharing {
     /// In [`FRACTIONS`].
     size: AtomicUsize,
     has_conflicted: AtomicBool,
-    /// How many more messages get a savepoint.
-    savepoints: AtomicUsize,
 }
 
 impl Sharing {
@@ -33,7 +28,6 @@ impl Sharing {
             max,
             size: AtomicUsize::new(size.saturating_mul(FRACTIONS)),
             has_conflicted: AtomicBool::new(false),
-            savepoints: AtomicUsize::new(0),
         }
     }
 
@@ -41,13 +35,7 @@ impl Sharing {
         (self.size.load(Relaxed) / FRACTIONS).min(self.max)
     }
 
-    pub(crate) fn wants_savepoints(&self) -> bool {
-        self.savepoints.load(Relaxed) > 0
-    }
-
     pub(crate) fn note_success(&self, messages: usize, took: Duration) {
-        let less = |left: usize| (left > 0).then(|| left.saturating_sub(messages));
-        let _ = self.savepoints.fetch_update(Relaxed, Relaxed, less);
         let size = self.size.load(Relaxed);
         if took >= SLOW {
             self.size.store((messages / 2).max(1) * FRACTIONS, Relaxed);
@@ -64,10 +52,6 @@ impl Sharing {
         self.has_conflicted.store(true, Relaxed);
         let smaller = messages * FRACTIONS * 3 / 4;
         self.size.fetch_min(smaller.max(FRACTIONS), Relaxed);
-    }
-
-    pub(crate) fn note_failure(&self) {
-        self.savepoints.store(SAVEPOINTS_AFTER_A_FAILURE, Relaxed);
     }
 }
 

@@ -13,10 +13,10 @@ use super::errors::{
 use super::literals::{plain_array, text, texts};
 use super::pipeline::{Pipeline, State, transaction_of};
 use super::prepared::Prepared;
-use crate::db::claim::{self, ClaimKey, Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, CommitRequest, Committing, ROLL_BACK_MESSAGE};
+use crate::db::claim::{Claims, NextClaimed};
+use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
 use crate::db::dialect::{Hex, time_literal};
-use crate::db::driver::{run, uneven_depth};
+use crate::db::driver::uneven_depth;
 use crate::db::response::encode;
 
 impl Committing for Postgres {
@@ -89,18 +89,6 @@ impl Committing for Postgres {
 
     fn may_have_committed(state: &State) -> bool {
         state.sent_commit
-    }
-
-    async fn roll_back_message(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        _state: &mut State,
-        key: ClaimKey<'_>,
-    ) -> sqlx::Result<()> {
-        // An earlier handler in the group may have set a role that cannot delete claims.
-        let guard = statements.sql.guard.text();
-        run::<Self>(conn, format!("{ROLL_BACK_MESSAGE}; {guard}")).await?;
-        claim::withdraw::<Self>(conn, statements, key).await
     }
 }
 

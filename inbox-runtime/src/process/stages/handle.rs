@@ -48,15 +48,17 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     } else {
         call_with_each(conn.cx, group, &mut session).await
     };
-    match handled {
-        Ok(()) if !group.has_no_claim() => return Ok(session),
+    let Err(unhandled) = handled else {
+        return Ok(session);
+    };
+    match unhandled {
         // Without middleware, the transaction holds nothing but the claim, and can write the dead letter. A rerun
         // must first undo its change to the claim.
-        Err(Unhandled::Failed(Failure {
+        Unhandled::Failed(Failure {
             kind: FailureKind::Undecodable,
             text,
             ..
-        })) if group.is_single()
+        }) if group.is_single()
             && group.handler.hooks.middleware.is_empty()
             && group.members[0].message.rerun.is_none() =>
         {
@@ -66,19 +68,17 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             ));
         }
         // It may be in the middle of a statement.
-        Err(Unhandled::TimedOut | Unhandled::Aborted) => session.close().await,
+        Unhandled::TimedOut | Unhandled::Aborted => session.close().await,
         // Roll back before closing, so that the locks are released before the retry.
-        Err(Unhandled::Failed(ref failure)) if failure.spoils_session() => {
+        Unhandled::Failed(ref failure) if failure.spoils_session() => {
             let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
         }
         _ => conn.roll_back(session).await,
     }
     let spec = &group.handler.spec;
-    Err(match handled {
-        // Every handled member failed and was rolled back to its savepoint, so only duplicates remain.
-        Ok(()) => Retry::Requeue.into(),
-        Err(Unhandled::Failed(failure)) => Abort::Failed(failure),
-        Err(Unhandled::SomeUndecodable(positions)) => {
+    Err(match unhandled {
+        Unhandled::Failed(failure) => Abort::Failed(failure),
+        Unhandled::SomeUndecodable(positions) => {
             let claimed = group
                 .members
                 .iter_mut()
@@ -88,8 +88,8 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             }
             Retry::Requeue.into()
         }
-        Err(Unhandled::TimedOut) => Abort::Failed(Failure::too_slow(spec)),
-        Err(Unhandled::Aborted) => {
+        Unhandled::TimedOut => Abort::Failed(Failure::too_slow(spec)),
+        Unhandled::Aborted => {
             tracing::warn!(
                 handler = spec.name,
                 "the shutdown aborted the handler; its transaction is rolled back"
@@ -124,20 +124,16 @@ async fn call_with_all<Db: InboxDatabase>(
     called.map(drop)
 }
 
-/// After a recent failure, each message gets a savepoint, so that another failure does not affect the others.
+/// Calls the handler once per message, and stops at the first failure.
 async fn call_with_each<Db: InboxDatabase>(
     cx: &Context<Db>,
     group: &mut Group<'_, Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Unhandled> {
     let (handler, is_single) = (group.handler, group.is_single());
-    let has_savepoints = !is_single && handler.sharing.wants_savepoints();
     for member in &mut group.members {
         if member.won().is_none() {
             continue;
-        }
-        if has_savepoints {
-            savepoint(session.savepoint()).await?;
         }
         let span = if is_single {
             Span::none()
@@ -159,26 +155,10 @@ async fn call_with_each<Db: InboxDatabase>(
                     ..Failure::of_handler("a shared transaction met a lock")
                 }));
             }
-            Err(Unhandled::Failed(Failure {
-                cause: None | Some(ErrorClass::Statement | ErrorClass::Other),
-                ..
-            })) if has_savepoints => {
-                savepoint(session.roll_back_message(member.key(handler))).await?;
-                handler.sharing.note_failure();
-                member.leave(Retry::ALONE);
-            }
             called => response::note(&mut member.message, called?).map_err(Unhandled::Failed)?,
         }
     }
     Ok(())
-}
-
-/// Fails if a handler has left the transaction unusable.
-async fn savepoint(
-    statement: impl Future<Output = Result<(), sqlx::Error>>,
-) -> Result<(), Unhandled> {
-    let result = limited(STATEMENT_LIMIT, "a savepoint", statement).await;
-    result.map_err(|error| Unhandled::Failed(Failure::new(FailureKind::Infrastructure, &error)))
 }
 
 /// Tells the transaction which messages the next call handles. Must run in the span of that call.

@@ -45,7 +45,7 @@ enum Work {
     One,
     /// Two messages. The second is claimed together with the first one's commit.
     Ahead,
-    /// Three messages in one transaction. The last is rolled back.
+    /// Three messages in one transaction.
     Shared,
     /// A duplicate, and a message that is claimed as the duplicate's transaction ends.
     Duplicate,
@@ -200,11 +200,9 @@ on_each_database_tiered!(
             Work::Shared => {
                 session.claim(&bench.claims(&claims)).await?;
                 for id in ids {
-                    session.savepoint().await?;
                     book(&mut session, id).await?;
                 }
-                session.roll_back_message(c).await?;
-                committed(&session.fence_and_commit(&done(&[a, b]), None).await.0);
+                committed(&session.fence_and_commit(&done(&[a, b, c]), None).await.0);
             }
             Work::Duplicate => {
                 let claimed = session.claim(&bench.claims(&claims[..1])).await?;

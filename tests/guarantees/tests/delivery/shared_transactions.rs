@@ -227,18 +227,6 @@ on_each_database_tiered!(
         }
     }
 
-    /// An earlier message in the same transaction was rolled back to its savepoint.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_that_rolls_back_the_group_is_identified_when_savepoints_are_used() {
-        let script = Script::default()
-            .once("m-20", [Step::Fail("not yet")])
-            .once("m-58", [Step::Fail("not yet")])
-            .always("m-60", [swallow("ROLLBACK")]);
-        let crowd = crowd(script).await;
-        crowd.harmed_nobody(rolled_back::<Db>()).await;
-        crowd.stage.stop().await;
-    }
-
     /// m-60 hangs, and holds a value that panics when the timeout drops it.
     #[inbox_handler(consumer = "billing", timeout = "300ms", max_attempts = 2)]
     async fn drops_badly(
@@ -379,63 +367,7 @@ on_each_database_tiered!(
         assert!(crowd.stage.script.runs("m-60") >= 2);
         crowd.stage.stop().await;
     }
-
-    mod slow {
-        use super::*;
-
-        /// The first failure reruns the group one by one. Failures soon afterward roll back only to a savepoint.
-        #[tokio::test(flavor = "multi_thread")]
-        async fn failures_soon_after_the_first_do_not_rerun_the_group() {
-            for step in [
-                Step::Fail("out of stock"),
-                Step::Panic("index out of bounds"),
-                run("SELEKT"),
-            ] {
-                let failing: Vec<String> = (20..MANY).step_by(7).map(id).collect();
-                let script = failing.iter().fold(Script::default(), |script, id| {
-                    script.always(id, [step.clone()])
-                });
-                let crowd = crowd(script).await;
-                assert!(
-                    crowd.steps.most_in_one_transaction() > 1,
-                    "nothing was shared"
-                );
-                assert_eq!(
-                    crowd.sandbox.dead_letters().await,
-                    vec!["attempts_exhausted"; failing.len()]
-                );
-                crowd
-                    .sandbox
-                    .assert_stored_exactly((0..MANY).map(id).filter(|id| !failing.contains(id)))
-                    .await;
-                let mut again = 0;
-                for id in (0..MANY).map(id) {
-                    assert_eq!(crowd.stage.acks(&id), 1, "{id}");
-                    if !failing.contains(&id) {
-                        again += crowd.stage.script.runs(&id) - 1;
-                    }
-                }
-                let stored = i64::try_from(MANY - failing.len()).unwrap();
-                assert_eq!(crowd.sandbox.balance("acc-1").await, 100 * stored);
-                assert!(
-                    again < 16,
-                    "{again} reruns of other messages for {} failures",
-                    failing.len()
-                );
-                crowd.stage.stop().await;
-            }
-        }
-    }
 );
-
-/// Makes the transaction that contains m-60 roll back some messages to their savepoints.
-fn some_fail_once() -> Script {
-    (50..60)
-        .chain([20])
-        .fold(Script::default(), |script, number| {
-            script.once(&id(number), [Step::Fail("not yet")])
-        })
-}
 
 /// m-60 commits the shared transaction.
 fn commits_for_all() -> Script {
@@ -493,7 +425,7 @@ mod on_mysql {
             "START TRANSACTION",
             "CREATE TABLE another (id INT)",
         ] {
-            let crowd = crowd(some_fail_once().always("m-60", [swallow(text)])).await;
+            let crowd = crowd(Script::default().always("m-60", [swallow(text)])).await;
             crowd.harmed_nobody(&[]).await;
             crowd.stage.stop().await;
         }
@@ -568,31 +500,6 @@ mod on_postgres {
         crowd.stage.stop().await;
     }
 
-    /// Messages that were rolled back before the COMMIT have no claim, and are retried. The others are reported.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_handler_commit_between_savepoints_is_reported_and_no_message_is_lost() {
-        for steps in [
-            vec![run("COMMIT")],
-            vec![run("COMMIT AND CHAIN")],
-            vec![run("COMMIT"), Step::Fail("out of stock")],
-            vec![run("COMMIT"), run("BEGIN"), Step::Fail("out of stock")],
-        ] {
-            let crowd = crowd(some_fail_once().always("m-60", steps)).await;
-            crowd.lost_nobody().await;
-            crowd.stage.stop().await;
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_swallowed_error_is_identified_when_savepoints_are_used() {
-        let script = Script::default()
-            .once("m-20", [Step::Fail("not yet")])
-            .always("m-60", [swallow("SELECT 1/0")]);
-        let crowd = crowd(script).await;
-        crowd.harmed_nobody(&["attempts_exhausted"]).await;
-        crowd.stage.stop().await;
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rejected_commit_does_not_block_other_messages() {
         refused_commit(super::postgres::charge::handler()).await;
@@ -605,6 +512,7 @@ mod on_postgres {
             vec![run("COMMIT")],
             vec![run("COMMIT AND CHAIN")],
             vec![run("COMMIT"), Step::Fail("out of stock")],
+            vec![run("COMMIT"), run("BEGIN"), Step::Fail("out of stock")],
         ] {
             let crowd = crowd(Script::default().always("m-60", steps)).await;
             crowd.lost_nobody().await;

@@ -35,7 +35,6 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         let mut ids = ids(20, 6);
         scene.store(STORED, &ids).await;
-        // Several, because those after the first are rolled back to a savepoint.
         scene
             .clerk
             .fail(|run| run.id.starts_with("c13-").then(|| "never".into()));
