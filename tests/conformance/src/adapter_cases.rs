@@ -275,6 +275,7 @@ pub(crate) async fn nacked<R: Rig>() -> Checked {
         answer.map_err(|error| format!("`{what}`: {error}"))?;
     }
     // A log may redeliver only to the next assignment.
+    first.stop().await?;
     drop((taken, first));
     let mut second = queue.open(3).await?;
     let again = second.take_ids(&["m-1", "m-2"]).await?;
@@ -358,6 +359,8 @@ pub(crate) async fn counted<R: Rig>() -> Checked {
         if expected == 2 {
             opened.ack(one).await?;
         } else {
+            // Stop first, as a shutdown does. NATS 2.9 resets the count if a redelivery meets an abandoned pull request.
+            opened.stop().await?;
             opened.settle_all([one], NACK).await?;
         }
     }
