@@ -7,16 +7,19 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::__private::ErrorClass;
+use tokio::time::{Instant, sleep};
 
+use super::handle::CLAIM_TIMEOUT;
 use super::{Admin, AdminError};
+use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, read, release, reuse_or_open, rolled_back};
 use crate::db::{InboxDatabase, Session, StoredRows};
 
 /// How long a COMMIT may take before its outcome counts as unknown.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The maximum number of tries for a transaction that conflicts with another one.
-const MAX_TRIES: usize = 3;
+/// The minimum number of tries for a transaction that conflicts with another one.
+const MIN_TRIES: u32 = 3;
 
 impl<Db: InboxDatabase> Admin<Db> {
     pub(super) fn statements(&self) -> &Db::Statements {
@@ -82,7 +85,9 @@ impl<Db: InboxDatabase> Admin<Db> {
     ) -> Result<T, AdminError> {
         // A session is large. Without the box, nested callers overflow the stack in debug builds.
         Box::pin(async move {
-            let (mut kept, mut tries) = (None, 0);
+            let started = Instant::now();
+            let mut kept = None;
+            let mut tries = 0;
             let result = loop {
                 let mut session =
                     reuse_or_open(&mut kept, &self.pool, &self.session_config).await?;
@@ -98,9 +103,12 @@ impl<Db: InboxDatabase> Admin<Db> {
                     result => break result,
                 };
                 tries += 1;
-                if tries == MAX_TRIES {
+                // When a claim is withdrawn, InnoDB fails all but one of its waiters with a deadlock. Waiting in line
+                // can therefore take any number of tries, and gets as much time as waiting for a lock.
+                if tries >= MIN_TRIES && started.elapsed() >= CLAIM_TIMEOUT {
                     break Err(AdminError::busy(subject, source));
                 }
+                sleep(backoff::conflict(tries)).await;
             };
             release(kept).await;
             result

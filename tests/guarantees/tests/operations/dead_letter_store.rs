@@ -465,7 +465,7 @@ on_each_database_tiered!(
                 .keep(DeadLetterReason::Rejected, &order(&format!("m-{round}")))
                 .await;
             let dead_letters = Arc::new(opened(&sandbox).await);
-            let replays = (0..4).map(|number| {
+            let replays = (0..8).map(|number| {
                 let dead_letters = Arc::clone(&dead_letters);
                 tokio::spawn(
                     async move { dead_letters.replay(id, &format!("operator {number}")).await },
@@ -478,7 +478,7 @@ on_each_database_tiered!(
                 .collect();
             answers.sort_by_key(|answer| *answer != ReplayOutcome::Queued);
             assert_eq!(answers[0], ReplayOutcome::Queued);
-            assert_eq!(answers[1..], [ReplayOutcome::AlreadyQueued; 3]);
+            assert_eq!(answers[1..], [ReplayOutcome::AlreadyQueued; 7]);
             assert_eq!(dead_letters.get(id).await.unwrap().entry.replays, 1);
         }
         assert_eq!(waiting(&sandbox).await.len(), 5);
