@@ -64,6 +64,11 @@ pub(crate) trait Partitioning: Dialect {
         false
     }
 
+    /// Returns `true` if the server canceled a change so that another one could proceed. It is safe to repeat.
+    fn is_deadlock(_error: &sqlx::Error) -> bool {
+        false
+    }
+
     /// Returns `true` if the connection's role may create and drop partitions.
     fn may_change_partitions(
         _conn: &mut Self::Connection,

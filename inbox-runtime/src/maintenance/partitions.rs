@@ -87,9 +87,11 @@ pub(crate) async fn create<Db: InboxDatabase>(
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
     loop {
         let creating = Db::create_partitions(&mut conn.conn, statements, consumer, ahead);
-        match limited(CHANGE_LIMIT, "creating partitions", creating).await? {
-            0 => break,
-            created => total += created,
+        match limited(CHANGE_LIMIT, "creating partitions", creating).await {
+            Ok(0) => break,
+            Ok(created) => total += created,
+            Err(error) if Db::is_deadlock(&error) => continue,
+            Err(error) => return Err(error),
         }
         tracing::info!(consumer, total, "created partitions");
     }
@@ -110,9 +112,11 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
     loop {
         let dropping = Db::drop_partition(&mut conn.conn, statements, expiry, cutoff);
-        match limited(CHANGE_LIMIT, "dropping a partition", dropping).await? {
-            None => break,
-            Some(rows) => total += rows,
+        match limited(CHANGE_LIMIT, "dropping a partition", dropping).await {
+            Ok(None) => break,
+            Ok(Some(rows)) => total += rows,
+            Err(error) if Db::is_deadlock(&error) => {}
+            Err(error) => return Err(error),
         }
     }
     let indexing = Db::index_partitions(&mut conn.conn, statements, consumer);

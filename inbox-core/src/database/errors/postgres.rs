@@ -11,6 +11,7 @@ pub const READ_ONLY_TRANSACTION: &str = "25006";
 pub const IN_FAILED_TRANSACTION: &str = "25P02";
 pub const UNKNOWN_STATEMENT: &str = "26000";
 pub const SERIALIZATION_FAILURE: &str = "40001";
+pub const DEADLOCK_DETECTED: &str = "40P01";
 pub const LOCK_NOT_AVAILABLE: &str = "55P03";
 pub const QUERY_CANCELED: &str = "57014";
 
@@ -30,7 +31,7 @@ pub(crate) fn classify_code(error: &dyn DatabaseError) -> ErrorClass {
     let raised_in = |routine| error.routine() == Some(routine);
     match error.code() {
         // Also a deadlock, an unavailable lock, a snapshot that is too old.
-        SERIALIZATION_FAILURE | "40P01" | LOCK_NOT_AVAILABLE | "72000" => Transient,
+        SERIALIZATION_FAILURE | DEADLOCK_DETECTED | LOCK_NOT_AVAILABLE | "72000" => Transient,
         // "cached plan must not change result type"
         "0A000" if raised_in("RevalidateCachedQuery") => Schema,
         // A row-level security policy rejects this row. That is a constraint, not a missing grant.

@@ -3,6 +3,10 @@
 //! A partition's name holds its consumer and its period, so that it can still be found after it was detached. The lock
 //! on the consumer's record orders all changes except DETACH and indexing, which cannot run in a transaction.
 //!
+//! DETACH FINALIZE and indexing hold a table lock while they wait for older snapshots, so they deadlock with a change
+//! that is already waiting for that lock. A session-level lock would prevent that, but it would leak behind a pooler.
+//! Instead, the change that the server cancels is repeated.
+//!
 //! Citus cannot detach a distributed partition concurrently, so there a drop does block claims for a moment.
 
 use std::ops::Range;
@@ -14,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use sqlx::{Connection as _, PgConnection, Postgres};
 
 use super::dialect::Statements;
-use super::errors::sqlstate;
+use super::errors::{DEADLOCK_DETECTED, sqlstate};
 use super::literals::{text, texts};
 use crate::db::consumers::{ConsumerRow, ConsumerRows};
 use crate::db::dialect::{Hex, time_literal};
@@ -73,6 +77,10 @@ impl Partitioning for Postgres {
         // Every other check violation names its constraint.
         let error = error.as_database_error();
         error.is_some_and(|error| error.is_check_violation() && error.constraint().is_none())
+    }
+
+    fn is_deadlock(error: &sqlx::Error) -> bool {
+        sqlstate(error) == Some(DEADLOCK_DETECTED)
     }
 
     async fn may_change_partitions(

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase as _, accept_ids, all_acked, environment, eventually,
-    from_orders,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, all_acked, environment,
+    eventually, from_orders,
 };
 use inbox_runtime::admin::{Filter, Partition, ReplayRequest};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
@@ -653,4 +653,27 @@ async fn after_a_restore_the_next_service_books_a_message_once() {
         (1, (1, 0))
     );
     assert_eq!(next.count("inbox_dead_letters").await, 0);
+}
+
+mod slow {
+    use super::*;
+
+    /// A trigger raises the error, because the victim of a real deadlock depends on timing.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_drop_that_loses_a_deadlock_is_repeated() {
+        let scene = Scene::daily().await;
+        let _running = scene.inbox().register(charge::handler()).start().await;
+        scene.deliver([scene.old("m-1")]).await;
+        scene.age().await;
+        let lose_once = "CREATE SEQUENCE tries;
+            CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                IF nextval('tries') = 1 THEN RAISE deadlock_detected; END IF; RETURN NULL; END $$;
+            CREATE TRIGGER lose AFTER UPDATE OF partitioned_from ON inbox_consumers EXECUTE FUNCTION lose()";
+        scene.run(lose_once).await;
+        scene.purge().await;
+        assert_eq!(scene.count("tries WHERE last_value > 1").await, 1);
+        assert!(scene.old_partition().await.is_none());
+        scene.deliver([scene.old("m-1")]).await;
+        assert_eq!(scene.ledger().await, ["m-1"]);
+    }
 }
