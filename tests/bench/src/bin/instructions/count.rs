@@ -8,7 +8,7 @@ use crate::cases::Case;
 /// Returns the number of instructions per message.
 pub(crate) fn for_each_message(case: Case) -> u64 {
     // Background tasks add up to 3 million instructions, depending on how far they get before shutdown. A cheap case
-    // needs more messages to keep that well below the margin.
+    // needs more messages to make that negligible.
     let (few, many) = match case {
         Case::Ignored => (500, 2500),
         Case::Handled | Case::Batched => (100, 300),
