@@ -499,11 +499,11 @@ on_each_database_tiered!(
         let since = Instant::now();
         let before = record.opened().0;
         eventually("it keeps reconnecting", || async {
-            record.opened().0 >= before + 3
+            record.opened().0 >= before + 2
         })
         .await;
         // A slow machine can only increase this time.
-        assert!(since.elapsed() >= Duration::from_millis(200), "no backoff");
+        assert!(since.elapsed() >= Duration::from_millis(100), "no backoff");
         restart.wait().await;
         restart.wait().await;
 

@@ -805,7 +805,6 @@ mod on_sqlite {
         id: MessageId,
         State(script): State<Script>,
         State(other): State<sqlx::SqlitePool>,
-        State(release): State<Arc<Notify>>,
         State(meets): State<Meets>,
     ) -> Result<(), HandlerError> {
         bill!(Sqlite, order, id, tx);
@@ -858,6 +857,7 @@ mod on_sqlite {
         id: MessageId,
         State(script): State<Script>,
         State(other): State<sqlx::SqlitePool>,
+        State(release): State<Arc<Notify>>,
     ) -> Result<(), HandlerError> {
         bill!(Sqlite, order, id, tx);
         script.play(&id, tx).await?;

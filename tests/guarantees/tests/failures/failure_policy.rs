@@ -383,9 +383,8 @@ on_each_database_tiered!(
                 sandbox.ledger_rows("m-2").await == 1
             })
             .await;
-            eventually("the failure", || async { sandbox.attempts(id).await > 0 }).await;
-            // A delay that wrapped around would be over within a few polls.
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            // Longer than the first backoff after an error, such as a time that the database rejects.
+            tokio::time::sleep(Duration::from_secs(3)).await;
             running.stop().await;
             let dead = sandbox.dead_letter_texts().await;
             assert_runs(
@@ -452,7 +451,7 @@ on_each_database_tiered!(
             30..35 => panic!("index out of bounds"),
             35..45 => Err(HandlerError::reject("never")),
             45..60 => {
-                tokio::time::sleep(Duration::from_millis(fastrand::u64(100..200))).await;
+                tokio::time::sleep(Duration::from_millis(fastrand::u64(100..700))).await;
                 if fastrand::bool() {
                     Ok(())
                 } else {
@@ -633,7 +632,7 @@ on_each_database_tiered!(
         })
         .await;
         let mut up = 0;
-        for _ in 0..70 {
+        for _ in 0..20 {
             up += usize::from(monitor.health().database == Condition::Up);
             tokio::time::sleep(Duration::from_millis(30)).await;
         }

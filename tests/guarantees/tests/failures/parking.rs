@@ -461,10 +461,11 @@ on_each_database_tiered!(
             Db::number(&sandbox.pool, leased).await == 1
         })
         .await;
+        let monitor = running.monitor();
         let stopping = tokio::spawn(running.stop());
-        // Sleeps so that the shutdown starts first, and then a release fails. Neither event can be observed.
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        eventually("the shutdown", || async { monitor.health().is_stopping }).await;
         goes_on.store(true, Ordering::SeqCst);
+        // Leaves time for a release to fail, which cannot be observed.
         tokio::time::sleep(Duration::from_millis(300)).await;
         Db::run(&sandbox.pool, <Db as Refusing>::ALLOW).await;
         assert_eq!(stopping.await.unwrap().nacked, 1);

@@ -313,6 +313,7 @@ on_each_database!(
         let elsewhere = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing'); \
                          INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 100, 'm-1'); \
                          UPDATE accounts SET balance = balance + 100 WHERE id = 'acc-1'";
+        // If the server refused the ROLLBACK, this waits until the handler times out.
         Db::run(&trial.sandbox.pool, elsewhere).await;
         is_committed.store(true, Ordering::SeqCst);
         trial.stage.deliver("m-2").await;
