@@ -43,7 +43,6 @@ impl Committing for Postgres {
         let fence = pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
         push_bookkeeping(&mut pipeline, done);
         let citus = statements.citus.as_ref();
-        pipeline.extend(citus.and_then(|citus| citus.explain_commit(done.keys)));
         let commit = push_commit(&mut pipeline);
         let next = next.map(|next| push_claims(&mut pipeline, next));
         let results = pipeline.send(conn).await;
@@ -92,22 +91,37 @@ impl Committing for Postgres {
     }
 }
 
-/// Adds the statements between the fence and COMMIT. A first delivery from a broker has none.
+/// Adds the statements between the fence and COMMIT, which run as the pool's role. A first delivery from a broker has
+/// none.
 fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
+    let statements = pipeline.statements;
+    let has_old_history =
+        pipeline.state.has_read_history && done.isolation != Isolation::ReadCommitted;
+    let has_attempts = has_old_history || done.have_failures;
+    let citus = statements.citus.as_ref();
+    let two_phase = citus.and_then(|citus| citus.explain_commit(done.keys));
+    if done.leases.is_empty() && done.response.is_none() && !has_attempts && two_phase.is_none() {
+        return;
+    }
+    pipeline.call(Prepared::BeginBookkeeping);
     if !done.leases.is_empty() {
         let rows = plain_array(done.leases.iter().map(|lease| lease.row));
         let tokens = plain_array(done.leases.iter());
-        pipeline.execute_by_index(Prepared::Done, format_args!("{rows},{tokens}"));
+        pipeline.execute(Prepared::Done, format_args!("{rows},{tokens}"));
+    }
+    // With a generic plan, Citus could not choose the shard of a claim.
+    if statements.distributed().is_some() {
+        pipeline.extend(&statements.restore_plans);
     }
     let consumer = text(done.keys.first().map(|key| key.consumer));
     if let (Some(response), [key]) = (done.response.map(encode), done.keys) {
         let (id, response) = (text(key.message_id), Hex(&response));
-        pipeline.execute_on_claims(
+        pipeline.execute(
             Prepared::Response,
             format_args!("{id},{consumer},'{response}'"),
         );
         if key.is_timed() {
-            pipeline.push(pipeline.statements.sql.partitioned_response.fill(&[
+            pipeline.push(statements.sql.partitioned_response.fill(&[
                 ("id", &id.to_string()),
                 ("consumer", &consumer.to_string()),
                 ("created_at", &time_literal::<Postgres>(key.created_at)),
@@ -115,15 +129,15 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
             ]));
         }
     }
-    let has_old_history =
-        pipeline.state.has_read_history && done.isolation != Isolation::ReadCommitted;
-    if has_old_history || done.have_failures {
+    if has_attempts {
         let ids = texts(done.keys.iter().map(|key| Some(key.message_id))).to_string();
-        let (sql, consumer) = (&pipeline.statements.sql, consumer.to_string());
+        let consumer = consumer.to_string();
         let values = [("ids", &*ids), ("consumer", &*consumer)];
-        pipeline.extend(has_old_history.then(|| sql.touch_attempts.fill(&values)));
-        pipeline.push(sql.forget_attempts.fill(&values));
+        pipeline.extend(has_old_history.then(|| statements.sql.touch_attempts.fill(&values)));
+        pipeline.push(statements.sql.forget_attempts.fill(&values));
     }
+    pipeline.extend(two_phase);
+    pipeline.call(Prepared::EndBookkeeping);
 }
 
 fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {

@@ -27,7 +27,7 @@ pub(super) type Timeouts = [(&'static str, String); 2];
 templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
-        claim, claim_many, claimed, fence, guard, history, existing, response,
+        claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, existing, response,
         claim_timed, existing_timed, prepared_watermark, partitioned_response, adopt_claim,
         touch_attempts, forget_attempts, store, lease_settings, lease, done,
     }

@@ -85,8 +85,10 @@ pub(super) async fn inspect(
     let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
     let functions = objects::functions(&names.plain);
     let and_process = probe.is_err().then_some(", pg_backend_pid()");
+    let stronger_level = durability::stronger_level();
     let mut files = SqlFiles::new(SQL_FILES, &names)
         .with("role", &role)
+        .with("stronger_level", &stronger_level)
         .with("and_process", and_process.unwrap_or_default());
     for (name, value) in restored.iter().chain(&functions) {
         files = files.with(name, value);

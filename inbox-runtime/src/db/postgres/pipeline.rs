@@ -139,6 +139,13 @@ impl<'s> Pipeline<'s> {
         self.push(format_args!("EXECUTE {name}({arguments})"))
     }
 
+    /// Like [`execute`](Self::execute), for a statement without parameters.
+    pub(super) fn call(&mut self, statement: Prepared) {
+        self.prepare(statement);
+        let name = self.state.name_of(statement);
+        self.push(format_args!("EXECUTE {name}"));
+    }
+
     /// Like [`execute`](Self::execute), for a statement that must find its rows through an index.
     pub(super) fn execute_by_index(
         &mut self,

@@ -5,6 +5,8 @@
 
 #[cfg(feature = "servers")]
 mod chaining;
+#[cfg(feature = "servers")]
+mod deferred;
 mod fence;
 #[cfg(feature = "servers")]
 mod isolation;
