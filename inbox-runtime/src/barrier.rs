@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::db::{
-    Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase, Owner,
+    Begin, Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase, Owner,
     RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
 };
 use crate::observe::Monitor;
@@ -291,7 +291,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
 /// only one of them can stall, and the others time out on its lock.
 pub(crate) async fn try_commit<Db: InboxDatabase>(
     session: &mut Session<Db>,
-    begin: &Arc<str>,
+    begin: &Begin,
 ) -> sqlx::Result<()> {
     let envelope = Envelope::new("");
     let claims = Claims {

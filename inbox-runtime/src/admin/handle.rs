@@ -12,8 +12,8 @@ use super::validate::check_name;
 use super::{AdminError, TableStats};
 use crate::connection::ConnectionGuard;
 use crate::db::{
-    AuditEntry, AuditRows, FailureText, Finding, InboxDatabase, InspectOptions, SessionConfig,
-    Severity, TransactionOptions,
+    AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions,
+    SessionConfig, Severity,
 };
 use crate::maintenance::inspect;
 use crate::observe::Clock;
@@ -63,8 +63,8 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 pub struct Admin<Db: InboxDatabase> {
     pub(super) pool: Pool<Db>,
     pub(super) session_config: Arc<SessionConfig<Db>>,
-    /// The SQL that begins a transaction.
-    pub(super) begin: Arc<str>,
+    /// The options of a transaction.
+    pub(super) begin: Begin,
     /// Table statistics that `status` measured because no inbox had reported recent ones.
     pub(super) cached_stats: Arc<Mutex<Option<CachedStats>>>,
 }
@@ -159,11 +159,11 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     fn new(pool: Pool<Db>, session_config: Arc<SessionConfig<Db>>) -> Self {
-        let begin = session_config.begin_text(&TransactionOptions {
+        let begin = Begin {
             isolation: Isolation::ReadCommitted,
-            claim_timeout: CLAIM_TIMEOUT,
-            idle_limit: IDLE_LIMIT,
-        });
+            lock_timeout: CLAIM_TIMEOUT,
+            idle_timeout: IDLE_LIMIT,
+        };
         Self {
             pool,
             session_config,
@@ -298,7 +298,7 @@ impl<Db: InboxDatabase> Clone for Admin<Db> {
         Self {
             pool: self.pool.clone(),
             session_config: Arc::clone(&self.session_config),
-            begin: Arc::clone(&self.begin),
+            begin: self.begin,
             cached_stats: Arc::clone(&self.cached_stats),
         }
     }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
-use crate::db::{IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions, TransactionOptions};
+use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
     Backlog, Breaker, BrokerReceiver, Cursor, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
     Route, SourceChecks, Subscriber,
@@ -53,8 +53,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .filter(|it| it.hooks.dead_letter.is_some());
     let hooked = Vec::from_iter(hooked.map(|it| it.spec.consumer));
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let subscribers = candidates
-        .map(|candidate| register(&config, &session_config, &consumers, &hooked, candidate));
+    let subscribers = candidates.map(|candidate| register(&config, &consumers, &hooked, candidate));
     let subscribers: Vec<_> = subscribers.collect::<Option<_>>()?;
     let handlers = Vec::from_iter(subscribers.iter().map(|it| Arc::clone(&it.handler)));
     let route_of = |(name, source)| route(&config, name, source, &subscribers);
@@ -103,11 +102,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
             .map(|receiver| receiver.route.source.clone())
             .collect(),
         pool: config.pool,
-        begin: session_config.begin_text(&TransactionOptions {
+        begin: Begin {
             isolation: Isolation::ReadCommitted,
-            claim_timeout: config.settings.claim_timeout,
-            idle_limit: IDLE_MARGIN,
-        }),
+            lock_timeout: config.settings.claim_timeout,
+            idle_timeout: IDLE_MARGIN,
+        },
         session_config,
         exclusive: [Exclusive::default(), Exclusive::default()],
         published: Notify::new(),
@@ -250,18 +249,15 @@ fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue
 /// `hooked` lists the consumers that have a dead-letter hook.
 fn register<Db: InboxDatabase>(
     config: &Config<Db>,
-    session_config: &SessionConfig<Db>,
     consumers: &[&str],
     hooked: &[&str],
     candidate: Candidate<Db>,
 ) -> Option<Arc<Subscriber<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
-    let begin = |claim_timeout| {
-        session_config.begin_text(&TransactionOptions {
-            isolation: spec.isolation,
-            claim_timeout,
-            idle_limit: spec.timeout.saturating_add(IDLE_MARGIN),
-        })
+    let begin = |lock_timeout| Begin {
+        isolation: spec.isolation,
+        lock_timeout,
+        idle_timeout: spec.timeout.saturating_add(IDLE_MARGIN),
     };
     let mut hooks = candidate.hooks;
     hooks

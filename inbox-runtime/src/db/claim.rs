@@ -1,7 +1,6 @@
 //! The claim: the row whose insert decides whether a message is new or a duplicate.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::PayloadHash;
@@ -10,7 +9,7 @@ use super::content::Content;
 use super::dead_letter::failure_text::storable;
 use super::dialect::{Dialect, time_literal};
 use super::driver::{Driver, Query, Row};
-use super::session::Sessions;
+use super::session::Begin;
 use super::tables::TableNames;
 use super::time::moment;
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
@@ -26,59 +25,6 @@ pub(super) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')
 
 /// The outcomes of claims made right after another transaction ended. An error here does not affect that transaction.
 pub(crate) type NextClaimed = Option<sqlx::Result<Vec<ClaimOutcome>>>;
-
-/// The database-specific part of claiming messages.
-pub(crate) trait Claiming: Sessions {
-    /// Begins a transaction with the insert of the claims. Returns the outcomes in the order of the claims.
-    fn claim(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-        claims: &Claims<'_>,
-    ) -> impl Future<Output = sqlx::Result<Vec<ClaimOutcome>>> + Send;
-
-    /// Prepares the open transaction for a handler as [`claim`](Self::claim) does when it wins. The transaction has
-    /// locked the claim for a rerun instead.
-    fn adopt_claim(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-    ) -> impl Future<Output = sqlx::Result<ClaimMark>> + Send;
-
-    /// Reads the existing claims under keys that could not be claimed, in order. All keys have the same consumer.
-    fn existing(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-        keys: &[ClaimKey<'_>],
-    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send;
-
-    /// Like [`existing`](Self::existing), and then ends the transaction, which must have changed nothing. A database
-    /// with a durability barrier commits it. A database may claim `next` in the same round trip.
-    fn skip(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-        keys: &[ClaimKey<'_>],
-        _next: Option<&Claims<'_>>,
-    ) -> impl Future<Output = sqlx::Result<(Vec<ExistingClaim>, NextClaimed)>> + Send {
-        async move {
-            let existing = Self::existing(conn, statements, state, keys).await?;
-            Self::roll_back(conn, statements, state).await?;
-            Ok((existing, None))
-        }
-    }
-
-    /// Returns the nonce of the committed claim, if there is one. First waits for the transaction marked `awaited` to
-    /// end, because its COMMIT may still be in flight.
-    fn committed_nonce(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-        key: ClaimKey<'_>,
-        awaited: Option<ClaimMark>,
-    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
-}
 
 /// Reads a column of a claim, if the claim exists.
 pub(super) async fn select<Db: Dialect>(
@@ -313,8 +259,8 @@ impl<'a> Claim<'a> {
 /// The claims of one transaction.
 #[derive(Debug, Clone, Copy)]
 pub struct Claims<'a> {
-    /// The SQL that begins the transaction, from [`SessionConfig::begin_text`](crate::db::SessionConfig::begin_text).
-    pub begin: &'a Arc<str>,
+    /// The options of the transaction.
+    pub begin: &'a Begin,
     /// One or more claims of the same consumer, with distinct ids. They are sorted bytewise, so that two sessions
     /// cannot deadlock.
     pub claims: &'a [Claim<'a>],

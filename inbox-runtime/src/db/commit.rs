@@ -2,24 +2,8 @@
 
 use inbox_core::{Isolation, Response};
 
-use super::claim::{ClaimKey, Claiming, Claims, NextClaimed};
+use super::claim::ClaimKey;
 use super::stored::Lease;
-
-/// The database-specific part of ending a handler's transaction.
-pub(crate) trait Committing: Claiming {
-    /// Runs the fence, deletes the attempt counts and commits. A failed fence prevents the COMMIT. A database may claim
-    /// `next` in the same round trip.
-    fn fence_and_commit(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-        done: &CommitRequest<'_>,
-        next: Option<&Claims<'_>>,
-    ) -> impl Future<Output = (CommitOutcome, NextClaimed)> + Send;
-
-    /// Returns `true` if the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
-    fn may_have_committed(state: &Self::State) -> bool;
-}
 
 /// The work to commit after the handlers of a transaction have succeeded.
 #[derive(Debug, Clone, Copy)]

@@ -1,18 +1,31 @@
-//! The traits that a supported database implements.
+//! The traits that a supported database implements, and the [`Backend`] that a worker passes to them.
+//!
+//! [`Storage`] is the whole interface. It has a supertrait for each file in a database's folder, because one `impl`
+//! cannot span files. They all build on [`Dialect`], the syntax of the SQL that the databases share.
 
+use std::fmt;
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::BoxFuture;
+use inbox_core::__private::WorkerTx;
 use inbox_core::{Database, Isolation, Tables};
 use sqlx::Pool;
 
-use super::commit::Committing;
-use super::durability::Replicating;
+use super::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed};
+use super::commit::{CommitOutcome, CommitRequest};
+use super::dialect::{Dialect, list};
+use super::driver::{Query, one_row};
+use super::durability::{Replication, Server};
 use super::inspect::{Finding, InspectOptions, Inspection};
+use super::lock::lock;
 use super::migrate::MigrationError;
-use super::partitions::Partitioning;
-use super::retention::Purging;
-use super::stored::lease::Leasing;
-use super::stored::notify::Notifying;
-use super::stored::order::Advancing;
-use super::stored::receipt::Storing;
+use super::partitions::{Coverage, Partition};
+use super::retention::{Expiry, PurgeBatch, Purged};
+use super::session::Begin;
+use super::stored::{LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows};
+use super::time::moment;
 
 /// A database that can hold an inbox: `sqlx::Postgres`, `sqlx::MySql` or `sqlx::Sqlite`.
 ///
@@ -37,12 +50,35 @@ use super::stored::receipt::Storing;
 #[allow(private_bounds, reason = "this seals the trait and hides its methods")]
 pub trait InboxDatabase: Database + Storage {}
 
+/// A worker's connection, with the inbox's statements and the client-side state of its session.
+///
+/// Dropping it closes the connection, unless [`release`](Self::release) has succeeded.
+pub(crate) struct Backend<Db: Sessions> {
+    pub(super) tx: WorkerTx<Db>,
+    pub(super) statements: Arc<Db::Statements>,
+    pub(super) state: Db::State,
+}
+
+impl<Db: Sessions> Backend<Db> {
+    /// Resets the connection, so that it returns to the pool when this value is dropped.
+    pub(super) async fn release(&mut self) -> sqlx::Result<()> {
+        Db::reset(self).await?;
+        self.tx.return_on_drop();
+        Ok(())
+    }
+
+    /// Returns the arguments of the SQL that all databases share, which keeps no state.
+    pub(super) fn parts(&mut self) -> (&mut Db::Connection, &Db::Statements) {
+        (self.tx.conn(), &self.statements)
+    }
+}
+
 /// Everything that the runtime does with a database.
 ///
 /// The runtime decides the order of the stages, and the database provides their statements. All times come from the
 /// database's clock.
 pub(crate) trait Storage:
-    Committing + Replicating + Storing + Leasing + Advancing + Notifying + Purging + Partitioning
+    Committing + Replicating + Storing + Purging + Partitioning
 {
     /// The maximum number of concurrent workers, if the database itself limits writers.
     const MAX_CONCURRENCY: Option<usize> = None;
@@ -86,14 +122,14 @@ pub(crate) trait Storage:
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,
     ) -> impl Future<Output = sqlx::Result<Vec<Finding>>> + Send {
-        std::future::ready(Ok(Vec::new()))
+        ready(Ok(Vec::new()))
     }
 
     /// Returns `true` if the pool's connections were observed sharing server sessions, as they do behind a transaction
     /// pooler. `false` does not rule that out.
     #[must_use]
     fn share_sessions(_pool: &Pool<Self>) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        std::future::ready(Ok(false))
+        ready(Ok(false))
     }
 
     /// Returns a SELECT of the open transactions that may have taken an id for `table`, if the server can list them.
@@ -110,5 +146,329 @@ pub(crate) trait Storage:
     #[must_use]
     fn pool_size(pool: &Pool<Self>) -> usize {
         usize::try_from(pool.options().get_max_connections()).unwrap_or(usize::MAX)
+    }
+}
+
+/// Manages a worker's connection, which writes only inside the inbox's transactions.
+///
+/// Session state belongs to the application. The inbox sets only what it needs for its claims and commits. After an
+/// error from `prepare`, `reset` or `roll_back`, the session must be closed.
+pub(crate) trait Sessions: Dialect {
+    /// The client-side state of a session.
+    type State: fmt::Debug + Send + Sync + 'static;
+
+    /// Prepares a connection that was taken from `pool`.
+    fn prepare(
+        tx: WorkerTx<Self>,
+        statements: Arc<Self::Statements>,
+        pool: &Pool<Self>,
+    ) -> impl Future<Output = sqlx::Result<Backend<Self>>> + Send;
+
+    /// Undoes the inbox's changes to the connection, so that it can return to the pool.
+    fn reset(backend: &mut Backend<Self>) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Begins a transaction without claims.
+    fn begin(
+        backend: &mut Backend<Self>,
+        begin: &Begin,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Begins a transaction that works through a queue, and takes the lock `name`.
+    fn begin_locked(
+        backend: &mut Backend<Self>,
+        begin: &Begin,
+        name: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async move {
+            Self::begin(backend, begin).await?;
+            lock::<Self>(backend.tx.conn(), &backend.statements, name).await
+        }
+    }
+
+    /// Commits without a fence.
+    fn commit(backend: &mut Backend<Self>) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Rolls back any open transaction, including its savepoints.
+    fn roll_back(backend: &mut Backend<Self>) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Cancels a running statement, on databases where closing the connection does not. Takes a few seconds at most.
+    fn interrupt(_state: &Self::State) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+}
+
+/// Inserts and reads claims.
+pub(crate) trait Claiming: Sessions {
+    /// Begins a transaction with the insert of the claims. Returns the outcomes in the order of the claims.
+    fn claim(
+        backend: &mut Backend<Self>,
+        claims: &Claims<'_>,
+    ) -> impl Future<Output = sqlx::Result<Vec<ClaimOutcome>>> + Send;
+
+    /// Prepares the open transaction for a handler as [`claim`](Self::claim) does when it wins. The transaction has
+    /// locked the claim for a rerun instead.
+    fn adopt_claim(
+        backend: &mut Backend<Self>,
+    ) -> impl Future<Output = sqlx::Result<ClaimMark>> + Send;
+
+    /// Reads the existing claims under keys that could not be claimed, in order. All keys have the same consumer.
+    fn existing(
+        backend: &mut Backend<Self>,
+        keys: &[ClaimKey<'_>],
+    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send;
+
+    /// Like [`existing`](Self::existing), and then ends the transaction, which must have changed nothing. A database
+    /// with a durability barrier commits it. A database may claim `next` in the same round trip.
+    fn skip(
+        backend: &mut Backend<Self>,
+        keys: &[ClaimKey<'_>],
+        _next: Option<&Claims<'_>>,
+    ) -> impl Future<Output = sqlx::Result<(Vec<ExistingClaim>, NextClaimed)>> + Send {
+        async move {
+            let existing = Self::existing(backend, keys).await?;
+            Self::roll_back(backend).await?;
+            Ok((existing, None))
+        }
+    }
+
+    /// Returns the nonce of the committed claim, if there is one. First waits for the transaction marked `awaited` to
+    /// end, because its COMMIT may still be in flight.
+    fn committed_nonce(
+        backend: &mut Backend<Self>,
+        key: ClaimKey<'_>,
+        awaited: Option<ClaimMark>,
+    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
+}
+
+/// Ends a handler's transaction.
+pub(crate) trait Committing: Claiming {
+    /// Runs the fence, deletes the attempt counts and commits. A failed fence prevents the COMMIT. A database may claim
+    /// `next` in the same round trip.
+    fn fence_and_commit(
+        backend: &mut Backend<Self>,
+        done: &CommitRequest<'_>,
+        next: Option<&Claims<'_>>,
+    ) -> impl Future<Output = (CommitOutcome, NextClaimed)> + Send;
+
+    /// Returns `true` if the last [`fence_and_commit`](Self::fence_and_commit) got as far as sending COMMIT.
+    fn may_have_committed(state: &Self::State) -> bool;
+}
+
+/// Provides the statements of the durability barrier. Only PostgreSQL has any.
+pub(crate) trait Replicating: Sessions {
+    /// Whether the database has a barrier. The others must be configured to show only durable commits.
+    const HAS_BARRIER: bool = false;
+
+    /// Like `commit`, but also makes the rows that the transaction found as durable as those that it wrote.
+    fn commit_found(backend: &mut Backend<Self>) -> impl Future<Output = sqlx::Result<()>> + Send {
+        Self::commit(backend)
+    }
+
+    /// Makes every later commit identify its [`server`](Self::server), as if the inbox had started with standbys.
+    fn identify_commits(_statements: &Self::Statements) {}
+
+    /// Returns the server of the session's last commit. It is known only if the inbox waits for standbys.
+    fn server(_state: &Self::State) -> Option<Server> {
+        None
+    }
+
+    /// Asks a connection for its server.
+    fn read_server(
+        _conn: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<Server>> + Send {
+        ready(Ok(Server::NONE))
+    }
+
+    /// Makes every visible commit durable by the server's own rules, on a connection without a transaction.
+    fn flush(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<Server>> + Send {
+        ready(Ok(Server::NONE))
+    }
+
+    /// Reads the state of replication, on a connection without a transaction.
+    fn replication(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<Replication>> + Send {
+        ready(Err(sqlx::Error::RowNotFound))
+    }
+}
+
+/// Stores, leases and orders the messages that wait in the database, and notifies other processes of them.
+pub(crate) trait Storing: Sessions {
+    /// Returns the `find_copies` statement for these ids of a consumer.
+    fn find_copies<'a>(
+        statements: &Self::Statements,
+        consumer: &'a str,
+        ids: &[&'a str],
+    ) -> Query<'a, Self> {
+        let parameters = list(0..ids.len(), |n| format!("${}", n + 2));
+        let query = Query::new(
+            Self::sql(statements)
+                .find_copies
+                .fill(&[("ids", &parameters)]),
+        );
+        ids.iter().copied().fold(query.id(consumer), Query::id)
+    }
+
+    /// Looks up claims that may be in a partition or on another node, which `find_copies` does not read. The result is
+    /// empty if there can be none.
+    fn find_other_claims(
+        _rows: &mut StoredRows<'_, Self>,
+        _keys: &[ClaimKey<'_>],
+    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send {
+        ready(Ok(Vec::new()))
+    }
+
+    /// Inserts messages in order, and returns the number of rows inserted.
+    fn insert(
+        rows: &mut StoredRows<'_, Self>,
+        new: &[NewMessage<'_>],
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
+
+    /// Leases the messages that have been due longest, in its own transaction.
+    fn lease(
+        backend: &mut Backend<Self>,
+        terms: &LeaseTerms<'_>,
+    ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send;
+
+    /// Returns the oldest waiting row of each of these keys that has no head.
+    fn next_heads(
+        rows: &mut StoredRows<'_, Self>,
+        consumer: &str,
+        keys: &[&str],
+    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
+
+    /// Whether the database supports notifications. If not, `notify` and `listen` do nothing.
+    const HAS_NOTIFY: bool = false;
+
+    /// Sends the name of a consumer when the open transaction commits.
+    fn notify(
+        _rows: StoredRows<'_, Self>,
+        _consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        ready(Ok(()))
+    }
+
+    /// Listens on a dedicated connection outside `pool`, until that connection is lost.
+    fn listen(
+        _pool: &Pool<Self>,
+        _statements: &Self::Statements,
+        _on_notification: impl FnMut(Notification<'_>) + Send,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        pending()
+    }
+}
+
+/// Deletes expired rows in batches.
+pub(crate) trait Purging: Dialect {
+    /// Reads the database's clock.
+    fn now(conn: &mut Self::Connection) -> impl Future<Output = sqlx::Result<SystemTime>> + Send {
+        async move {
+            let select = format!("SELECT {}", Self::epoch_microseconds(Self::CURRENT_TIME));
+            one_row::<Self>(conn, select).await?.integer(0).map(moment)
+        }
+    }
+
+    /// Runs one batch in its own short transaction.
+    ///
+    /// The batch examines up to `limit` expired rows of one owner, oldest first, using the index on their time. It
+    /// deletes those that no open dead letter or waiting message needs. A lock ensures that only one session runs a
+    /// batch at a time.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a statement fails or times out. The connection must then be closed, because it may have an
+    /// open transaction or changed settings. The same applies if the future is dropped.
+    fn purge(
+        conn: &mut Self::Connection,
+        statements: &Self::Statements,
+        batch: &PurgeBatch<'_>,
+    ) -> impl Future<Output = sqlx::Result<Purged>> + Send;
+}
+
+/// Manages partitions. The defaults are for a database that has none.
+///
+/// The methods that change partitions run their own transactions. If one fails or is canceled, the connection must be
+/// closed, and the next call continues the work.
+pub(crate) trait Partitioning: Dialect {
+    /// Returns `true` if the server can drop a partition without blocking claims.
+    fn supports_partitions(_statements: &Self::Statements) -> bool {
+        false
+    }
+
+    /// Returns `true` if an insert failed because no partition covers its row.
+    fn is_missing_partition(_error: &sqlx::Error) -> bool {
+        false
+    }
+
+    /// Returns `true` if the server canceled a change so that another one could proceed. It is safe to repeat.
+    fn is_deadlock(_error: &sqlx::Error) -> bool {
+        false
+    }
+
+    /// Returns `true` if the connection's role may create and drop partitions.
+    fn may_change_partitions(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        ready(Ok(false))
+    }
+
+    /// Returns the partitions of all consumers, sorted by consumer and time.
+    fn partitions(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<Vec<Partition>>> + Send {
+        ready(Ok(Vec::new()))
+    }
+
+    /// Compares a consumer's partitions with its record, without taking a lock.
+    fn coverage(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+        _consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<Coverage>> + Send {
+        ready(Ok(Coverage::default()))
+    }
+
+    /// Waits briefly for the transactions that have read partitioned claims. Returns `false` if one is still open.
+    fn wait_for_readers(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        ready(Ok(true))
+    }
+
+    /// Creates some of the missing partitions, and returns how many. Call it until it returns zero.
+    fn create_partitions(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+        _consumer: &str,
+        _ahead: Duration,
+    ) -> impl Future<Output = sqlx::Result<u64>> + Send {
+        ready(Ok(0))
+    }
+
+    /// Indexes the ids in the partitions that a consumer has moved past, so that new claims do not pay for searches.
+    fn index_partitions(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+        _consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        ready(Ok(()))
+    }
+
+    /// Drops the oldest partition if it ends by `cutoff`, and returns its estimated number of rows. Call it
+    /// until it returns `None`.
+    fn drop_partition(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+        _expiry: &Expiry,
+        _cutoff: SystemTime,
+    ) -> impl Future<Output = sqlx::Result<Option<u64>>> + Send {
+        ready(Ok(None))
     }
 }

@@ -40,9 +40,6 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether an INSERT can have RETURNING.
     const HAS_RETURNING: bool = true;
 
-    /// Whether more statements can be appended to the SQL that begins a transaction.
-    const CAN_EXTEND_BEGIN: bool = false;
-
     /// Whether the database has the table of partitioned claims.
     const HAS_PARTITIONS: bool = false;
 

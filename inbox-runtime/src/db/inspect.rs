@@ -1,5 +1,6 @@
 //! The inputs and results of the database inspection at startup.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::dialect::Dialect;
@@ -23,7 +24,7 @@ pub(crate) struct InspectOptions {
 #[derive(Debug)]
 pub(crate) struct Inspection<Db: Dialect> {
     pub(crate) findings: Vec<Finding>,
-    pub(crate) statements: Db::Statements,
+    pub(crate) statements: Arc<Db::Statements>,
     /// The largest payload that can be stored, in bytes, and the name of the limit.
     pub(crate) max_payload: (u64, &'static str),
 }

@@ -1,12 +1,12 @@
 //! The storage layer, with a file for each subject and a folder for each database.
 //!
-//! A subject's file has its types, the SQL that all databases share, and a trait for the rest. The file of the same
-//! name in a database's folder implements that trait.
+//! `database.rs` declares what a database must implement. A subject's file has its types and the SQL that all databases
+//! share, and the file of the same name in a database's folder has the rest.
 //!
 //! | file | subject |
 //! |---|---|
 //! | `migrate`, `schema`, `inspect`, `trial` | startup: creating the tables, and checking tables and settings |
-//! | `session` | a worker's connection: checkout, beginning, rolling back, release |
+//! | `session` | the options of a transaction; in each database's folder, checkout, beginning, rolling back and release |
 //! | `guard` | any other connection, which is closed if its work is canceled |
 //! | `claim` | inserting and reading claims |
 //! | `rerun` | locking and marking the claim of a processed message that runs again |
@@ -116,7 +116,7 @@ pub(crate) use migrate::migrations;
 pub(crate) use namespace::{create_namespace, read_namespace};
 pub use outbox::{OutboxEntry, OutboxSize, OutboxState};
 pub(crate) use outbox::{
-    OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, Round, RoundBegin,
+    OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, Round,
 };
 pub(crate) use owner::Owner;
 pub use partitions::Partition;
@@ -126,8 +126,8 @@ pub(crate) use position::{FullPolls, Position};
 pub(crate) use relay::{RelayRow, RelayRows};
 pub(crate) use reports::{Report, ReportRows, Timestamped};
 pub(crate) use retention::{Expiry, PurgeBatch, PurgePosition, Purged, read_expiries};
+pub use session::Begin;
 pub(crate) use session::IDLE_MARGIN;
-pub use session::TransactionOptions;
 pub(crate) use standbys::{RecordedStandbys, Standbys};
 pub use statistics::Unfinished;
 pub(crate) use statistics::{StatisticsRows, TableSize};

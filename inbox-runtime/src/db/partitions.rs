@@ -6,14 +6,11 @@
 //! A period gets its partition only once. If anything but the purge removes it, the partition is *lost*: claims for its
 //! period fail until an operator restores it or accepts the loss.
 
-use std::future::ready;
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::consumers::ConsumerRow;
-use super::dialect::Dialect;
 use super::periods::Periods;
-use super::retention::Expiry;
 use super::time::seconds;
 
 /// A table with one consumer's claims for one period. Returned by [`Admin::partitions`](crate::Admin::partitions).
@@ -47,90 +44,6 @@ pub(crate) struct Coverage {
     pub(crate) lost: Periods,
     /// The names of the tables that are detached, although the purge is not dropping them.
     pub(crate) detached: Vec<String>,
-}
-
-/// Manages partitions. The defaults are for a database that has none.
-///
-/// The methods that change partitions run their own transactions. If one fails or is canceled, the connection must be
-/// closed, and the next call continues the work.
-pub(crate) trait Partitioning: Dialect {
-    /// Returns `true` if the server can drop a partition without blocking claims.
-    fn supports_partitions(_statements: &Self::Statements) -> bool {
-        false
-    }
-
-    /// Returns `true` if an insert failed because no partition covers its row.
-    fn is_missing_partition(_error: &sqlx::Error) -> bool {
-        false
-    }
-
-    /// Returns `true` if the server canceled a change so that another one could proceed. It is safe to repeat.
-    fn is_deadlock(_error: &sqlx::Error) -> bool {
-        false
-    }
-
-    /// Returns `true` if the connection's role may create and drop partitions.
-    fn may_change_partitions(
-        _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        ready(Ok(false))
-    }
-
-    /// Returns the partitions of all consumers, sorted by consumer and time.
-    fn partitions(
-        _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
-    ) -> impl Future<Output = sqlx::Result<Vec<Partition>>> + Send {
-        ready(Ok(Vec::new()))
-    }
-
-    /// Compares a consumer's partitions with its record, without taking a lock.
-    fn coverage(
-        _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
-        _consumer: &str,
-    ) -> impl Future<Output = sqlx::Result<Coverage>> + Send {
-        ready(Ok(Coverage::default()))
-    }
-
-    /// Waits briefly for the transactions that have read partitioned claims. Returns `false` if one is still open.
-    fn wait_for_readers(
-        _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        ready(Ok(true))
-    }
-
-    /// Creates some of the [`missing`] partitions, and returns how many. Call it until it returns zero.
-    fn create_partitions(
-        _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
-        _consumer: &str,
-        _ahead: Duration,
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send {
-        ready(Ok(0))
-    }
-
-    /// Indexes the ids in the partitions that a consumer has moved past, so that new claims do not pay for searches.
-    fn index_partitions(
-        _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
-        _consumer: &str,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        ready(Ok(()))
-    }
-
-    /// Drops the oldest partition if it ends by `cutoff`, and returns its estimated number of rows. Call it
-    /// until it returns `None`.
-    fn drop_partition(
-        _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
-        _expiry: &Expiry,
-        _cutoff: SystemTime,
-    ) -> impl Future<Output = sqlx::Result<Option<u64>>> + Send {
-        ready(Ok(None))
-    }
 }
 
 /// Rounds a time down to a multiple of `period`.

@@ -3,34 +3,36 @@
 //! A rerun never deletes the message's claim. It locks the claim, and writes its own name to it in the handler's
 //! transaction. The name then decides "duplicate" for that rerun, as the claim itself does for a delivery.
 
+use std::sync::Arc;
+
 use super::attempts;
-use super::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming};
+use super::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome};
+use super::database::{Backend, Claiming, Purging};
 use super::dialect::time_literal;
-use super::retention::Purging;
 
 /// Locks a claim that the open transaction has inserted or found, and decides whether the rerun `name` may run.
 ///
 /// Dead letters and the watermark do not matter, because the operator has asked for this run. The lease of its row
 /// proves that the request still stands.
 pub(super) async fn lock<Db: Claiming>(
-    conn: &mut Db::Connection,
-    statements: &Db::Statements,
-    state: &mut Db::State,
+    backend: &mut Backend<Db>,
     key: ClaimKey<'_>,
     name: &str,
 ) -> sqlx::Result<ClaimOutcome> {
-    for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
+    let statements = Arc::clone(&backend.statements);
+    for (table, by_key) in key.locations::<Db>(Db::table_names(&statements)) {
         let select = format!(
             "SELECT rerun FROM {table} WHERE {by_key} {}",
             Db::FOR_UPDATE
         );
-        match key.query::<Db>(select).uncached().optional(conn).await? {
+        let select = key.query::<Db>(select).uncached();
+        match select.optional(backend.tx.conn()).await? {
             None => {}
             Some(row) if row.text(0)? == name => break,
             Some(_) => {
                 return Ok(ClaimOutcome::Won {
-                    mark: Db::adopt_claim(conn, statements, state).await?,
-                    counted: attempts::read::<Db>(conn, statements, key).await?,
+                    mark: Db::adopt_claim(backend).await?,
+                    counted: attempts::read::<Db>(backend.tx.conn(), &statements, key).await?,
                     kept: None,
                     is_below_watermark: false,
                 });

@@ -7,12 +7,11 @@ use inbox_core::MAX_CREATED_AHEAD;
 use super::consumers::ConsumerRows;
 use super::dialect::{Dialect, as_micros, time_literal};
 use super::discarded;
-use super::driver::{Query, all_rows, one_row};
+use super::driver::{Query, all_rows};
 use super::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
 use super::owner::Owner;
 use super::stored::IS_REPLAY_OF_LETTER;
 use super::tables::TableNames;
-use super::time::moment;
 
 /// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,33 +22,6 @@ pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long nothing is purged after a retention was reset. Every running process records its own several times in
 /// that period, so a shorter one cannot take effect just because it was written first.
 const RESET_PERIOD: Duration = Duration::from_mins(5);
-
-/// Deletes expired rows in batches.
-pub(crate) trait Purging: Dialect {
-    /// Reads the database's clock.
-    fn now(conn: &mut Self::Connection) -> impl Future<Output = sqlx::Result<SystemTime>> + Send {
-        async move {
-            let select = format!("SELECT {}", Self::epoch_microseconds(Self::CURRENT_TIME));
-            one_row::<Self>(conn, select).await?.integer(0).map(moment)
-        }
-    }
-
-    /// Runs one batch in its own short transaction.
-    ///
-    /// The batch examines up to `limit` expired rows of one owner, oldest first, using the index on their time. It
-    /// deletes those that no open dead letter or waiting message needs. A lock ensures that only one session runs a
-    /// batch at a time.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a statement fails or times out. The connection must then be closed, because it may have an
-    /// open transaction or changed settings. The same applies if the future is dropped.
-    fn purge(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        batch: &PurgeBatch<'_>,
-    ) -> impl Future<Output = sqlx::Result<Purged>> + Send;
-}
 
 /// The recorded retention of one owner's rows in one table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use inbox_core::TableKind;
 
 use super::claim::{self, BY_KEY, ClaimKey};
+use super::database::Partitioning;
 use super::dead_letters::IS_OPEN_LETTER;
 use super::dialect::{Dialect, age, count_up_to, time_literal};
 use super::driver::{Query, one_row};
 use super::outbox::{OutboxRows, OutboxSize};
-use super::partitions::Partitioning;
 use super::retention::{Expiry, PurgeTarget, is_needed};
 use super::tables::TableNames;
 use super::time::microseconds;

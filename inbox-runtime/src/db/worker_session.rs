@@ -13,15 +13,17 @@ use inbox_core::{ConsumerName, HandlerError, Publisher, Response, Tx};
 use sqlx::Pool;
 
 use super::consumers::ConsumerRows;
+use super::database::Backend;
 use super::dead_letters::DeadLetterRows;
+use super::outbox::RELAY_LOCK;
 use super::relay::RelayRows;
 use crate::db::claim::{self, NextClaimed};
 use crate::db::dead_letter::{DeadLetter, ExistingEntry, FailureText};
 use crate::db::driver::check_depth;
 use crate::db::{
-    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest,
-    ExistingClaim, FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows, RoundBegin,
-    Server, StepRows, StoredRows, TransactionOptions, attempts, rerun, response,
+    AttemptCounts, Begin, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome,
+    CommitRequest, ExistingClaim, FoundClaim, InboxDatabase, LeaseTerms, LeasedMessage, OutboxRows,
+    Server, StepRows, StoredRows, attempts, rerun, response,
 };
 
 /// A commit that loses its connection after this long was probably stalled, and may still be.
@@ -29,7 +31,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 
 /// The statements of one inbox, resolved at startup, and the knowledge about the server that its sessions share.
 pub struct SessionConfig<Db: InboxDatabase> {
-    statements: Db::Statements,
+    statements: Arc<Db::Statements>,
     target: Arc<Target>,
     fault: Option<Arc<StatementFault>>,
     /// The server to which the pool's address no longer leads.
@@ -39,7 +41,7 @@ pub struct SessionConfig<Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> SessionConfig<Db> {
     /// Creates the configuration from the statements that the inspection returned.
-    pub(crate) fn new(statements: Db::Statements) -> Self {
+    pub(crate) fn new(statements: Arc<Db::Statements>) -> Self {
         let target = Arc::new(Target::new::<Db>(&Db::table_names(&statements).plain));
         Self {
             statements,
@@ -77,14 +79,8 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
         self
     }
 
-    pub(crate) const fn statements(&self) -> &Db::Statements {
+    pub(crate) fn statements(&self) -> &Db::Statements {
         &self.statements
-    }
-
-    /// Returns the SQL that begins a transaction with these options. A worker builds it once and reuses it.
-    #[must_use]
-    pub fn begin_text(&self, options: &TransactionOptions) -> Arc<str> {
-        Db::begin_text(&self.statements, options).into()
     }
 
     pub(crate) fn tenant_header(&self) -> Option<&str> {
@@ -140,9 +136,8 @@ impl<Db: InboxDatabase> fmt::Debug for SessionConfig<Db> {
 /// Methods return the error from the pool or the database. After an error, either drop the session, or call
 /// [`roll_back`](Self::roll_back) and drop it if that fails too.
 pub struct Session<Db: InboxDatabase> {
-    tx: WorkerTx<Db>,
+    backend: Backend<Db>,
     config: Arc<SessionConfig<Db>>,
-    state: Db::State,
     /// Whether the open transaction holds a claim that an earlier one committed.
     holds_committed_claim: bool,
     is_interrupted: bool,
@@ -155,12 +150,11 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
     pub async fn open(pool: &Pool<Db>, config: Arc<SessionConfig<Db>>) -> sqlx::Result<Self> {
         let conn = pool.acquire().await?;
-        let mut tx = WorkerTx::new(conn, Arc::clone(&config.target), config.fault.clone());
-        let state = Db::prepare(tx.conn(), &config.statements, pool).await?;
+        let tx = WorkerTx::new(conn, Arc::clone(&config.target), config.fault.clone());
+        let backend = Db::prepare(tx, Arc::clone(&config.statements), pool).await?;
         Ok(Self {
-            tx,
+            backend,
             config,
-            state,
             holds_committed_claim: false,
             is_interrupted: false,
             commit_began: None,
@@ -169,28 +163,20 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Resets the connection and returns it to the pool. Closes it if the reset fails.
     pub async fn release(mut self) {
-        if self.is_on_former_primary() {
-            return;
-        }
-        let (conn, statements, state) = self.parts();
-        if Db::reset(conn, statements, state).await.is_ok() {
-            self.tx.return_on_drop();
+        if !self.is_on_former_primary() {
+            let _ = self.backend.release().await;
         }
     }
 
     /// Closes the connection and cancels its running statement. Dropping the session cancels in a background task,
     /// which an exiting process does not wait for.
     pub(crate) async fn close(mut self) {
-        if let Some(interruption) = Db::interrupt(&self.state) {
+        if let Some(interruption) = Db::interrupt(&self.backend.state) {
             self.is_interrupted = true;
             // Close first, because a pooler may have no room for another connection.
             drop(self);
             interruption.await;
         }
-    }
-
-    fn parts(&mut self) -> (&mut Db::Connection, &Db::Statements, &mut Db::State) {
-        (self.tx.conn(), &self.config.statements, &mut self.state)
     }
 }
 
@@ -198,12 +184,12 @@ impl<Db: InboxDatabase> Session<Db> {
 impl<Db: InboxDatabase> Session<Db> {
     /// Returns the server of the last commit, if the inbox waits for standbys.
     pub(crate) fn server(&self) -> Option<Server> {
-        Db::server(&self.state)
+        Db::server(&self.backend.state)
     }
 
     /// Asks for the server of the open transaction.
     pub(crate) async fn read_server(&mut self) -> sqlx::Result<Server> {
-        Db::read_server(self.tx.conn()).await
+        Db::read_server(self.backend.tx.conn()).await
     }
 
     pub(crate) fn is_on_former_primary(&self) -> bool {
@@ -230,13 +216,11 @@ impl<Db: InboxDatabase> Session<Db> {
     pub async fn claim(&mut self, claims: &Claims<'_>) -> sqlx::Result<Vec<ClaimOutcome>> {
         self.check_primary()?;
         self.forget_transaction();
-        let (conn, statements, state) = self.parts();
-        let outcomes = Db::claim(conn, statements, state, claims).await?;
+        let outcomes = Db::claim(&mut self.backend, claims).await?;
         if let [claim] = claims.claims
             && let Some(name) = claim.rerun
         {
-            let outcome =
-                Box::pin(rerun::lock::<Db>(conn, statements, state, claim.key, name)).await?;
+            let outcome = Box::pin(rerun::lock::<Db>(&mut self.backend, claim.key, name)).await?;
             self.holds_committed_claim = outcomes == [ClaimOutcome::Duplicate];
             return Ok(vec![outcome]);
         }
@@ -254,7 +238,8 @@ impl<Db: InboxDatabase> Session<Db> {
         claim: &Claim<'_>,
         mark: ClaimMark,
     ) -> sqlx::Result<()> {
-        rerun::record::<Db>(self.tx.conn(), &self.config.statements, claim, mark).await
+        let (conn, statements) = self.backend.parts();
+        rerun::record::<Db>(conn, statements, claim, mark).await
     }
 
     /// Reads the existing claims under keys that could not be claimed, in order.
@@ -262,13 +247,13 @@ impl<Db: InboxDatabase> Session<Db> {
         &mut self,
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<ExistingClaim>> {
-        let (conn, statements, state) = self.parts();
-        Db::existing(conn, statements, state, keys).await
+        Db::existing(&mut self.backend, keys).await
     }
 
     /// Returns the response saved with a claim. Fails if the claim does not exist.
     pub(crate) async fn response(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
-        response::load::<Db>(self.tx.conn(), &self.config.statements, key).await
+        let (conn, statements) = self.backend.parts();
+        response::load::<Db>(conn, statements, key).await
     }
 
     /// Ends a transaction that won no claim. Reads the existing claims, makes them durable, and claims `next`.
@@ -279,8 +264,7 @@ impl<Db: InboxDatabase> Session<Db> {
     ) -> sqlx::Result<(Vec<ExistingClaim>, NextClaimed)> {
         let ahead = next.filter(|_| !self.is_on_former_primary());
         self.commit_began = Some(Instant::now());
-        let (conn, statements, state) = self.parts();
-        let skipped = Db::skip(conn, statements, state, keys, ahead).await;
+        let skipped = Db::skip(&mut self.backend, keys, ahead).await;
         self.end_commit(skipped.is_ok());
         let (existing, claimed) = skipped?;
         Ok((existing, self.claim_next(next, claimed).await))
@@ -288,12 +272,12 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Returns the transaction to pass to the handler.
     pub const fn tx(&mut self) -> &mut Tx<Db> {
-        self.tx.for_handler()
+        self.backend.tx.for_handler()
     }
 
     /// Marks the connection as a handler's. The session must not move until the result is dropped.
     pub(crate) fn start_call(&self) -> RunningCall {
-        self.tx.start_call()
+        self.backend.tx.start_call()
     }
 
     /// Sets the messages of the next handler call, from which published messages get their ids and metadata.
@@ -303,12 +287,12 @@ impl<Db: InboxDatabase> Session<Db> {
         is_batch: bool,
         causes: impl Iterator<Item = Cause>,
     ) {
-        self.tx.set_causes(consumer, is_batch, causes);
+        self.backend.tx.set_causes(consumer, is_batch, causes);
     }
 
     /// Returns `true` if the open transaction may have written to the outbox.
     pub(crate) fn has_published(&self) -> bool {
-        self.tx.has_published()
+        self.backend.tx.has_published()
     }
 
     /// Proves that the transaction is the one that made the claims, commits it, and then claims `next`. This takes one
@@ -322,8 +306,7 @@ impl<Db: InboxDatabase> Session<Db> {
     ) -> (CommitOutcome, NextClaimed) {
         let ahead = next.filter(|_| !self.is_on_former_primary());
         self.commit_began = Some(Instant::now());
-        let (conn, statements, state) = self.parts();
-        let (outcome, claimed) = Db::fence_and_commit(conn, statements, state, done, ahead).await;
+        let (outcome, claimed) = Db::fence_and_commit(&mut self.backend, done, ahead).await;
         self.end_commit(!matches!(outcome, CommitOutcome::Unknown(_)));
         let next = next.filter(|_| matches!(outcome, CommitOutcome::Committed));
         (outcome, self.claim_next(next, claimed).await)
@@ -331,13 +314,12 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Returns `true` if a canceled [`fence_and_commit`](Self::fence_and_commit) may have sent COMMIT.
     pub(crate) fn may_have_committed(&self) -> bool {
-        Db::may_have_committed(&self.state)
+        Db::may_have_committed(&self.backend.state)
     }
 
     /// Rolls back any open transaction.
     pub async fn roll_back(&mut self) -> sqlx::Result<()> {
-        let (conn, statements, state) = self.parts();
-        Db::roll_back(conn, statements, state).await
+        Db::roll_back(&mut self.backend).await
     }
 
     /// Claims `next`, unless the database already did so in the round trip that ended the last transaction.
@@ -350,7 +332,7 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     fn forget_transaction(&mut self) {
-        self.tx.forget_transaction();
+        self.backend.tx.forget_transaction();
         self.holds_committed_claim = false;
     }
 }
@@ -364,7 +346,7 @@ impl<Db: InboxDatabase> Session<Db> {
         if let Some(class) = errors().find_map(Db::classify_source) {
             return Some(class);
         }
-        let (class, text) = self.tx.last_error()?;
+        let (class, text) = self.backend.tx.last_error()?;
         // A handler may catch a constraint violation and continue, so it is the cause only if the error quotes it.
         let is_quoted = || errors().any(|error| error.to_string().contains(text));
         (*class != ErrorClass::Statement || is_quoted()).then_some(*class)
@@ -372,12 +354,12 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Returns `true` if a statement through [`Tx`] met a conflict in the open transaction.
     pub(crate) const fn met_conflict(&self) -> bool {
-        self.tx.met_conflict()
+        self.backend.tx.met_conflict()
     }
 
     /// Returns the error text of the last statement through [`Tx`], if it failed.
     pub(crate) fn last_statement_error(&self) -> Option<&str> {
-        self.tx.last_error().map(|(_, text)| text.as_str())
+        self.backend.tx.last_error().map(|(_, text)| text.as_str())
     }
 
     /// Checks whether a claim was committed, and by the transaction with this `mark`. No transaction may be open.
@@ -386,8 +368,7 @@ impl<Db: InboxDatabase> Session<Db> {
         key: ClaimKey<'_>,
         mark: Option<ClaimMark>,
     ) -> sqlx::Result<FoundClaim> {
-        let (conn, statements, state) = self.parts();
-        let found = Db::committed_nonce(conn, statements, state, key, mark).await?;
+        let found = Db::committed_nonce(&mut self.backend, key, mark).await?;
         Ok(match found {
             None => FoundClaim::Absent,
             Some(found) if mark.is_none_or(|mark| mark.nonce == found) => FoundClaim::Ours,
@@ -396,11 +377,10 @@ impl<Db: InboxDatabase> Session<Db> {
     }
 
     /// Begins a transaction without claims.
-    pub async fn begin(&mut self, begin: &Arc<str>) -> sqlx::Result<()> {
+    pub async fn begin(&mut self, begin: &Begin) -> sqlx::Result<()> {
         self.check_primary()?;
         self.forget_transaction();
-        let (conn, statements, state) = self.parts();
-        Db::begin(conn, statements, state, begin).await
+        Db::begin(&mut self.backend, begin).await
     }
 
     /// Commits a transaction in which no handler ran. The commit is in doubt if this future is dropped, or if it
@@ -412,13 +392,12 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Like [`commit`](Self::commit). With `has_found`, the rows that the transaction found become durable too, which
     /// is otherwise only the case if it wrote something.
     pub(crate) async fn commit_with(&mut self, has_found: bool) -> sqlx::Result<()> {
-        check_depth::<Db>(self.tx.conn())?;
+        check_depth::<Db>(self.backend.tx.conn())?;
         self.commit_began = Some(Instant::now());
-        let (conn, statements, state) = self.parts();
         let committed = if has_found {
-            Db::commit_found(conn, statements, state).await
+            Db::commit_found(&mut self.backend).await
         } else {
-            Db::commit(conn, statements, state).await
+            Db::commit(&mut self.backend).await
         };
         self.end_commit(committed.is_ok());
         committed
@@ -429,7 +408,8 @@ impl<Db: InboxDatabase> Session<Db> {
         if self.holds_committed_claim {
             return Ok(());
         }
-        claim::withdraw::<Db>(self.tx.conn(), &self.config.statements, key).await
+        let (conn, statements) = self.backend.parts();
+        claim::withdraw::<Db>(conn, statements, key).await
     }
 
     /// Counts a failure in the open transaction, and returns the number of attempts used. With `ends_start`, the
@@ -440,7 +420,7 @@ impl<Db: InboxDatabase> Session<Db> {
         failure: &FailureText,
         ends_start: bool,
     ) -> sqlx::Result<u32> {
-        let (conn, statements, _) = self.parts();
+        let (conn, statements) = self.backend.parts();
         let starts = -i8::from(ends_start);
         let counted = attempts::record::<Db>(conn, statements, key, Some(failure), starts).await?;
         Ok(counted.all())
@@ -448,7 +428,8 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Returns the time since a message's first counted failure, in the open transaction.
     pub(crate) async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
-        attempts::failing_for::<Db>(self.tx.conn(), &self.config.statements, key).await
+        let (conn, statements) = self.backend.parts();
+        attempts::failing_for::<Db>(conn, statements, key).await
     }
 
     /// Records the start of an attempt in its own transaction, and returns the new counts.
@@ -457,12 +438,12 @@ impl<Db: InboxDatabase> Session<Db> {
     /// it already has an unfinished start, or if this attempt would reach `below`.
     pub(crate) async fn record_start(
         &mut self,
-        begin: &Arc<str>,
+        begin: &Begin,
         key: ClaimKey<'_>,
         below: Option<u32>,
     ) -> sqlx::Result<Option<AttemptCounts>> {
         self.begin(begin).await?;
-        let (conn, statements, _) = self.parts();
+        let (conn, statements) = self.backend.parts();
         let counted = attempts::record::<Db>(conn, statements, key, None, 1).await?;
         if below.is_some_and(|below| counted.starts > 1 || counted.all() >= below) {
             self.roll_back().await?;
@@ -475,12 +456,12 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Records in its own transaction that a start has finished. Deletes all counts if the message was processed.
     pub(crate) async fn forget_start(
         &mut self,
-        begin: &Arc<str>,
+        begin: &Begin,
         key: ClaimKey<'_>,
         is_processed: bool,
     ) -> sqlx::Result<()> {
         self.begin(begin).await?;
-        let (conn, statements, _) = self.parts();
+        let (conn, statements) = self.backend.parts();
         if is_processed {
             attempts::forget::<Db>(conn, statements, key).await?;
         } else {
@@ -503,41 +484,45 @@ impl<Db: InboxDatabase> Session<Db> {
 impl<Db: InboxDatabase> Session<Db> {
     /// Returns the messages table, in the open transaction.
     pub(crate) fn messages(&mut self) -> StoredRows<'_, Db> {
-        StoredRows::new(self.tx.conn(), &self.config.statements)
+        let (conn, statements) = self.backend.parts();
+        StoredRows::new(conn, statements)
     }
 
     /// Returns the table of dead letters, in the open transaction.
     pub(crate) fn dead_letters(&mut self) -> DeadLetterRows<'_, Db> {
-        DeadLetterRows::new(self.tx.conn(), &self.config.statements)
+        let (conn, statements) = self.backend.parts();
+        DeadLetterRows::new(conn, statements)
     }
 
     /// Returns the consumers table, in the open transaction.
     pub(crate) fn consumers(&mut self) -> ConsumerRows<'_, Db> {
-        ConsumerRows::new(self.tx.conn(), &self.config.statements)
+        let (conn, statements) = self.backend.parts();
+        ConsumerRows::new(conn, statements)
     }
 
     /// Returns the relay table, in the open transaction.
     pub(crate) fn relay(&mut self) -> RelayRows<'_, Db> {
-        RelayRows::new(self.tx.conn(), &self.config.statements)
+        let (conn, statements) = self.backend.parts();
+        RelayRows::new(conn, statements)
     }
 
     /// Returns the outbox table, in the open transaction.
     pub(crate) fn outbox(&mut self) -> OutboxRows<'_, Db> {
-        OutboxRows::new(self.tx.conn(), &self.config.statements)
+        let (conn, statements) = self.backend.parts();
+        OutboxRows::new(conn, statements)
     }
 
     /// Begins a transaction that holds the outbox [lock](OutboxRows::lock).
-    pub(crate) async fn begin_round(&mut self, begin: &RoundBegin) -> sqlx::Result<()> {
-        self.begin(&begin.text).await?;
-        if !begin.locks {
-            self.outbox().lock().await?;
-        }
-        Ok(())
+    pub(crate) async fn begin_round(&mut self, begin: &Begin) -> sqlx::Result<()> {
+        self.check_primary()?;
+        self.forget_transaction();
+        Db::begin_locked(&mut self.backend, begin, RELAY_LOCK).await
     }
 
     /// Returns the steps of a message, in the open transaction.
     pub(crate) fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
-        StepRows::new(self.tx.conn(), &self.config.statements, key)
+        let (conn, statements) = self.backend.parts();
+        StepRows::new(conn, statements, key)
     }
 
     /// Leases the messages that have been due longest, in its own transaction.
@@ -546,8 +531,7 @@ impl<Db: InboxDatabase> Session<Db> {
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         self.check_primary()?;
-        let (conn, statements, state) = self.parts();
-        Db::lease(conn, statements, state, terms).await
+        Db::lease(&mut self.backend, terms).await
     }
 }
 
@@ -558,7 +542,7 @@ impl<Db: InboxDatabase> Drop for Session<Db> {
         }
         // After a reset there is nothing left that could be interrupted.
         if !self.is_interrupted
-            && let Some(interruption) = Db::interrupt(&self.state)
+            && let Some(interruption) = Db::interrupt(&self.backend.state)
         {
             sqlx_core::rt::spawn(interruption);
         }
@@ -568,7 +552,7 @@ impl<Db: InboxDatabase> Drop for Session<Db> {
 impl<Db: InboxDatabase> fmt::Debug for Session<Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Session")
-            .field("state", &self.state)
+            .field("state", &self.backend.state)
             .finish_non_exhaustive()
     }
 }

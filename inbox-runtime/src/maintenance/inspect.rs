@@ -1,5 +1,6 @@
 //! Inspects the database before an inbox starts.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::__private::{ErrorClass, with_causes};
@@ -44,18 +45,15 @@ pub(crate) async fn inspect<Db: InboxDatabase>(
 async fn try_claim<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
-    statements: &Db::Statements,
+    statements: &Arc<Db::Statements>,
     handler: Option<&HandlerSpec>,
 ) -> sqlx::Result<Option<Finding>> {
-    let mut conn = ConnectionGuard::new(pool.acquire().await?);
+    let conn = pool.acquire().await?;
     let consumer = handler.map_or("inbox", |spec| spec.consumer);
     let is_timed = handler.is_some_and(|spec| spec.created_at.is_some());
-    let trial = trial_claim::<Db>(&mut conn.conn, statements, pool, consumer, is_timed);
+    let trial = trial_claim::<Db>(conn, statements, pool, consumer, is_timed);
     let result = limited(TRIAL_LIMIT, "the trial claim", trial).await;
-    if result.is_ok() {
-        conn.done();
-    }
-    let why = match result.flatten() {
+    let why = match result {
         Ok(true) => return Ok(None),
         Ok(false) => "no row was inserted".to_owned(),
         Err(error) => match Db::classify(&error) {

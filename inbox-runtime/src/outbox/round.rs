@@ -13,7 +13,7 @@ use super::task::Task;
 use crate::backoff;
 use crate::barrier::Records;
 use crate::connection::{ConnectionGuard, RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
-use crate::db::{InboxDatabase, OutboxMessage, PublishOutcome, Round, RoundBegin, Server, Session};
+use crate::db::{Begin, InboxDatabase, OutboxMessage, PublishOutcome, Round, Server, Session};
 use crate::process::Context;
 
 /// The maximum pause after a round that could not reach the broker. It is short because only one destination may be
@@ -153,7 +153,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
     /// On a database with one writer, holding the lock would make handlers wait for the broker.
     const LOCKS_WHILE_SENDING: bool = !matches!(Db::MAX_CONCURRENCY, Some(1));
 
-    async fn lock(session: &mut Session<Db>, begin: &RoundBegin) -> sqlx::Result<()> {
+    async fn lock(session: &mut Session<Db>, begin: &Begin) -> sqlx::Result<()> {
         if Self::LOCKS_WHILE_SENDING {
             session.begin_round(begin).await?;
         }

@@ -15,9 +15,7 @@ use super::schedule::Schedule;
 use super::send::Sender;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
-use crate::db::{
-    FailureText, FullPolls, InboxDatabase, OutboxRows, RoundBegin, Session, TransactionOptions,
-};
+use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
 use crate::observe::{RelayTracker, Traces};
 use crate::process::Context;
 
@@ -66,7 +64,7 @@ impl Relay {
 pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) cx: &'cx Context<Db>,
     pub(super) relay: Relay,
-    pub(super) begin: RoundBegin,
+    pub(super) begin: Begin,
     /// Kept between rounds that follow each other closely.
     pub(super) session: Option<Session<Db>>,
     /// When the session must return to the pool because of its age. `idle_at` is the same for being idle.
@@ -88,17 +86,17 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
 
 impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
     fn new(cx: &'cx Context<Db>, relay: Relay) -> Self {
-        let begin = cx.session_config.begin_text(&TransactionOptions {
+        let begin = Begin {
             isolation: Isolation::ReadCommitted,
-            claim_timeout: LOCK_WAIT,
+            lock_timeout: LOCK_WAIT,
             // Limits how long a frozen relay can hold the lock.
-            idle_limit: STATEMENT_LIMIT,
-        });
+            idle_timeout: STATEMENT_LIMIT,
+        };
         Self {
             schedule: Schedule::new(cx.settings.poll_interval, Instant::now()),
             cx,
             relay,
-            begin: RoundBegin::new::<Db>(cx.session_config.statements(), &begin),
+            begin,
             session: None,
             release_at: None,
             idle_at: Instant::now(),

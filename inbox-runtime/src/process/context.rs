@@ -14,7 +14,7 @@ use super::classifiers::Classifiers;
 use super::exclusive::{Exclusive, Permit};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, limited, read, timed_out};
-use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
+use crate::db::{Begin, ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
 use crate::observe::{Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 
@@ -35,8 +35,8 @@ pub(crate) struct Context<Db: InboxDatabase> {
 
     pub(crate) pool: Pool<Db>,
     pub(crate) session_config: Arc<SessionConfig<Db>>,
-    /// The text that begins a transaction in which no handler runs.
-    pub(crate) begin: Arc<str>,
+    /// The options of a transaction in which no handler runs.
+    pub(crate) begin: Begin,
     pub(crate) barrier: Arc<Barrier<Db>>,
 
     /// One for inline handlers, and one for stored handlers.

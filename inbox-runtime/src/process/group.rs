@@ -3,7 +3,6 @@
 //! A failure is only ever attributed to a message that is alone in its group. The members of a larger group that fails
 //! are returned to the caller, to run again in smaller groups.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use inbox_core::__private::Cause;
@@ -18,7 +17,7 @@ use super::handler::Registered;
 use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
 use crate::db::{
-    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, Content, HistoryLookup,
+    AttemptCounts, Begin, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, Content, HistoryLookup,
     InboxDatabase, StoredAs,
 };
 use crate::observe::FailPoint;
@@ -73,7 +72,7 @@ pub(crate) trait Lookahead: Send {
 
 /// The claims of a group, and the options of their transaction.
 pub(crate) struct GroupClaims<'a> {
-    pub(super) begin: &'a Arc<str>,
+    pub(super) begin: &'a Begin,
     claims: SmallVec<[Claim<'a>; 1]>,
     gives_way: bool,
 }

@@ -8,7 +8,7 @@ use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, Hooks, MessageId};
 
 use super::attempts::Attempts;
 use super::sharing::Sharing;
-use crate::db::{ClaimKey, InboxDatabase};
+use crate::db::{Begin, ClaimKey, InboxDatabase};
 use crate::observe::Counters;
 use crate::settings::{RetryPolicy, SubscriptionCounter};
 
@@ -21,10 +21,10 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     /// Whether even a first delivery must see a parked copy, and a dead letter that commits during its claim. Steps make
     /// external calls before the real claim, and a dead-letter hook has committed the failure.
     pub(crate) always_reads_history: bool,
-    /// The SQL that begins its transactions.
-    pub(crate) begin: Arc<str>,
+    /// The options of its transactions.
+    pub(crate) begin: Begin,
     /// The same with a short claim timeout, for when a client or all other workers are waiting.
-    pub(crate) begin_impatient: Arc<str>,
+    pub(crate) begin_impatient: Begin,
     pub(crate) retry: RetryPolicy,
     pub(crate) attempts: Attempts,
     pub(crate) sharing: Sharing,

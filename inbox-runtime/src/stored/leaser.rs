@@ -15,8 +15,7 @@ use super::leases::Leases;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
 use crate::db::{
-    FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Position, Session,
-    TransactionOptions,
+    Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Position, Session,
 };
 use crate::dispatch::{Dispatcher, Route};
 use crate::process::LeasedRow;
@@ -30,7 +29,7 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     deliverer: Deliverer<Db>,
     /// This process's name in the rows that it leases.
     name: String,
-    begin: Arc<str>,
+    begin: Begin,
     /// Kept between rounds in stored mode, so that renewals seldom depend on a busy pool.
     session: Option<Session<Db>>,
     release_at: Option<Instant>,
@@ -57,14 +56,11 @@ impl<Db: InboxDatabase> Leaser<Db> {
             leases: Arc::new(Leases::new(Arc::clone(&dispatcher))),
             deliverer: Deliverer::new(&dispatcher, routes),
             name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
-            begin: dispatcher
-                .cx
-                .session_config
-                .begin_text(&TransactionOptions {
-                    isolation: Isolation::ReadCommitted,
-                    claim_timeout: LOCK_TIMEOUT,
-                    idle_limit: STATEMENT_LIMIT,
-                }),
+            begin: Begin {
+                isolation: Isolation::ReadCommitted,
+                lock_timeout: LOCK_TIMEOUT,
+                idle_timeout: STATEMENT_LIMIT,
+            },
             session: None,
             release_at: None,
             unwritten: Vec::new(),

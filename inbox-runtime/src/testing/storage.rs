@@ -6,9 +6,8 @@ use inbox_core::Tables;
 use sqlx::Pool;
 
 pub use crate::db::{
-    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest, Content,
+    Begin, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, CommitOutcome, CommitRequest, Content,
     DeadLetter, ExistingEntry, FailureText, HistoryLookup, Session, SessionConfig,
-    TransactionOptions,
 };
 use crate::db::{DeadLetterRows, InboxDatabase, InspectOptions};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use inbox_core::Isolation;
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup, Session,
-    TransactionOptions, inspect,
+    Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,
+    Session, inspect,
 };
 use sqlx::{Connection as _, PgConnection, PgPool};
 use tokio::task::JoinSet;
@@ -144,15 +144,14 @@ async fn sharing(setting: &Setting, size: usize, is_set_based: bool) -> Result<T
 
 /// Runs the framework's exact statements in a plain loop. The difference from the framework is the cost of its runtime.
 pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
-    let options = TransactionOptions {
+    let begin = Begin {
         isolation: Isolation::ReadCommitted,
-        claim_timeout: Duration::from_secs(5),
-        idle_limit: Duration::from_secs(60),
+        lock_timeout: Duration::from_secs(5),
+        idle_timeout: Duration::from_secs(60),
     };
     let session_config = Arc::new(inspect(&setting.pool).await?);
-    let begin = session_config.begin_text(&options);
     workers(setting, |pool, work| {
-        let (session_config, begin) = (Arc::clone(&session_config), Arc::clone(&begin));
+        let session_config = Arc::clone(&session_config);
         async move {
             let mut session = Session::open(&pool, session_config).await?;
             while let Some(message) = work.take() {

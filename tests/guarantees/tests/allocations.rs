@@ -17,8 +17,8 @@ use inbox_core::{
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup, Session,
-    TransactionOptions, inspect,
+    Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,
+    Session, inspect,
 };
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler};
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
@@ -214,13 +214,12 @@ async fn once(conn: &mut PgConnection, message: &Envelope) -> Result<(), Handler
 
 /// Measures the library's statements without its runtime.
 async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
-    let options = TransactionOptions {
+    let begin = Begin {
         isolation: Isolation::ReadCommitted,
-        claim_timeout: Duration::from_secs(5),
-        idle_limit: Duration::from_secs(60),
+        lock_timeout: Duration::from_secs(5),
+        idle_timeout: Duration::from_secs(60),
     };
     let session_config = Arc::new(inspect(pool).await.unwrap());
-    let begin = session_config.begin_text(&options);
     let counting = Region::new(ALLOCATOR);
     let mut session = Session::open(pool, session_config).await.unwrap();
     let n = messages.len();

@@ -7,11 +7,12 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary};
 use super::errors::{ER_DUP_ENTRY, number};
-use super::session::{State, Xid};
+use super::session::Xid;
 use crate::db::claim::{
-    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, HistoryLookup,
-    read_history, watermark,
+    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup, read_history,
+    watermark,
 };
+use crate::db::database::{Backend, Claiming};
 use crate::db::dialect::{list, time_literal};
 use crate::db::driver::{QueryResults, garbled, run};
 
@@ -20,24 +21,16 @@ const FIND_WAIT: u64 = 5;
 
 impl Claiming for MySql {
     async fn claim(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
         let (mark, count) = (ClaimMark::random(), claims.claims.len());
         let reads_history = claims.reads_history();
-        let before: &str = match reads_history {
-            true => claims.begin,
-            false => &format!(
-                "{}; {}",
-                claims.begin,
-                any_dead_letter(statements, claims.claims)
-            ),
-        };
-        let begin = state.begin(conn, before, Xid(mark.nonce))?;
+        let before = (!reads_history).then(|| any_dead_letter(&backend.statements, claims.claims));
+        let begin = backend.xa_start(claims.begin, before.as_deref(), Xid(mark.nonce))?;
         // The claim timeout applies only to the claims.
-        let end_wait = set_lock_wait(&state.settings.lock_wait);
+        let end_wait = set_lock_wait(&backend.state.settings.lock_wait);
+        let (conn, statements) = backend.parts();
         let all = insert(statements, claims.claims, mark);
         let sent = QueryResults::to(conn, format!("{begin}; {all}; {end_wait}")).await;
         let has_dead_letter = !sent.rows.is_empty();
@@ -65,13 +58,10 @@ impl Claiming for MySql {
         Ok(results)
     }
 
-    async fn adopt_claim(
-        conn: &mut MySqlConnection,
-        _statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<ClaimMark> {
-        run::<Self>(conn, set_lock_wait(&state.settings.lock_wait)).await?;
-        let Xid(nonce) = state.transaction.ok_or_else(garbled)?;
+    async fn adopt_claim(backend: &mut Backend<Self>) -> sqlx::Result<ClaimMark> {
+        let conn = backend.tx.conn();
+        run::<Self>(conn, set_lock_wait(&backend.state.settings.lock_wait)).await?;
+        let Xid(nonce) = backend.state.transaction.ok_or_else(garbled)?;
         Ok(ClaimMark {
             nonce,
             transaction: 0,
@@ -79,11 +69,10 @@ impl Claiming for MySql {
     }
 
     async fn existing(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        _state: &mut State,
+        backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<ExistingClaim>> {
+        let (conn, statements) = backend.parts();
         let mut existing = Vec::with_capacity(keys.len());
         for key in keys {
             let select = key.query::<Self>(statements.sql.existing.text());
@@ -99,12 +88,11 @@ impl Claiming for MySql {
     }
 
     async fn committed_nonce(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        _state: &mut State,
+        backend: &mut Backend<Self>,
         key: ClaimKey<'_>,
         _awaited: Option<ClaimMark>,
     ) -> sqlx::Result<Option<i64>> {
+        let (conn, statements) = backend.parts();
         run::<Self>(conn, set_lock_wait(&FIND_WAIT.to_string())).await?;
         let select = key.query::<Self>(statements.sql.committed_nonce.text());
         let row = select.optional(conn).await?;

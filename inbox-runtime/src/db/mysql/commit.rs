@@ -1,14 +1,13 @@
 //! The fence on MariaDB and MySQL is `XA END`, which fails unless the transaction that made the claims is still active.
 
-use sqlx::{Connection as _, MySql, MySqlConnection};
+use sqlx::{Connection as _, MySql};
 
-use super::dialect::Statements;
 use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
 use crate::db::claim::{Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
+use crate::db::commit::{CommitOutcome, CommitRequest};
+use crate::db::database::{Backend, Committing, Replicating};
 use crate::db::driver::uneven_depth;
-use crate::db::durability::Replicating;
 use crate::db::stored::{FinalStatus, StoredRows};
 use crate::db::{attempts, response};
 
@@ -16,17 +15,16 @@ impl Replicating for MySql {}
 
 impl Committing for MySql {
     async fn fence_and_commit(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         done: &CommitRequest<'_>,
         _next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
-        state.committing = None;
-        let xid = match open_transaction(conn, state).await {
+        backend.state.committing = None;
+        let xid = match open_transaction(backend).await {
             Ok(xid) => xid,
             Err(outcome) => return (outcome, None),
         };
+        let (conn, statements) = backend.parts();
         match StoredRows::<Self>::new(conn, statements)
             .end(done.leases, FinalStatus::Done)
             .await
@@ -43,7 +41,7 @@ impl Committing for MySql {
                 return (bookkeeping_failed(error), None);
             }
         }
-        let results = state.commit(conn, statements, xid).await;
+        let results = backend.xa_commit(xid).await;
         let outcome = match (results.completed(), results.error) {
             (_, None) => CommitOutcome::Committed,
             // Without a response from the server, all statements may have run.
@@ -61,12 +59,13 @@ impl Committing for MySql {
 }
 
 /// Returns the inbox's transaction, once the handler's statements have ended. Sends no statement of its own.
-async fn open_transaction(conn: &mut MySqlConnection, state: &State) -> Result<Xid, CommitOutcome> {
+async fn open_transaction(backend: &mut Backend<MySql>) -> Result<Xid, CommitOutcome> {
+    let conn = backend.tx.conn();
     // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
     conn.flush().await.map_err(fence_failed)?;
     match uneven_depth::<MySql>(conn) {
         Some(depth) => Err(CommitOutcome::Uneven(depth)),
-        None => state.transaction.ok_or(CommitOutcome::Gone),
+        None => backend.state.transaction.ok_or(CommitOutcome::Gone),
     }
 }
 

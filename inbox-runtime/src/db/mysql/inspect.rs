@@ -1,6 +1,7 @@
 //! Checks the tables and settings of MariaDB and MySQL at startup, as a pooled session sees them.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::__private::Backend as _;
@@ -10,12 +11,12 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};
 use super::errors::number;
 use super::schema::denied;
-use super::session::Xid;
+use super::session::{Xid, set_options};
 use super::settings::PoolSettings;
 use crate::db::driver::{all_rows, one_row, run};
 use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::schema::check_tables;
-use crate::db::session::{Sessions as _, TransactionOptions};
+use crate::db::session::Begin;
 use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
 use crate::db::tables::TableNames;
 
@@ -61,7 +62,7 @@ pub(super) async fn inspect(
     }
     Ok(Inspection {
         findings,
-        statements,
+        statements: Arc::new(statements),
         max_payload: (
             settings.max_packet().saturating_sub(STATEMENT_OVERHEAD),
             "max_allowed_packet",
@@ -225,12 +226,12 @@ async fn check_transaction(
     statements: &Statements,
     options: &InspectOptions,
 ) -> sqlx::Result<Option<Finding>> {
-    let options = TransactionOptions {
+    let begin = Begin {
         isolation: Isolation::ReadCommitted,
-        claim_timeout: options.claim_timeout,
-        idle_limit: options.max_handler,
+        lock_timeout: options.claim_timeout,
+        idle_timeout: options.max_handler,
     };
-    let begin = MySql::begin_text(statements, &options);
+    let begin = set_options(statements.flavor, begin);
     let xid = Xid::new();
     let transaction = format!("{begin}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
     let trial = async {

@@ -3,12 +3,12 @@
 use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, lock_name, seconds};
+use crate::db::database::{Partitioning, Purging};
 use crate::db::dialect::list;
 use crate::db::driver::{Query, Row, changed, one_row, run};
-use crate::db::partitions::Partitioning;
 use crate::db::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, finish_batch,
-    is_in_scope, is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, finish_batch, is_in_scope,
+    is_needed,
 };
 use crate::db::tables::TableNames;
 use crate::db::time::microseconds;

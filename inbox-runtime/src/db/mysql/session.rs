@@ -1,20 +1,22 @@
 //! Sessions on MariaDB and MySQL. The round trip that ends a transaction also restores the pool's settings.
 
-use std::fmt;
+use std::fmt::{self, Display, Write as _};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use inbox_core::__private::WorkerTx;
 use inbox_core::Isolation;
-use sqlx::{MySql, MySqlConnection, MySqlPool};
+use sqlx::{MySql, MySqlPool};
 
-use super::dialect::{Statements, seconds};
+use super::dialect::{Flavor, Statements, seconds};
 use super::errors::number;
 use super::interrupt::Interrupt;
 use super::settings::PoolSettings;
-use crate::db::dialect::list;
+use crate::db::database::{Backend, Sessions};
 use crate::db::driver::{
     QueryResults, begin_counted, check_depth, garbled, one_row, run, unwind_to,
 };
-use crate::db::session::{Sessions, TransactionOptions};
+use crate::db::session::Begin;
 
 #[derive(Debug)]
 pub(crate) struct State {
@@ -26,46 +28,49 @@ pub(crate) struct State {
     interrupt: Interrupt,
 }
 
-impl State {
-    /// Returns the SQL that begins the transaction `xid`, which counts as open from now on.
-    pub(super) fn begin(
+impl Backend<MySql> {
+    /// Returns the SQL that begins the transaction `xid`, which counts as open from now on. The statement `before` has
+    /// the transaction's options, but runs outside it.
+    pub(super) fn xa_start(
         &mut self,
-        conn: &MySqlConnection,
-        begin: &str,
+        begin: &Begin,
+        before: Option<&str>,
         xid: Xid,
     ) -> sqlx::Result<String> {
-        check_depth::<MySql>(conn)?;
-        self.transaction = Some(xid);
-        Ok(format!("{begin}; XA START {xid}"))
+        check_depth::<MySql>(self.tx.conn())?;
+        self.state.transaction = Some(xid);
+        let mut text = String::with_capacity(1024);
+        // Writing to a string cannot fail.
+        let _ = write!(text, "{}; ", set_options(self.statements.flavor, *begin));
+        if let Some(before) = before {
+            text.extend([before, "; "]);
+        }
+        let _ = write!(text, "XA START {xid}");
+        Ok(text)
     }
 
     /// Commits the transaction `xid`. The first statement fails if the server has rolled that transaction back.
-    pub(super) async fn commit(
-        &mut self,
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        xid: Xid,
-    ) -> QueryResults<MySql> {
-        self.committing = Some(xid);
+    pub(super) async fn xa_commit(&mut self, xid: Xid) -> QueryResults<MySql> {
+        self.state.committing = Some(xid);
         // No timeout may interrupt a COMMIT. Only MariaDB has one that could.
-        let no_limit = if statements.flavor.is_mariadb {
+        let no_limit = if self.statements.flavor.is_mariadb {
             "SET SESSION max_statement_time = 0; "
         } else {
             ""
         };
         let commit = format!("XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
-        self.end(conn, &commit).await
+        self.end(&commit).await
     }
 
     /// Runs statements that end the open transaction, and restores the settings.
-    async fn end(&mut self, conn: &mut MySqlConnection, end: &str) -> QueryResults<MySql> {
+    async fn end(&mut self, end: &str) -> QueryResults<MySql> {
         // If a handler dropped a query halfway, another response can arrive in place of this one.
         let echo = fastrand::u64(..).to_string();
-        let text = format!("{end}; {}; SELECT '{echo}'", self.settings.restore);
-        let mut results = QueryResults::<MySql>::to(conn, text).await;
+        let text = format!("{end}; {}; SELECT '{echo}'", self.state.settings.restore);
+        let mut results = QueryResults::<MySql>::to(self.tx.conn(), text).await;
         let last = results.rows.last().and_then(|row| row.text(0).ok());
         if last == Some(echo) {
-            self.transaction = None;
+            self.state.transaction = None;
         } else {
             results.error.get_or_insert_with(garbled);
         }
@@ -83,7 +88,7 @@ impl Xid {
     }
 }
 
-impl fmt::Display for Xid {
+impl Display for Xid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "'inbox_{:016x}'", self.0)
     }
@@ -93,10 +98,11 @@ impl Sessions for MySql {
     type State = State;
 
     async fn prepare(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
+        mut tx: WorkerTx<Self>,
+        statements: Arc<Statements>,
         pool: &MySqlPool,
-    ) -> sqlx::Result<State> {
+    ) -> sqlx::Result<Backend<Self>> {
+        let conn = tx.conn();
         let settings = PoolSettings::read(conn, statements.flavor).await?;
         // The raw COMMIT below ends this transaction without telling the driver, which keeps counting it.
         begin_counted::<Self>(conn, "START TRANSACTION").await?;
@@ -108,7 +114,7 @@ impl Sessions for MySql {
             settings.restore
         );
         let client = one_row::<Self>(conn, client).await?;
-        Ok(State {
+        let state = State {
             transaction: None,
             committing: None,
             settings,
@@ -118,82 +124,45 @@ impl Sessions for MySql {
                 client: (client.text(0)?, client.text(1)?),
                 process_list,
             },
+        };
+        Ok(Backend {
+            tx,
+            statements,
+            state,
         })
     }
 
-    async fn reset(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<()> {
-        Self::roll_back(conn, statements, state).await?;
+    async fn reset(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        Self::roll_back(backend).await?;
+        let (conn, state) = (backend.tx.conn(), &backend.state);
         let (restore, lock) = (&state.settings.restore, &state.interrupt.lock);
         run::<Self>(conn, format!("{restore}; DO RELEASE_LOCK('{lock}')")).await?;
         unwind_to::<Self>(conn, 0).await
     }
 
-    fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
-        // The statement timeout ends the statement of a process that has died.
-        // LEAST does not work here. MySQL treats its result as a decimal, which these settings reject.
-        let limits = list(statements.flavor.limits(), |(name, per_second)| {
-            let limit = seconds(options.idle_limit) * per_second;
-            format!(
-                "{name} = IF(@@{name} > 0 AND @@{name} < {limit}, @@{name}, CAST({limit} AS UNSIGNED))"
-            )
-        });
-        // InnoDB's default REPEATABLE READ reads from the snapshot, but overwrites rows that were committed after it.
-        let (isolation, check_writes) = match options.isolation {
-            Isolation::RepeatableRead if statements.flavor.has_snapshot_isolation => (
-                Isolation::RepeatableRead,
-                ", innodb_snapshot_isolation = ON",
-            ),
-            Isolation::RepeatableRead => (Isolation::Serializable, ""),
-            other => (other, ""),
-        };
-        let [level, read_only] = statements.flavor.transaction_settings();
-        format!(
-            "SET SESSION innodb_lock_wait_timeout = {}, {limits}, {level} = '{}', {read_only} = 0{check_writes}",
-            seconds(options.claim_timeout),
-            isolation.as_sql().replace(' ', "-"),
-        )
+    async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
+        let begin = backend.xa_start(begin, None, Xid::new())?;
+        run::<Self>(backend.tx.conn(), begin).await
     }
 
-    async fn begin(
-        conn: &mut MySqlConnection,
-        _statements: &Statements,
-        state: &mut State,
-        begin: &str,
-    ) -> sqlx::Result<()> {
-        let begin = state.begin(conn, begin, Xid::new())?;
-        run::<Self>(conn, begin).await
-    }
-
-    async fn commit(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<()> {
-        let xid = state.transaction.ok_or_else(garbled)?;
-        let results = state.commit(conn, statements, xid).await;
+    async fn commit(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        let xid = backend.state.transaction.ok_or_else(garbled)?;
+        let results = backend.xa_commit(xid).await;
         results.error.map_or(Ok(()), Err)
     }
 
-    async fn roll_back(
-        conn: &mut MySqlConnection,
-        _statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<()> {
-        unwind_to::<Self>(conn, 1).await?;
-        check_depth::<Self>(conn)?;
-        let Some(xid) = state.transaction else {
+    async fn roll_back(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        unwind_to::<Self>(backend.tx.conn(), 1).await?;
+        check_depth::<Self>(backend.tx.conn())?;
+        let Some(xid) = backend.state.transaction else {
             return Ok(());
         };
         let roll_back = format!("XA ROLLBACK {xid}");
         let both = format!("XA END {xid}; {roll_back}");
-        let mut error = state.end(conn, &both).await.error;
+        let mut error = backend.end(&both).await.error;
         // XA END fails after a deadlock or if it was already sent, and both are fine here.
         if error.as_ref().and_then(number).is_some() {
-            error = state.end(conn, &roll_back).await.error;
+            error = backend.end(&roll_back).await.error;
         }
         error.map_or(Ok(()), Err)
     }
@@ -205,4 +174,34 @@ impl Sessions for MySql {
         }
         Some(Box::pin(state.interrupt.clone().run()))
     }
+}
+
+/// Returns the statement that gives the session the options of its next transaction.
+pub(super) fn set_options(flavor: Flavor, begin: Begin) -> impl Display {
+    // InnoDB's default REPEATABLE READ reads from the snapshot, but overwrites rows that were committed after it.
+    let (isolation, check_writes) = match begin.isolation {
+        Isolation::ReadCommitted => ("READ-COMMITTED", ""),
+        Isolation::RepeatableRead if flavor.has_snapshot_isolation => {
+            ("REPEATABLE-READ", ", innodb_snapshot_isolation = ON")
+        }
+        _ => ("SERIALIZABLE", ""),
+    };
+    fmt::from_fn(move |f| {
+        let lock_wait = seconds(begin.lock_timeout);
+        write!(f, "SET SESSION innodb_lock_wait_timeout = {lock_wait}")?;
+        // The statement timeout ends the statement of a process that has died.
+        // LEAST does not work here. MySQL treats its result as a decimal, which these settings reject.
+        for (name, per_second) in flavor.limits() {
+            let limit = seconds(begin.idle_timeout) * per_second;
+            write!(
+                f,
+                ", {name} = IF(@@{name} > 0 AND @@{name} < {limit}, @@{name}, CAST({limit} AS UNSIGNED))"
+            )?;
+        }
+        let [level, read_only] = flavor.transaction_settings();
+        write!(
+            f,
+            ", {level} = '{isolation}', {read_only} = 0{check_writes}"
+        )
+    })
 }

@@ -1,36 +1,29 @@
 //! Stored messages on MariaDB and MySQL. Only the search for heads differs from the shared SQL.
 
-use sqlx::{MySql, MySqlConnection};
+use std::sync::Arc;
 
-use super::dialect::{Statements, binary};
-use super::session::State;
+use sqlx::MySql;
+
+use super::dialect::binary;
+use crate::db::database::{Backend, Storing};
 use crate::db::driver::all_rows;
-use crate::db::stored::lease::{Leasing, lease_rowwise};
-use crate::db::stored::notify::Notifying;
-use crate::db::stored::order::{Advancing, select_head};
-use crate::db::stored::receipt::{Storing, insert_rowwise};
+use crate::db::stored::order::select_head;
+use crate::db::stored::rowwise::{insert_rowwise, lease_rowwise};
 use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for MySql {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
         insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
     }
-}
 
-impl Leasing for MySql {
     async fn lease(
-        conn: &mut MySqlConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
-        lease_rowwise::<Self>(conn, statements, &statements.rowwise_sql, state, terms).await
+        let statements = Arc::clone(&backend.statements);
+        lease_rowwise(backend, &statements.rowwise_sql, terms).await
     }
-}
 
-impl Notifying for MySql {}
-
-impl Advancing for MySql {
     /// Uses one statement per key, because in a subquery MySQL would read all of the key's rows. The statements are not
     /// prepared, because MariaDB reads all of a key's done rows when it reuses a prepared statement.
     async fn next_heads(

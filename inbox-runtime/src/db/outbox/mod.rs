@@ -23,8 +23,9 @@ mod take;
 
 pub use operator::OutboxEntry;
 pub(crate) use record::PublishOutcome;
+pub(crate) use rows::OutboxRows;
 pub use rows::OutboxState;
-pub(crate) use rows::{OutboxRows, RoundBegin};
+pub(super) use rows::RELAY_LOCK;
 pub use status::OutboxSize;
 pub(crate) use status::{OutboxPosition, OutboxStatus};
 pub(crate) use take::{OutboxMessage, Round};

@@ -1,16 +1,14 @@
 //! The outbox table on one connection, and helpers for its statements.
 
-use std::sync::Arc;
-
 use crate::db::dialect::{Dialect, has_id};
 use crate::db::driver::{Query, Row, changed};
-use crate::db::lock::{lock, locking};
+use crate::db::lock::lock;
 
 /// The number of ordering keys that one statement reads. SQLite allows at most 500 SELECTs in a UNION.
 const KEYS_PER_QUERY: usize = 64;
 
 /// The name of the lock that a relay holds during a round.
-const LOCK: &str = "relay";
+pub(in crate::db) const RELAY_LOCK: &str = "relay";
 
 /// The state of an unsent outbox message.
 ///
@@ -54,26 +52,6 @@ impl OutboxState {
     }
 }
 
-/// The SQL that begins a relay round. Where possible it also takes the lock, because each round trip adds latency.
-#[derive(Debug)]
-pub(crate) struct RoundBegin {
-    pub(crate) text: Arc<str>,
-    pub(crate) locks: bool,
-}
-
-impl RoundBegin {
-    /// Extends the SQL that begins an ordinary transaction.
-    pub(crate) fn new<Db: Dialect>(statements: &Db::Statements, begin: &str) -> Self {
-        let lock = Db::CAN_EXTEND_BEGIN.then(|| locking::<Db>(statements, &format!("'{LOCK}'")));
-        // The statistics of a queue are always stale.
-        let text = [&[begin], Db::BY_INDEX, lock.as_deref().as_slice()].concat();
-        Self {
-            text: text.join("; ").into(),
-            locks: lock.is_some(),
-        }
-    }
-}
-
 /// The outbox table. Methods run in the open transaction unless they say otherwise.
 pub(crate) struct OutboxRows<'c, Db: Dialect> {
     pub(super) conn: &'c mut Db::Connection,
@@ -93,7 +71,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
 
     /// Takes the lock that guards the keys' queues. A relay holds it while sending, so that others send no duplicates.
     pub(crate) async fn lock(&mut self) -> sqlx::Result<()> {
-        lock::<Db>(self.conn, self.statements, LOCK).await
+        lock::<Db>(self.conn, self.statements, RELAY_LOCK).await
     }
 
     /// Runs a SELECT for each key, and sorts the rows by their first column, the id. `select` gets the key's parameter.

@@ -4,21 +4,21 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::time::Duration;
 
-use sqlx::{PgConnection, Postgres, Row as _};
+use sqlx::{Postgres, Row as _};
 
 use super::dialect::Statements;
 use super::durability::{note_server, push_commit};
 use super::literals::{bytes_of_hex, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
 use super::prepared::Prepared;
-use super::session::{BEGIN_TO_READ, between_transactions, push_begin};
+use super::session::{begin_to_read, between_transactions, push_begin};
 use crate::db::claim::{
-    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim,
-    HistoryLookup, NextClaimed, StoredAs, read_watermark, select,
+    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
+    NextClaimed, StoredAs, read_watermark, select,
 };
+use crate::db::database::{Backend, Claiming};
 use crate::db::dialect::{Hex, time_literal};
 use crate::db::driver::{Query, QueryResults, Row, check_depth, garbled, run};
-use crate::db::session::Sessions as _;
 
 /// The lock timeout of a transaction that gives way. The server takes a second to detect a deadlock.
 const GIVE_WAY_AFTER: &str = "5ms";
@@ -33,79 +33,78 @@ const AWAIT_DISTRIBUTED: &str = "SELECT WHERE pg_advisory_xact_lock($1) IS NULL"
 
 impl Claiming for Postgres {
     async fn claim(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
-        let mut pipeline = between_transactions(conn, statements, state)?;
+        let mut pipeline = between_transactions(backend)?;
         let sent = push_claims(&mut pipeline, claims);
-        let results = pipeline.send(conn).await;
-        sent.read(state, results)
+        let results = pipeline.send().await;
+        sent.read(&mut backend.state, results)
     }
 
-    async fn adopt_claim(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<ClaimMark> {
+    async fn adopt_claim(backend: &mut Backend<Self>) -> sqlx::Result<ClaimMark> {
         // The claim has already identified the transaction if it inserted a row or is distributed.
-        if state.transaction == 0 {
-            let mut pipeline = Pipeline::new(statements, state);
-            let adopt = pipeline.push(statements.sql.adopt_claim.text());
-            let results = pipeline.run(conn).await?;
+        if backend.state.transaction == 0 {
+            let mut pipeline = Pipeline::new(backend);
+            let adopt = pipeline.push(pipeline.statements.sql.adopt_claim.text());
+            let results = pipeline.run().await?;
             let row = results.rows_of(adopt).first().ok_or_else(garbled)?;
-            state.note_claimed(transaction_of(row)?, row.integer(1)?);
+            backend
+                .state
+                .note_claimed(transaction_of(row)?, row.integer(1)?);
         }
         Ok(ClaimMark {
-            transaction: state.transaction,
+            transaction: backend.state.transaction,
             ..ClaimMark::random()
         })
     }
 
     async fn existing(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<ExistingClaim>> {
-        let mut pipeline = Pipeline::new(statements, state);
+        let mut pipeline = Pipeline::new(backend);
         let existing = push_existing(&mut pipeline, keys);
-        read_existing(keys, pipeline.run(conn).await?.rows_of(existing))
+        read_existing(keys, pipeline.run().await?.rows_of(existing))
     }
 
     async fn skip(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
     ) -> sqlx::Result<(Vec<ExistingClaim>, NextClaimed)> {
-        check_depth::<Self>(conn)?;
-        state.set_interruptible(None);
-        let mut pipeline = Pipeline::new(statements, state);
+        check_depth::<Self>(backend.tx.conn())?;
+        backend.state.set_interruptible(None);
+        let mut pipeline = Pipeline::new(backend);
         let existing = push_existing(&mut pipeline, keys);
-        pipeline.extend(statements.distributed().map(|citus| citus.barrier(keys)));
+        pipeline.extend(
+            pipeline
+                .statements
+                .distributed()
+                .map(|citus| citus.barrier(keys)),
+        );
         let commit = push_commit(&mut pipeline);
         let next = next.map(|next| push_claims(&mut pipeline, next));
-        let results = pipeline.send(conn).await;
+        let results = pipeline.send().await;
         if results.completed() < commit {
             return Err(results.error.unwrap_or_else(garbled));
         }
         let existing = read_existing(keys, results.rows_of(existing))?;
-        state.is_open = next.is_some();
-        note_server(state, &results, commit);
-        Ok((existing, next.map(|next| next.read(state, results))))
+        backend.state.is_open = next.is_some();
+        note_server(&mut backend.state, &results, commit);
+        Ok((
+            existing,
+            next.map(|next| next.read(&mut backend.state, results)),
+        ))
     }
 
     async fn committed_nonce(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         key: ClaimKey<'_>,
         awaited: Option<ClaimMark>,
     ) -> sqlx::Result<Option<i64>> {
-        Self::begin(conn, statements, state, BEGIN_TO_READ).await?;
+        begin_to_read(backend).await?;
+        let (conn, statements) = backend.parts();
         if let Some(mark) = awaited {
             let select = statements
                 .distributed()
@@ -115,7 +114,7 @@ impl Claiming for Postgres {
         }
         let row = select::<Self>(conn, &statements.tables, key, "claim_nonce").await?;
         run::<Self>(conn, "ROLLBACK").await?;
-        state.is_open = false;
+        backend.state.is_open = false;
         row.map(|row| row.integer(0)).transpose()
     }
 }

@@ -1,7 +1,7 @@
 //! Sends the fence, COMMIT and the next claims in one round trip. The count of completed statements gives the outcome.
 
 use inbox_core::Isolation;
-use sqlx::{Connection as _, PgConnection, Postgres};
+use sqlx::{Connection as _, Postgres};
 
 use super::claim::push_claims;
 use super::dialect::Statements;
@@ -14,39 +14,38 @@ use super::literals::{plain_array, text, texts};
 use super::pipeline::{Pipeline, State, transaction_of};
 use super::prepared::Prepared;
 use crate::db::claim::{Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
+use crate::db::commit::{CommitOutcome, CommitRequest};
+use crate::db::database::{Backend, Committing};
 use crate::db::dialect::{Hex, time_literal};
 use crate::db::driver::uneven_depth;
 use crate::db::response::encode;
 
 impl Committing for Postgres {
     async fn fence_and_commit(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         done: &CommitRequest<'_>,
         next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
-        state.sent_commit = false;
-        if let Some(depth) = uneven_depth::<Self>(conn) {
+        backend.state.sent_commit = false;
+        if let Some(depth) = uneven_depth::<Self>(backend.tx.conn()) {
             return (CommitOutcome::Uneven(depth), None);
         }
         // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
-        if let Err(error) = conn.flush().await {
-            return (fence_failed(statements, error), None);
+        if let Err(error) = backend.tx.conn().flush().await {
+            return (fence_failed(&backend.statements, error), None);
         }
-        state.sent_commit = true;
-        state.set_interruptible(None);
+        backend.state.sent_commit = true;
+        backend.state.set_interruptible(None);
 
-        let transaction = state.transaction;
-        let mut pipeline = Pipeline::new(statements, state);
+        let transaction = backend.state.transaction;
+        let mut pipeline = Pipeline::new(backend);
         let fence = pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
         push_bookkeeping(&mut pipeline, done);
-        let citus = statements.citus.as_ref();
         let commit = push_commit(&mut pipeline);
         let next = next.map(|next| push_claims(&mut pipeline, next));
-        let results = pipeline.send(conn).await;
+        let results = pipeline.send().await;
 
+        let (statements, state) = (&*backend.statements, &mut backend.state);
         // After a half-read COPY the driver is out of sync, and these results belong to the handler's statements.
         let fenced = results
             .rows_of(fence)
@@ -67,6 +66,7 @@ impl Committing for Postgres {
                 next.map(|next| next.read(state, results)),
             );
         }
+        let citus = statements.citus.as_ref();
         let failed = results.completed() + 1;
         let outcome = match results.error {
             None => CommitOutcome::Garbled,

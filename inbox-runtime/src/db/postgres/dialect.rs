@@ -21,8 +21,8 @@ pub(super) const INDEX_PLANS: [(&str, &str); 2] = [
     ("plan_cache_mode", "force_generic_plan"),
 ];
 
-/// The names and values of the settings that limit a transaction's waits.
-pub(super) type Timeouts = [(&'static str, String); 2];
+/// The settings that limit a transaction's waits, with their values in milliseconds.
+pub(super) type Timeouts = [(&'static str, i32); 2];
 
 templates! {
     /// The statements that are specific to PostgreSQL.
@@ -84,7 +84,6 @@ impl Dialect for Postgres {
     const PLAIN_ID: &str = r"regexp_replace(message_id, E'\x1F[^\x1F]+\x1F$', '')";
     const TENANT_OF_ID: &str = r"substring(message_id FROM E'\x1F([^\x1F]+)\x1F$')";
     const BYTE_ORDER: &str = r#"COLLATE "C""#;
-    const CAN_EXTEND_BEGIN: bool = true;
     const HAS_PARTITIONS: bool = true;
     const BY_INDEX: &[&str] = &[
         "SET LOCAL enable_seqscan = off",
@@ -142,7 +141,7 @@ pub(super) fn timeouts(lock: Duration, idle: Duration) -> Timeouts {
         ("lock_timeout", lock),
         ("idle_in_transaction_session_timeout", idle),
     ]
-    .map(|(name, limit)| (name, milliseconds(limit).to_string()))
+    .map(|(name, limit)| (name, milliseconds(limit)))
 }
 
 /// Converts a timeout for use in a setting. The result is at least 1, because 0 means "no limit".

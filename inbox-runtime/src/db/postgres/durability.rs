@@ -10,9 +10,10 @@ use sqlx::{PgConnection, Postgres};
 use super::dialect::Statements;
 use super::literals::text;
 use super::pipeline::{Pipeline, State};
+use crate::db::database::{Backend, Replicating};
 use crate::db::dialect::list;
 use crate::db::driver::{Query, QueryResults, Row, all_rows, garbled, one_row};
-use crate::db::durability::{Replicating, Replication, Server};
+use crate::db::durability::{Replication, Server};
 use crate::db::inspect::{Finding, InspectOptions};
 
 /// The levels of `synchronous_commit`, from the weakest to the strongest.
@@ -38,14 +39,8 @@ const REPLICATION: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()
 impl Replicating for Postgres {
     const HAS_BARRIER: bool = true;
 
-    async fn commit_found(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<()> {
-        let mut pipeline = Pipeline::new(statements, state);
-        pipeline.push(format_args!("{WRITE_WAL} {IF_SYNCHRONOUS}"));
-        commit(conn, pipeline).await
+    async fn commit_found(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        commit(backend, Some(&format!("{WRITE_WAL} {IF_SYNCHRONOUS}"))).await
     }
 
     fn identify_commits(statements: &Statements) {
@@ -128,17 +123,18 @@ pub(super) fn note_server(state: &mut State, results: &QueryResults<Postgres>, c
     }
 }
 
-/// Sends a pipeline, and commits its open transaction.
+/// Commits the open transaction, in one round trip with its `last` statement.
 pub(super) async fn commit(
-    conn: &mut PgConnection,
-    mut pipeline: Pipeline<'_>,
+    backend: &mut Backend<Postgres>,
+    last: Option<&str>,
 ) -> sqlx::Result<()> {
+    backend.state.set_interruptible(None);
+    let mut pipeline = Pipeline::new(backend);
+    pipeline.extend(last);
     let commit = push_commit(&mut pipeline);
-    let (state, text) = pipeline.into_parts();
-    state.set_interruptible(None);
-    let results = QueryResults::<Postgres>::to(conn, text).await.checked()?;
-    state.is_open = false;
-    note_server(state, &results, commit);
+    let results = pipeline.send().await.checked()?;
+    backend.state.is_open = false;
+    note_server(&mut backend.state, &results, commit);
     Ok(())
 }
 

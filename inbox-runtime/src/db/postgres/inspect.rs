@@ -1,6 +1,7 @@
 //! Checks PostgreSQL's tables and settings at startup, as a pooled session sees them.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::__private::Backend as _;
@@ -76,8 +77,9 @@ pub(super) async fn inspect(
     }
     let idle = options.max_handler.saturating_add(IDLE_MARGIN);
     let worker_timeouts = timeouts(options.claim_timeout, idle.min(settings.idle_limit));
+    let timeout_texts = worker_timeouts.map(|(name, ms)| (name, ms.to_string()));
     let mut worker_settings = vec![READ_ONLY];
-    worker_settings.extend(worker_timeouts.iter().map(|(name, ms)| (*name, &**ms)));
+    worker_settings.extend(timeout_texts.iter().map(|(name, ms)| (*name, &**ms)));
     worker_settings.extend(probe.is_ok().then_some(CHECK_CONNECTION));
 
     let pool_value = |name| set_by_pool.get(name).map(String::as_str);
@@ -107,7 +109,7 @@ pub(super) async fn inspect(
     };
     Ok(Inspection {
         findings,
-        statements: Statements {
+        statements: Arc::new(Statements {
             sql: PostgresSql::load(&files)?,
             shared_sql: SharedSql::load(&files)?,
             citus: layout.map(|_| Citus::load(&files)).transpose()?,
@@ -125,7 +127,7 @@ pub(super) async fn inspect(
             }),
             behind_pooler: options.behind_pooler,
             waits_for_standbys: options.waits_for_standbys.into(),
-        },
+        }),
         max_payload: (
             (1 << 29) - STATEMENT_OVERHEAD,
             "the largest value that can be read as text",

@@ -7,6 +7,7 @@ use sqlx::{PgConnection, Postgres, Row as _};
 use super::dialect::{INDEX_PLANS, Statements};
 use super::interrupt::{Interrupt, Target};
 use super::prepared::Prepared;
+use crate::db::database::Backend;
 use crate::db::driver::{QueryResults, Row, garbled};
 use crate::db::durability::Server;
 
@@ -74,6 +75,7 @@ impl State {
 
 /// The SQL of one round trip. It counts its statements, so that an error can be traced to one of them.
 pub(super) struct Pipeline<'s> {
+    conn: &'s mut PgConnection,
     pub(super) statements: &'s Statements,
     pub(super) state: &'s mut State,
     text: String,
@@ -83,12 +85,18 @@ pub(super) struct Pipeline<'s> {
 }
 
 impl<'s> Pipeline<'s> {
-    pub(super) fn new(statements: &'s Statements, state: &'s mut State) -> Self {
+    pub(super) fn new(backend: &'s mut Backend<Postgres>) -> Self {
+        let Backend {
+            tx,
+            statements,
+            state,
+        } = backend;
         if statements.behind_pooler && !state.is_open {
             // This round trip may reach a different server session.
             *state = State::new(state.interrupt.take());
         }
         Self {
+            conn: tx.conn(),
             statements,
             state,
             text: String::with_capacity(1024),
@@ -178,13 +186,9 @@ impl<'s> Pipeline<'s> {
         self.text
     }
 
-    pub(super) fn into_parts(self) -> (&'s mut State, String) {
-        (self.state, self.text)
-    }
-
     /// Sends the statements, and returns results that show which one failed.
-    pub(super) async fn send(self, conn: &mut PgConnection) -> QueryResults<Postgres> {
-        let results = QueryResults::to(conn, self.text).await;
+    pub(super) async fn send(self) -> QueryResults<Postgres> {
+        let results = QueryResults::to(self.conn, self.text).await;
         for (position, statement) in self.preparing {
             // A rollback does not undo a PREPARE.
             if position <= results.completed() {
@@ -195,9 +199,9 @@ impl<'s> Pipeline<'s> {
     }
 
     /// Sends the statements, and fails unless exactly that many complete.
-    pub(super) async fn run(self, conn: &mut PgConnection) -> sqlx::Result<QueryResults<Postgres>> {
+    pub(super) async fn run(self) -> sqlx::Result<QueryResults<Postgres>> {
         let length = self.length;
-        let results = self.send(conn).await.checked()?;
+        let results = self.send().await.checked()?;
         if results.completed() != length {
             return Err(garbled());
         }

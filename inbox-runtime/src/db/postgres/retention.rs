@@ -4,10 +4,11 @@ use sha2::{Digest as _, Sha256};
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres};
 
 use super::dialect::{Statements, milliseconds};
+use crate::db::database::Purging;
 use crate::db::driver::{Query, one_row};
 use crate::db::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, Purging, STATEMENT_TIMEOUT, finish_batch,
-    is_in_scope, is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, finish_batch, is_in_scope,
+    is_needed,
 };
 use crate::db::time::microseconds;
 

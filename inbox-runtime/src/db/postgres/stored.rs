@@ -3,21 +3,21 @@
 use inbox_core::__private::channel;
 use inbox_core::TableKind;
 use sqlx::postgres::{PgListener, PgPoolOptions};
-use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
+use sqlx::{AssertSqlSafe, PgPool, Postgres};
 
 use super::claim::{read_existing, select_existing};
 use super::dialect::Statements;
 use super::literals::{text, texts};
-use super::pipeline::State;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
 use crate::db::claim::{ClaimKey, ExistingClaim};
+use crate::db::database::{Backend, Storing};
 use crate::db::driver::{Query, all_rows, run};
-use crate::db::stored::lease::{Leasing, Nonce};
-use crate::db::stored::notify::{Notification, Notifying};
-use crate::db::stored::order::{Advancing, select_head};
-use crate::db::stored::receipt::Storing;
-use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredKey, StoredRows};
+use crate::db::stored::lease::Nonce;
+use crate::db::stored::order::select_head;
+use crate::db::stored::{
+    LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
+};
 use crate::db::time::microseconds;
 
 impl Storing for Postgres {
@@ -69,13 +69,9 @@ impl Storing for Postgres {
             }));
         Ok(insert.execute(&mut *rows.conn).await?.rows_affected())
     }
-}
 
-impl Leasing for Postgres {
     async fn lease(
-        conn: &mut PgConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         let taken = terms.subscriptions;
@@ -89,7 +85,7 @@ impl Leasing for Postgres {
             texts(taken.types.iter().map(|(_, name)| Some(&**name))),
             texts(taken.identifies.iter().map(|source| Some(&**source)))
         );
-        let mut pipeline = between_transactions(conn, statements, state)?;
+        let mut pipeline = between_transactions(backend)?;
         push_begin(&mut pipeline, terms.begin);
         pipeline.execute(Prepared::LeaseSettings, "'500ms'");
         let lease = pipeline.execute(
@@ -99,17 +95,15 @@ impl Leasing for Postgres {
             ),
         );
         pipeline.push("COMMIT");
-        let results = pipeline.run(conn).await?;
-        state.is_open = false;
+        let results = pipeline.run().await?;
+        backend.state.is_open = false;
         results
             .rows_of(lease)
             .iter()
             .map(|row| LeasedMessage::read(row, nonce))
             .collect()
     }
-}
 
-impl Advancing for Postgres {
     async fn next_heads(
         rows: &mut StoredRows<'_, Self>,
         consumer: &str,
@@ -123,9 +117,7 @@ impl Advancing for Postgres {
         let heads = all_rows::<Self>(rows.conn, select).await?;
         heads.iter().map(|head| head.integer(0)).collect()
     }
-}
 
-impl Notifying for Postgres {
     const HAS_NOTIFY: bool = true;
 
     async fn notify(rows: StoredRows<'_, Self>, consumer: &str) -> sqlx::Result<()> {

@@ -6,13 +6,11 @@ use std::time::Duration;
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
-use super::session::State;
 use crate::db::claim::{
-    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claiming, Claims, ExistingClaim, read_history,
-    watermark,
+    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, read_history, watermark,
 };
+use crate::db::database::{Backend, Claiming, Sessions as _};
 use crate::db::driver::{Query, Row, one_row};
-use crate::db::session::Sessions as _;
 use crate::db::sql::Template;
 
 /// The values of one claim. The last is the current time, or the creation time if that is later.
@@ -20,13 +18,12 @@ const ROW: &str = "(?,?,?,?,?,?,strftime('%Y-%m-%dT%H:%M:%fZ', max(unixepoch('su
 
 impl Claiming for Sqlite {
     async fn claim(
-        conn: &mut SqliteConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
-        Self::begin(conn, statements, state, claims.begin).await?;
-        let (mark, known_version) = (ClaimMark::random(), state.schema_version);
+        Self::begin(backend, claims.begin).await?;
+        let (conn, statements) = (backend.tx.conn(), &*backend.statements);
+        let (mark, known_version) = (ClaimMark::random(), backend.state.schema_version);
         let mut won = HashMap::with_capacity(claims.claims.len());
         let reads_history = claims.reads_history();
         for chunk in chunks(claims.claims) {
@@ -39,12 +36,12 @@ impl Claiming for Sqlite {
                     false => ClaimOutcome::without_history(mark, row.flag(2)?),
                 };
                 won.insert(row.text(4)?, outcome);
-                state.schema_version = row.optional_integer(5)?;
+                backend.state.schema_version = row.optional_integer(5)?;
             }
         }
         // After a schema change SQLite silently prepares statements again, but the driver keeps the old columns. It
         // would then panic or mix them up.
-        if state.schema_version != known_version {
+        if backend.state.schema_version != known_version {
             conn.clear_cached_statements().await?;
         }
         let results = claims
@@ -57,25 +54,21 @@ impl Claiming for Sqlite {
         Ok(results)
     }
 
-    async fn adopt_claim(
-        conn: &mut SqliteConnection,
-        _statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<ClaimMark> {
+    async fn adopt_claim(backend: &mut Backend<Self>) -> sqlx::Result<ClaimMark> {
+        let conn = backend.tx.conn();
         let row = one_row::<Self>(conn, "PRAGMA schema_version").await?;
         let version = row.optional_integer(0)?;
-        if std::mem::replace(&mut state.schema_version, version) != version {
+        if std::mem::replace(&mut backend.state.schema_version, version) != version {
             conn.clear_cached_statements().await?;
         }
         Ok(ClaimMark::random())
     }
 
     async fn existing(
-        conn: &mut SqliteConnection,
-        statements: &Statements,
-        _state: &mut State,
+        backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<ExistingClaim>> {
+        let (conn, statements) = backend.parts();
         let mut found = HashMap::with_capacity(keys.len());
         for row in select(conn, &statements.sql.existing, keys).await? {
             let payload_hash = row.optional_bytes(1)?;
@@ -89,12 +82,11 @@ impl Claiming for Sqlite {
     }
 
     async fn committed_nonce(
-        conn: &mut SqliteConnection,
-        statements: &Statements,
-        _state: &mut State,
+        backend: &mut Backend<Self>,
         key: ClaimKey<'_>,
         _awaited: Option<ClaimMark>,
     ) -> sqlx::Result<Option<i64>> {
+        let (conn, statements) = backend.parts();
         let row = select(conn, &statements.sql.committed_nonce, &[key])
             .await?
             .pop();

@@ -2,16 +2,14 @@
 //! transaction.
 
 use inbox_core::__private::{Backend as _, ErrorClass};
-use sqlx::{Connection as _, Sqlite, SqliteConnection};
+use sqlx::{Connection as _, Sqlite};
 
-use super::dialect::Statements;
 use super::errors::{ERROR, READONLY, is_known_rollback, result_code};
 use super::session::State;
 use crate::db::claim::{Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, CommitRequest, Committing};
+use crate::db::commit::{CommitOutcome, CommitRequest};
+use crate::db::database::{Backend, Committing, Replicating, Sessions as _};
 use crate::db::driver::uneven_depth;
-use crate::db::durability::Replicating;
-use crate::db::session::Sessions as _;
 use crate::db::stored::{FinalStatus, StoredRows};
 use crate::db::{attempts, response};
 
@@ -19,16 +17,15 @@ impl Replicating for Sqlite {}
 
 impl Committing for Sqlite {
     async fn fence_and_commit(
-        conn: &mut SqliteConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         done: &CommitRequest<'_>,
         _next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
-        state.sent_commit = false;
-        if let Err(outcome) = fence(conn, state).await {
+        backend.state.sent_commit = false;
+        if let Err(outcome) = fence(backend).await {
             return (outcome, None);
         }
+        let (conn, statements) = backend.parts();
         match StoredRows::<Self>::new(conn, statements)
             .end(done.leases, FinalStatus::Done)
             .await
@@ -45,9 +42,9 @@ impl Committing for Sqlite {
                 return (bookkeeping_failed(error), None);
             }
         }
-        state.sent_commit = true;
-        let outcome = match Self::commit(conn, statements, state).await {
-            Ok(()) if !state.is_rolled_back() => CommitOutcome::Committed,
+        backend.state.sent_commit = true;
+        let outcome = match Self::commit(backend).await {
+            Ok(()) if !backend.state.is_rolled_back() => CommitOutcome::Committed,
             // A statement that the handler abandoned has ended the transaction since the fence.
             Ok(()) => CommitOutcome::Gone,
             Err(error) if result_code(&error) == Some(ERROR) => CommitOutcome::Gone,
@@ -67,12 +64,13 @@ impl Committing for Sqlite {
     }
 }
 
-async fn fence(conn: &mut SqliteConnection, state: &State) -> Result<(), CommitOutcome> {
+async fn fence(backend: &mut Backend<Sqlite>) -> Result<(), CommitOutcome> {
+    let conn = backend.tx.conn();
     // The rollback of a dropped savepoint may still be in flight.
     if uneven_depth::<Sqlite>(conn).is_some() {
         conn.ping().await.map_err(CommitOutcome::Unproven)?;
     }
-    if state.is_rolled_back() {
+    if backend.state.is_rolled_back() {
         return Err(CommitOutcome::Gone);
     }
     uneven_depth::<Sqlite>(conn).map_or(Ok(()), |depth| Err(CommitOutcome::Uneven(depth)))

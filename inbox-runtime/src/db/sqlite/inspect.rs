@@ -1,5 +1,7 @@
 //! Checks SQLite's file, tables and settings at startup, as a pooled connection sees them.
 
+use std::sync::Arc;
+
 use inbox_core::Tables;
 use sqlx::{Sqlite, SqliteConnection};
 
@@ -48,14 +50,14 @@ pub(super) async fn inspect(
     let files = SqlFiles::new(SQL_FILES, &names).with("new_claim", new_claim);
     Ok(Inspection {
         findings,
-        statements: Statements {
+        statements: Arc::new(Statements {
             sql: SqliteSql::load(&files)?,
             shared_sql: SharedSql::load(&files)?,
             rowwise_sql: RowwiseSql::load(&files)?,
             tables: names,
             claim_timeout: options.claim_timeout,
             synchronous,
-        },
+        }),
         max_payload: (SQLITE_MAX_LENGTH - STATEMENT_OVERHEAD, "the largest row"),
     })
 }

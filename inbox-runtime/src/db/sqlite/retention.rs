@@ -4,11 +4,11 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
 use super::session::replace_busy_timeout;
+use crate::db::database::{Partitioning, Purging};
 use crate::db::driver::Query;
-use crate::db::partitions::Partitioning;
 use crate::db::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, Purging, finish_batch,
-    is_in_scope, is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, finish_batch, is_in_scope,
+    is_needed,
 };
 use crate::db::tables::TableNames;
 use crate::db::time::microseconds;

@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use inbox_core::__private::WorkerTx;
 use sqlx::{Database, Sqlite, SqliteConnection, SqlitePool};
 use sqlx_core::transaction::TransactionManager as _;
 
 use super::dialect::Statements;
+use crate::db::database::{Backend, Sessions};
 use crate::db::driver::{begin_counted, one_row, run, unwind_to};
-use crate::db::session::{Sessions, TransactionOptions};
+use crate::db::session::Begin;
 
 /// The number of virtual machine instructions between checks for an interrupt, which is a few microseconds.
 const PROGRESS_STEP: i32 = 1000;
@@ -67,10 +69,11 @@ impl Sessions for Sqlite {
     type State = State;
 
     async fn prepare(
-        conn: &mut SqliteConnection,
-        statements: &Statements,
+        mut tx: WorkerTx<Self>,
+        statements: Arc<Statements>,
         _pool: &SqlitePool,
-    ) -> sqlx::Result<State> {
+    ) -> sqlx::Result<Backend<Self>> {
+        let conn = tx.conn();
         let state = State {
             flags: Arc::default(),
             busy_timeout: replace_busy_timeout(conn, statements.claim_timeout).await?,
@@ -78,50 +81,40 @@ impl Sessions for Sqlite {
             sent_commit: false,
         };
         state.set_hooks(conn).await?;
-        Ok(state)
+        Ok(Backend {
+            tx,
+            statements,
+            state,
+        })
     }
 
-    async fn reset(
-        conn: &mut SqliteConnection,
-        statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<()> {
-        Self::roll_back(conn, statements, state).await?;
-        replace_busy_timeout(conn, state.busy_timeout).await?;
-        let mut handle = conn.lock_handle().await?;
+    async fn reset(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        Self::roll_back(backend).await?;
+        replace_busy_timeout(backend.tx.conn(), backend.state.busy_timeout).await?;
+        let mut handle = backend.tx.conn().lock_handle().await?;
         handle.remove_commit_hook();
         handle.remove_rollback_hook();
         handle.remove_progress_handler();
         Ok(())
     }
 
-    fn begin_text(statements: &Statements, options: &TransactionOptions) -> String {
+    async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
         // `synchronous` cannot change inside a transaction, so setting it here decides the durability of the commit.
         // IMMEDIATE, because a reader that starts to write can fail with SQLITE_BUSY_SNAPSHOT, which waiting cannot
         // fix.
-        format!(
+        let text = format!(
             "PRAGMA busy_timeout = {}; PRAGMA synchronous = {}; BEGIN IMMEDIATE",
-            options.claim_timeout.as_millis(),
-            statements.synchronous
-        )
-    }
-
-    async fn begin(
-        conn: &mut SqliteConnection,
-        _statements: &Statements,
-        state: &mut State,
-        begin: &str,
-    ) -> sqlx::Result<()> {
-        begin_counted::<Self>(conn, begin).await?;
-        state.flags.is_rolled_back.store(false, Ordering::Release);
+            begin.lock_timeout.as_millis(),
+            backend.statements.synchronous
+        );
+        begin_counted::<Self>(backend.tx.conn(), text).await?;
+        let flags = &backend.state.flags;
+        flags.is_rolled_back.store(false, Ordering::Release);
         Ok(())
     }
 
-    async fn commit(
-        conn: &mut SqliteConnection,
-        _statements: &Statements,
-        state: &mut State,
-    ) -> sqlx::Result<()> {
+    async fn commit(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        let (conn, state) = (backend.tx.conn(), &backend.state);
         // If this future is dropped, the session is dropped too.
         state.flags.may_commit.store(true, Ordering::Release);
         let committed = <Self as Database>::TransactionManager::commit(conn).await;
@@ -129,12 +122,8 @@ impl Sessions for Sqlite {
         committed
     }
 
-    async fn roll_back(
-        conn: &mut SqliteConnection,
-        _statements: &Statements,
-        _state: &mut State,
-    ) -> sqlx::Result<()> {
-        unwind_to::<Self>(conn, 0).await
+    async fn roll_back(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        unwind_to::<Self>(backend.tx.conn(), 0).await
     }
 
     fn interrupt(state: &State) -> Option<BoxFuture<'static, ()>> {

@@ -1,31 +1,42 @@
 //! Stored messages on SQLite, which uses only the shared SQL.
 
-use sqlx::{Sqlite, SqliteConnection};
+use std::sync::Arc;
 
-use super::dialect::Statements;
-use super::session::State;
-use crate::db::stored::lease::{Leasing, lease_rowwise};
-use crate::db::stored::notify::Notifying;
-use crate::db::stored::order::Advancing;
-use crate::db::stored::receipt::{Storing, insert_rowwise};
+use sqlx::Sqlite;
+
+use crate::db::database::{Backend, Storing};
+use crate::db::driver::Query;
+use crate::db::stored::order::select_head;
+use crate::db::stored::rowwise::{insert_rowwise, lease_rowwise};
 use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for Sqlite {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
         insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
     }
-}
 
-impl Leasing for Sqlite {
     async fn lease(
-        conn: &mut SqliteConnection,
-        statements: &Statements,
-        state: &mut State,
+        backend: &mut Backend<Self>,
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
-        lease_rowwise::<Self>(conn, statements, &statements.rowwise_sql, state, terms).await
+        let statements = Arc::clone(&backend.statements);
+        lease_rowwise(backend, &statements.rowwise_sql, terms).await
+    }
+
+    async fn next_heads(
+        rows: &mut StoredRows<'_, Self>,
+        consumer: &str,
+        keys: &[&str],
+    ) -> sqlx::Result<Vec<i64>> {
+        let mut heads = Vec::new();
+        for key in keys {
+            let select = Query::<Self>::new(select_head(rows.table, "$1", "$2"));
+            if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await?
+                && first.text(1)? == "waiting"
+            {
+                heads.push(first.integer(0)?);
+            }
+        }
+        Ok(heads)
     }
 }
-
-impl Advancing for Sqlite {}
-impl Notifying for Sqlite {}

@@ -4,17 +4,17 @@
 
 use inbox_core::__private::stored_id;
 
-use super::order::Advancing;
 use super::rows::StoredRows;
 use super::waiting::{IS_WAITING, StoredMessage};
 use crate::db::content::Received;
+use crate::db::database::Storing;
 use crate::db::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry, FailureText};
 use crate::db::dead_letters::DeadLetterRows;
 use crate::db::driver::{Query, run};
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
-impl<Db: Advancing> StoredRows<'_, Db> {
+impl<Db: Storing> StoredRows<'_, Db> {
     /// Dead-letters a message, and advances its ordering key. Returns `false` if the message is no longer waiting, in
     /// which case the transaction must be rolled back.
     pub(crate) async fn cancel(&mut self, message: &StoredMessage) -> sqlx::Result<bool> {

@@ -5,9 +5,10 @@
 use inbox_core::__private::stored_id;
 
 use super::lease::Lease;
-use super::order::{Advancing, StoredKey};
+use super::message::StoredKey;
 use super::rows::StoredRows;
 use crate::db::claim::{BY_KEY, ClaimKey};
+use crate::db::database::Storing;
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::dead_letters::{DeadLetterRows, IS_OPEN_LETTER};
 use crate::db::driver::Query;
@@ -56,7 +57,7 @@ struct Locked {
     ordering_key: Option<String>,
 }
 
-impl<Db: Advancing> StoredRows<'_, Db> {
+impl<Db: Storing> StoredRows<'_, Db> {
     /// Returns one page of blocked ordering keys, and the first of the next page if there is one.
     pub(crate) async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);

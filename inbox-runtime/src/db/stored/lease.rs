@@ -6,17 +6,16 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use inbox_core::InvalidDocument;
 
-use super::order::StoredKey;
+use super::message::StoredKey;
 use super::rows::{BATCH_SIZE, StoredRows};
 use super::subscriptions::Subscriptions;
 use super::unidentified::Unidentified;
 use crate::db::content::Received;
 use crate::db::dialect::{Dialect, has_id, id_list, list};
-use crate::db::driver::{Query, Row, run};
+use crate::db::driver::{Row, run};
 use crate::db::lock::lock;
 use crate::db::position::Position;
-use crate::db::session::Sessions;
-use crate::db::sql::RowwiseSql;
+use crate::db::session::Begin;
 use crate::db::time::moment;
 
 /// The assignments that clear a lease.
@@ -34,8 +33,8 @@ fn old_place<Db: Dialect>() -> String {
 /// The parameters of a request for leases.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseTerms<'a> {
-    /// The SQL that begins the transaction.
-    pub(crate) begin: &'a str,
+    /// The options of the transaction.
+    pub(crate) begin: &'a Begin,
     pub(crate) subscriptions: &'a Subscriptions,
     /// The lease holder's name, for display only.
     pub(crate) worker: &'a str,
@@ -153,52 +152,6 @@ impl fmt::Debug for LeasedMessage {
             .field("received", &self.received)
             .finish_non_exhaustive()
     }
-}
-
-/// The database-specific part of leasing.
-pub(crate) trait Leasing: Sessions {
-    /// Leases the messages that have been due longest, in its own transaction.
-    fn lease(
-        conn: &mut Self::Connection,
-        statements: &Self::Statements,
-        state: &mut Self::State,
-        terms: &LeaseTerms<'_>,
-    ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send;
-}
-
-/// Implements [`Leasing::lease`] with a SELECT and an UPDATE.
-pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
-    conn: &mut Db::Connection,
-    statements: &Db::Statements,
-    sql: &RowwiseSql,
-    state: &mut Db::State,
-    terms: &LeaseTerms<'_>,
-) -> sqlx::Result<Vec<LeasedMessage>> {
-    let nonce = Nonce::new();
-    Db::begin(conn, statements, state, terms.begin).await?;
-    let is_subscribed = terms.subscriptions.condition::<Db>();
-    let select = Query::<Db>::new(sql.select_due.fill(&[("is_subscribed", &is_subscribed)]));
-    let rows = select
-        .id(&*terms.subscriptions.consumer)
-        .integer(terms.limit)
-        .integer(terms.from.time)
-        .integer(terms.from.row)
-        .all(conn)
-        .await?;
-    let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));
-    let leased = leased.collect::<sqlx::Result<Vec<_>>>()?;
-    if !leased.is_empty() {
-        let ids = id_list(leased.iter().map(|message| message.lease.row));
-        let update = sql
-            .lease
-            .fill(&[("ids", &ids), ("nonce", &nonce.to_string())]);
-        let update = Query::<Db>::new(update)
-            .text(terms.worker)
-            .integer(terms.duration.as_micros());
-        update.uncached().execute(conn).await?;
-    }
-    Db::commit(conn, statements, state).await?;
-    Ok(leased)
 }
 
 /// Returns the condition that a pending row may be leased.

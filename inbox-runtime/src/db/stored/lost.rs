@@ -2,8 +2,8 @@
 //!
 //! The watermark does not stop a row or a dead letter, because the purge keeps their claims. A loss does not.
 
-use super::order::Advancing;
 use super::rows::StoredRows;
+use crate::db::database::Storing;
 use crate::db::dead_letter::DeadLetterReason::{Collision, HandlerCommitted, Late};
 use crate::db::dead_letters::IS_OPEN_LETTER;
 use crate::db::dialect::time_literal;
@@ -16,7 +16,7 @@ const LOST: &str = "the message may be a duplicate whose claim was in a lost par
 /// The number of rows dead-lettered per transaction.
 const BATCH_SIZE: usize = 200;
 
-impl<Db: Advancing> StoredRows<'_, Db> {
+impl<Db: Storing> StoredRows<'_, Db> {
     /// Marks the open dead letters of these periods as late, and dead-letters a batch of their unfinished rows. Returns
     /// the size of that batch. Reruns are left alone, because they are meant to run a second time.
     pub(crate) async fn make_late(

@@ -10,10 +10,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use inbox_core::__private::storable_key;
-
+use super::message::StoredKey;
 use super::rows::{BATCH_SIZE, StoredRows};
-use crate::db::dialect::{Dialect, has_id};
+use crate::db::database::Storing;
+use crate::db::dialect::has_id;
 use crate::db::driver::Query;
 use crate::db::lock::lock;
 use crate::db::position::Position;
@@ -21,49 +21,11 @@ use crate::db::position::Position;
 /// The condition that a row no longer blocks its ordering key.
 const IS_OVER: &str = "status IN ('done', 'dead')";
 
-/// An ordering key as it is stored.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct StoredKey(String);
-
-impl StoredKey {
-    /// Replaces a key that has a NUL or more than 255 bytes with `sha256:` and its hash.
-    pub(crate) fn new(key: &str) -> Self {
-        Self(storable_key(key).into_owned())
-    }
-
-    pub(crate) fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
 /// A head that has ended, and whose ordering key must still be advanced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FinishedHead {
     pub(crate) row: i64,
     pub(crate) ordering_key: StoredKey,
-}
-
-/// The database-specific part of finding the next heads.
-pub(crate) trait Advancing: Dialect {
-    /// Returns the oldest waiting row of each of these keys that has no head.
-    fn next_heads(
-        rows: &mut StoredRows<'_, Self>,
-        consumer: &str,
-        keys: &[&str],
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send {
-        async move {
-            let mut heads = Vec::new();
-            for key in keys {
-                let select = Query::<Self>::new(select_head(rows.table, "$1", "$2"));
-                if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await?
-                    && first.text(1)? == "waiting"
-                {
-                    heads.push(first.integer(0)?);
-                }
-            }
-            Ok(heads)
-        }
-    }
 }
 
 /// Selects the id and status of a key's head, or else of its oldest waiting row. This is a single index lookup, because
@@ -75,7 +37,7 @@ pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> Stri
     )
 }
 
-impl<Db: Advancing> StoredRows<'_, Db> {
+impl<Db: Storing> StoredRows<'_, Db> {
     /// Takes the lock for adding to and advancing a consumer's ordering keys.
     pub(crate) async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
         lock::<Db>(self.conn, self.statements, &format!("order of {consumer}")).await

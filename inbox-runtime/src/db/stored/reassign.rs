@@ -3,11 +3,11 @@
 use std::fmt;
 use std::time::SystemTime;
 
-use super::order::Advancing;
 use super::rows::StoredRows;
 use super::unidentified::Origin;
 use super::waiting::IS_WAITING;
 use crate::db::claim::{self, ClaimKey};
+use crate::db::database::Storing;
 use crate::db::dialect::as_micros;
 use crate::db::driver::{Query, Row};
 
@@ -113,7 +113,7 @@ struct Selected {
 }
 
 impl Selected {
-    fn read<Db: Advancing>(row: &Row<Db>) -> sqlx::Result<Self> {
+    fn read<Db: Storing>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             id: row.integer("id")?,
             message_id: row.optional_text("message_id")?,
@@ -125,7 +125,7 @@ impl Selected {
     }
 }
 
-impl<Db: Advancing> StoredRows<'_, Db> {
+impl<Db: Storing> StoredRows<'_, Db> {
     /// Reassigns a batch of rows after the id `after`. Returns the number moved, and the last id examined.
     ///
     /// `keeps_ids` says whether an unidentified message gets the same id afterward.

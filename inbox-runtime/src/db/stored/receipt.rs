@@ -1,40 +1,14 @@
 //! Stores deliveries for a stored handler, with one query for known ids and one insert for the rest.
 
 use std::collections::HashMap;
-use std::time::SystemTime;
 
 use inbox_core::PayloadHash;
 
-use super::order::StoredKey;
+use super::message::NewMessage;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
 use crate::db::claim::{ClaimKey, ExistingClaim, watermark};
-use crate::db::dialect::{Dialect, list, time_literal};
-use crate::db::driver::Query;
-use crate::db::sql::RowwiseSql;
-use crate::db::time::microseconds;
-
-/// The start of the year 9999 in microseconds since 1970, which every database can store.
-const MAX_DUE_TIME: u128 = 253_370_764_800_000_000;
-
-/// A message to store.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct NewMessage<'a> {
-    pub(crate) message: WaitingMessage<'a>,
-    pub(crate) ordering_key: Option<&'a StoredKey>,
-    /// When the message is due, or `None` if it is due immediately.
-    pub(crate) not_before: Option<SystemTime>,
-}
-
-impl NewMessage<'_> {
-    /// Returns the due time in microseconds since 1970.
-    pub(in crate::db) fn due(&self) -> Option<i64> {
-        microseconds(self.not_before?)
-            .min(MAX_DUE_TIME)
-            .try_into()
-            .ok()
-    }
-}
+use crate::db::database::Storing;
 
 /// The result of storing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,67 +26,6 @@ pub(crate) struct StoredCopy {
     pub(crate) is_dead: bool,
     /// Whether the payloads differ, which means that the id was reused or the earlier payload was discarded.
     pub(crate) has_other_payload: bool,
-}
-
-/// The database-specific part of storing a batch of messages.
-pub(crate) trait Storing: Dialect {
-    /// Returns the `find_copies` statement for these ids of a consumer.
-    fn find_copies<'a>(
-        statements: &Self::Statements,
-        consumer: &'a str,
-        ids: &[&'a str],
-    ) -> Query<'a, Self> {
-        let parameters = list(0..ids.len(), |n| format!("${}", n + 2));
-        let query = Query::new(
-            Self::sql(statements)
-                .find_copies
-                .fill(&[("ids", &parameters)]),
-        );
-        ids.iter().copied().fold(query.id(consumer), Query::id)
-    }
-
-    /// Looks up claims that may be in a partition or on another node, which `find_copies` does not read. The result is
-    /// empty if there can be none.
-    fn find_other_claims(
-        _rows: &mut StoredRows<'_, Self>,
-        _keys: &[ClaimKey<'_>],
-    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send {
-        std::future::ready(Ok(Vec::new()))
-    }
-
-    /// Inserts messages in order, and returns the number of rows inserted.
-    fn insert(
-        rows: &mut StoredRows<'_, Self>,
-        new: &[NewMessage<'_>],
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
-}
-
-/// Implements [`Storing::insert`] with a list of values for each message.
-pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
-    conn: &mut Db::Connection,
-    sql: &RowwiseSql,
-    new: &[NewMessage<'_>],
-) -> sqlx::Result<u64> {
-    let rows = list(new.iter().enumerate(), |(n, received)| {
-        values::<Db>(sql, n, received)
-    });
-    let mut insert = Query::<Db>::new(sql.store.fill(&[("rows", &rows)]));
-    let contents = new.iter().map(|received| received.message.content);
-    let texts: Vec<_> = contents
-        .map(|content| (content.document(), content.message_type()))
-        .collect();
-    for (received, (headers, kind)) in new.iter().zip(&texts) {
-        let message = &received.message;
-        insert = insert
-            .id(message.key.message_id)
-            .id(message.key.consumer)
-            .text(message.source)
-            .text(headers.as_str())
-            .bytes(&message.content.original.payload)
-            .text(kind.as_deref())
-            .id(received.ordering_key.map(StoredKey::as_str));
-    }
-    insert.uncached().execute(conn).await
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
@@ -187,24 +100,5 @@ impl<Db: Storing> StoredRows<'_, Db> {
             }
         };
         Ok(batch.iter().map(known).collect())
-    }
-}
-
-/// Returns the VALUES entry for row `n`.
-fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
-    const BOUND: usize = 7;
-    let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
-    let created_at = time_literal::<Db>(received.message.key.created_at);
-    let parameters = format!("{parameters}, {created_at}");
-    let parameters = ("parameters", &*parameters);
-    let status = (
-        "status",
-        received.ordering_key.map_or("pending", |_| "waiting"),
-    );
-    match received.due() {
-        None => sql.store_row.fill(&[parameters, status]),
-        Some(due) => sql
-            .store_scheduled_row
-            .fill(&[parameters, status, ("due", &due.to_string())]),
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use super::order::Advancing;
 use super::rows::StoredRows;
 use super::scan::{RowKey, Scan};
+use crate::db::database::Storing;
 use crate::db::dead_letter::FailureText;
 use crate::db::dialect::{as_micros, has_id};
 use crate::db::driver::Query;
@@ -73,7 +73,7 @@ impl Scan<'_> {
     }
 }
 
-impl<Db: Advancing> StoredRows<'_, Db> {
+impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
         let select = format!(
             "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE audit_id = $1",

@@ -3,9 +3,7 @@
 //! This ensures that the message is not also processed, even if other processes are handling copies of it. A rerun
 //! only locks the committed claim, and leaves it unchanged.
 
-use std::sync::Arc;
-
-use crate::db::{Claim, ClaimKey, ClaimOutcome, Claims, InboxDatabase, Session};
+use crate::db::{Begin, Claim, ClaimKey, ClaimOutcome, Claims, InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
@@ -25,7 +23,7 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
 /// Like [`reclaim`], with the SQL that begins the transaction.
 pub(super) async fn reclaim_with<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
-    begin: &Arc<str>,
+    begin: &Begin,
     handler: &Registered<Db>,
     member: &mut Member<'_>,
 ) -> Result<Session<Db>, Retry> {
@@ -39,7 +37,7 @@ pub(super) async fn reclaim_with<Db: InboxDatabase>(
 /// Returns a transaction that holds the claim, or `None` if the message was already processed.
 pub(super) async fn try_claim<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
-    begin: &Arc<str>,
+    begin: &Begin,
     key: ClaimKey<'_>,
     message: &Message<'_>,
 ) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {

@@ -11,8 +11,8 @@ use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_databas
 use inbox_runtime::admin::DeadLetterReason;
 use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter, ExistingEntry,
-    FailureText, Session, SessionConfig, TransactionOptions, inspect,
+    Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter,
+    ExistingEntry, FailureText, Session, SessionConfig, inspect,
 };
 use inbox_runtime::{Envelope, MessageId};
 use sqlx::{Pool, Sqlite};
@@ -116,7 +116,7 @@ struct Bench<Db: TestDatabase> {
     pool: Pool<Db>,
     _tap: Option<Tap>,
     session_config: Arc<SessionConfig<Db>>,
-    begin: Arc<str>,
+    begin: Begin,
 }
 
 impl<Db: Answering> Bench<Db> {
@@ -124,11 +124,11 @@ impl<Db: Answering> Bench<Db> {
         let sandbox = Db::fresh(3).await;
         let claim_timeout = Duration::from_secs(5);
         let session_config = inspect(&sandbox.pool).await.unwrap();
-        let begin = session_config.begin_text(&TransactionOptions {
+        let begin = Begin {
             isolation: Isolation::ReadCommitted,
-            claim_timeout,
-            idle_limit: Duration::from_secs(60),
-        });
+            lock_timeout: claim_timeout,
+            idle_timeout: Duration::from_secs(60),
+        };
         let (pool, tap) = Db::unhurried(&sandbox).await;
         Self {
             sandbox,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use inbox_core::Isolation::{self, ReadCommitted, Serializable};
 use inbox_guarantees::{TestDatabase as _, order};
 use inbox_runtime::testing::storage::{
-    Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup, Session,
-    TransactionOptions, inspect,
+    Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,
+    Session, inspect,
 };
 use sqlx::{Executor as _, Postgres};
 
@@ -30,11 +30,11 @@ async fn process_in_a_row(levels: &[Isolation], last: &'static str) {
     for (number, &isolation) in levels.iter().enumerate() {
         let message = order(&ids[number]);
         let claims = Claims {
-            begin: &config.begin_text(&TransactionOptions {
+            begin: &Begin {
                 isolation,
-                claim_timeout: Duration::from_secs(5),
-                idle_limit: Duration::from_secs(60),
-            }),
+                lock_timeout: Duration::from_secs(5),
+                idle_timeout: Duration::from_secs(60),
+            },
             claims: &[Claim::new(keys[number], &message).looking_up(HistoryLookup::AnyDeadLetter)],
             gives_way: false,
         };
