@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::Admin;
+use crate::context::Context;
 use crate::db::InboxDatabase;
 use crate::dispatch::{
     BrokerReceiver, Dispatcher, Job, Outcome, ProcessError, ProcessRequest, Processor, Route, nack,
@@ -17,7 +18,7 @@ use crate::dispatch::{
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
-use crate::process::{Context, Registered};
+use crate::process::Registered;
 use crate::stored::{Leaser, Poller, listen, run_store};
 
 /// A service's message processor, which receives messages from sources and runs their handlers.

@@ -123,6 +123,7 @@ mod config;
 mod connection;
 #[cfg(feature = "dashboard")]
 mod console;
+mod context;
 mod db;
 mod dispatch;
 pub mod guide;

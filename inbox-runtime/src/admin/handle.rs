@@ -11,13 +11,13 @@ use tokio::sync::Mutex;
 use super::validate::check_name;
 use super::{AdminError, TableStats};
 use crate::connection::ConnectionGuard;
+use crate::context::Context;
 use crate::db::{
     AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions,
     SessionConfig, Severity,
 };
 use crate::maintenance::inspect;
 use crate::observe::Clock;
-use crate::process::Context;
 
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);

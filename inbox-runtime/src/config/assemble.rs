@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
+use crate::context::{Context, Exclusive};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
     Backlog, Breaker, BrokerReceiver, Cursor, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
@@ -21,7 +22,7 @@ use crate::observe::{
     Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
 };
 use crate::outbox::Relay;
-use crate::process::{Attempts, Context, Exclusive, Registered, Sharing, listens_to};
+use crate::process::{Attempts, Registered, Sharing, listens_to};
 use crate::settings::{SourceConfig, SubscriptionCounter};
 use crate::stored::Poller;
 

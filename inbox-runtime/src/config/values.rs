@@ -10,9 +10,10 @@ use inbox_core::{
 };
 use sqlx::Pool;
 
+use crate::context::Classifiers;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
-use crate::process::{Classifiers, listens_to};
+use crate::process::listens_to;
 use crate::settings::{DIRECT, Durability, Settings, SourceConfig};
 
 const DEFAULT_PREFETCH_PER_WORKER: usize = 32;

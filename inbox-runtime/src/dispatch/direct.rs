@@ -19,9 +19,10 @@ use super::job::Unrouted;
 use super::route::{Route, Subscriber};
 use super::routing::without_handler;
 use crate::backoff;
+use crate::context::Context;
 use crate::db::{Content, InboxDatabase, Received};
 use crate::process::{
-    self, Connection, Context, Finished, Group, History, Invalid, NoLookahead, Registered, Retry,
+    self, Connection, Finished, Group, History, Invalid, NoLookahead, Registered, Retry,
     dead_letter_invalid,
 };
 use crate::settings::DIRECT;

@@ -11,8 +11,8 @@ use super::backlog::Backlog;
 use super::controls::Controls;
 use super::job::Job;
 use super::queue::{Delayed, InFlight, Queue};
+use crate::context::Context;
 use crate::db::InboxDatabase;
-use crate::process::Context;
 
 /// The key under which a message is processed exactly once.
 pub(super) type Identity = (ConsumerName, MessageId);

@@ -7,8 +7,8 @@ use inbox_core::{Envelope, Gap, Source};
 
 use super::route::Route;
 use crate::connection::{STATEMENT_LIMIT, limited, read};
+use crate::context::Context;
 use crate::db::{InboxDatabase, Received, StatisticsRows};
-use crate::process::Context;
 
 const INTERVAL: Duration = Duration::from_secs(15);
 const TIME_LIMIT: Duration = Duration::from_secs(5);

@@ -11,8 +11,9 @@ use super::dispatcher::{Dispatcher, Identity};
 use super::job::{Job, Status, Unrouted};
 use super::queue::{InFlightGuard, Ordered as _, Taken};
 use super::route::Subscriber;
+use crate::context::Permit;
 use crate::db::InboxDatabase;
-use crate::process::{Invalid, Permit};
+use crate::process::Invalid;
 
 /// A worker's next unit of work.
 pub(super) enum Work<Db: InboxDatabase> {

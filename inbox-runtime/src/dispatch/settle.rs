@@ -17,10 +17,11 @@ use super::receipt::Receipt;
 use super::route::Route;
 use crate::backoff::LASTING_TRIES;
 use crate::barrier::Records;
+use crate::context::Context;
 use crate::db::{InboxDatabase, Server};
 use crate::observe::FailPoint;
 use crate::process::{
-    Connection, Context, FEW_ATTEMPTS, Fault, Finished, Invalid, Outcome, Retry, Revocable as _,
+    Connection, FEW_ATTEMPTS, Fault, Finished, Invalid, Outcome, Retry, Revocable as _,
     dead_letter_invalid, park, park_unidentified, route_row,
 };
 

@@ -10,8 +10,8 @@ use super::id_rules::IdChange;
 use super::partitions;
 use super::relay::DeclaredRelay;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::context::Context;
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
-use crate::process::Context;
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::in_words;
 

@@ -10,8 +10,8 @@ use sqlx::pool::PoolConnection;
 use super::partitions;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
+use crate::context::Context;
 use crate::db::{Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged, read_expiries};
-use crate::process::Context;
 use crate::settings::PurgePolicy;
 
 /// How long a batch may take before its connection is closed. Its statements time out earlier.

@@ -8,8 +8,8 @@ use inbox_core::__private::with_causes;
 use sqlx::Pool;
 
 use crate::connection::{STATEMENT_LIMIT, limited, read};
+use crate::context::Context;
 use crate::db::{InboxDatabase, RelayRow, RelayRows, Standbys};
-use crate::process::Context;
 use crate::wording::list;
 
 /// The values that a process with a relay records.

@@ -13,11 +13,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::reports::{MessageCounts, ProcessReport, TablesReport};
 use crate::connection::{Checkout, limited};
+use crate::context::Context;
 use crate::db::{
     InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions, read_expiries,
 };
 use crate::observe::{Condition, Counts, record_table_stats};
-use crate::process::{Context, Registered};
+use crate::process::Registered;
 
 /// How long each minute's report is kept.
 const HISTORY: Duration = Duration::from_mins(62);

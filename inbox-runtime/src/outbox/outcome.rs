@@ -6,9 +6,9 @@ use inbox_core::{OnDeadLetter, PublishError};
 
 use super::send::Attempt;
 use crate::backoff;
+use crate::context::Context;
 use crate::db::{FailureText, InboxDatabase, PublishOutcome};
 use crate::observe::{FailPoint, RelayTracker};
-use crate::process::Context;
 use crate::settings::RelayPolicy;
 
 const FIRST_DELAY: Duration = Duration::from_millis(200);

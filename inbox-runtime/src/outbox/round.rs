@@ -13,8 +13,8 @@ use super::task::Task;
 use crate::backoff;
 use crate::barrier::Records;
 use crate::connection::{ConnectionGuard, RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
+use crate::context::Context;
 use crate::db::{Begin, InboxDatabase, OutboxMessage, PublishOutcome, Round, Server, Session};
-use crate::process::Context;
 
 /// The maximum pause after a round that could not reach the broker. It is short because only one destination may be
 /// down.

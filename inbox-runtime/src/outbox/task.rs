@@ -15,9 +15,9 @@ use super::schedule::Schedule;
 use super::send::Sender;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
+use crate::context::Context;
 use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
 use crate::observe::{RelayTracker, Traces};
-use crate::process::Context;
 
 /// How long a round waits for another relay's lock before it retries.
 const LOCK_WAIT: Duration = Duration::from_secs(1);

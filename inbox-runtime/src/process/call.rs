@@ -8,8 +8,8 @@ use futures_util::FutureExt as _;
 use inbox_core::__private::chain;
 use inbox_core::{CallError, ErrorAction, HandlerError, Response};
 
-use super::context::Context;
 use super::failure::{Failure, FailureKind};
+use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 
 pub(super) type Returned = Result<Option<Response>, CallError>;

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use inbox_core::__private::ErrorClass;
 
-use super::context::Context;
 use super::outcome::Retry;
 use super::report::{infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, limited, release_at};
+use crate::context::Context;
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
 };

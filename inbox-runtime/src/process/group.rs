@@ -10,12 +10,11 @@ use inbox_core::{Headers, Incoming, MessageId};
 use smallvec::SmallVec;
 
 use super::connection::Connection;
-use super::context::Context;
-use super::exclusive::Permit;
 use super::failure::Blocked;
 use super::handler::Registered;
 use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
+use crate::context::{Context, Permit};
 use crate::db::{
     AttemptCounts, Begin, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, Content, HistoryLookup,
     InboxDatabase, StoredAs,

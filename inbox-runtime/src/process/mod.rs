@@ -5,11 +5,8 @@
 
 mod attempts;
 mod call;
-mod classifiers;
 mod connection;
-mod context;
 mod error_type;
-mod exclusive;
 mod failure;
 mod group;
 mod handler;
@@ -25,10 +22,7 @@ mod suspended;
 mod transform;
 
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS};
-pub(crate) use classifiers::Classifiers;
 pub(crate) use connection::Connection;
-pub(crate) use context::Context;
-pub(crate) use exclusive::{Exclusive, Permit};
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
 pub(crate) use handler::{Registered, listens_to, takes_type};
 pub(crate) use message::{History, LeasedRow, Message, Revocable};

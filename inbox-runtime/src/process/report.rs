@@ -2,10 +2,10 @@
 
 use inbox_core::__private::split_stored_id;
 
-use super::context::Context;
 use super::message::Message;
 use super::outcome::Retry;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::context::Context;
 use crate::db::{ClaimKey, FailureText, InboxDatabase};
 use crate::observe::Event;
 

@@ -10,13 +10,13 @@ use std::time::Instant;
 use inbox_core::__private::StepResult;
 
 use super::connection::Connection;
-use super::exclusive::Permit;
 use super::failure::Abort;
 use super::group::Group;
 use super::message::Message;
 use super::outcome::Retry;
 use super::report::{report_collision, statement};
 use super::suspended::{Request, Suspended};
+use crate::context::Permit;
 use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState};
 use crate::observe::FailPoint;
 

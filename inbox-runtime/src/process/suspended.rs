@@ -11,9 +11,9 @@ use inbox_core::{CallError, HandlerFuture, IdempotencyKey, Incoming, Response, S
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
 use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};
-use super::context::Context;
 use super::failure::Failure;
 use super::handler::Registered;
+use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 
 const KEPT: &str = "the handler kept its transaction after returning, for example in a task or in shared state; \

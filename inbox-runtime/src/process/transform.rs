@@ -6,9 +6,9 @@ use inbox_core::__private::{restore_unsigned, take_unsigned};
 use inbox_core::Envelope;
 
 use super::call::{Interrupted, failure_of, supervise};
-use super::context::Context;
 use super::failure::{Class, Failure, classify};
 use crate::backoff;
+use crate::context::Context;
 use crate::db::{InboxDatabase, Received};
 use crate::settings::Format;
 

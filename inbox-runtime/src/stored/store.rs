@@ -13,13 +13,14 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::backoff::LASTING_TRIES;
 use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
+use crate::context::Context;
 use crate::db::{InboxDatabase, Position, Session, StoreOutcome, StoredKey};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
 use crate::observe::FailPoint;
 use crate::process::{
-    Connection, Context, Finished, Retry, dead_letter_late, dead_letter_other_payload,
-    infrastructure, not_stored,
+    Connection, Finished, Retry, dead_letter_late, dead_letter_other_payload, infrastructure,
+    not_stored,
 };
 
 const STORING: &str = "storing the message";

@@ -5,13 +5,13 @@ use inbox_core::{IdProblem, InvalidCreatedAt, InvalidTenant, MessageId, Tenant};
 
 use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
+use crate::context::Context;
 use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
     InboxDatabase, Recipients, Session, StoredCopy, UNKNOWN_TENANT,
 };
 use crate::observe::Event;
 use crate::process::connection::Connection;
-use crate::process::context::Context;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
 use crate::process::handler::Registered;

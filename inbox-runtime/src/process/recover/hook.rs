@@ -6,12 +6,12 @@ use inbox_core::__private::with_middleware;
 use inbox_core::{CallError, DeadLetterHook, FailedMessage, Isolation};
 
 use crate::backoff;
+use crate::context::Context;
 use crate::db::{
     AttemptCounts, CommitOutcome, DeadLetter, DeadLetterReason, FailureText, InboxDatabase, Session,
 };
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
-use crate::process::context::Context;
 use crate::process::failure::{Class, Failure, classify};
 use crate::process::group::Member;
 use crate::process::handler::Registered;

@@ -10,11 +10,11 @@ use tracing::{Instrument as _, Span};
 
 use super::response;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 use crate::observe::{FailPoint, record_error};
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
-use crate::process::context::Context;
 use crate::process::error_type;
 use crate::process::failure::{Abort, Blocked, Failure, FailureKind};
 use crate::process::group::{Group, Member};

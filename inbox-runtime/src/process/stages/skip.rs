@@ -2,9 +2,9 @@
 
 use super::response;
 use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::context::Context;
 use crate::db::{ClaimKey, ExistingClaim, InboxDatabase, Session};
 use crate::process::connection::Connection;
-use crate::process::context::Context;
 use crate::process::failure::Abort;
 use crate::process::group::{Group, GroupClaims, Lookahead};
 use crate::process::outcome::{Finished, Retry};

@@ -19,10 +19,11 @@ use super::message::Outcome;
 use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
+use crate::context::Context;
 use crate::db::{DeadLetterReason, InboxDatabase, Received, TestRows};
 use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
-use crate::process::{Context, Invalid, TRANSFORM_ALERT, TransformError};
+use crate::process::{Invalid, TRANSFORM_ALERT, TransformError};
 use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 

@@ -1,5 +1,8 @@
 //! The database, settings and signals that all parts of one inbox share.
 
+mod classifiers;
+mod exclusive;
+
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
@@ -10,8 +13,8 @@ use sqlx::Pool;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::classifiers::Classifiers;
-use super::exclusive::{Exclusive, Permit};
+pub(crate) use self::classifiers::Classifiers;
+pub(crate) use self::exclusive::{Exclusive, Permit};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, limited, read, timed_out};
 use crate::db::{Begin, ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
@@ -106,7 +109,7 @@ impl<Db: InboxDatabase> Context<Db> {
     }
 
     /// Returns `true` if a message from `source` becomes a dead letter when its id is known with another payload.
-    pub(super) fn dead_letters_collisions_of(&self, source: &str) -> bool {
+    pub(crate) fn dead_letters_collisions_of(&self, source: &str) -> bool {
         self.settings.dead_letter_collisions && !self.varying_sources.contains(source)
     }
 
