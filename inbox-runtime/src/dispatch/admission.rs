@@ -9,7 +9,7 @@ use super::job::{Job, Status, Unrouted};
 use super::route::Route;
 use crate::backoff::LASTING_TRIES;
 use crate::db::{DeadLetterReason, InboxDatabase};
-use crate::process::{Fault, Finished, Outcome, Retry, TransformError};
+use crate::process::{Cause, Fault, Finished, Outcome, TransformError};
 
 impl<Db: InboxDatabase> Job<Db> {
     fn breaker(&self) -> &Breaker {
@@ -94,7 +94,7 @@ impl<Db: InboxDatabase> Job<Db> {
             return;
         }
         let now = Instant::now();
-        match outcome {
+        match outcome.map_err(|retry| retry.cause) {
             Ok(Finished::Processed | Finished::Stored) => {
                 self.record_success(breaker, now);
                 self.record_routed(now);
@@ -104,7 +104,7 @@ impl<Db: InboxDatabase> Job<Db> {
                 breaker.on_duplicate();
                 self.record_routed(now);
             }
-            Err(Retry::ProbeFailed { .. } | Retry::Requeue | Retry::Regroup(_)) => return,
+            Err(Cause::ProbeFailed | Cause::Requeue | Cause::Regroup(_)) => return,
             _ if self.is_permanent_failure(outcome) => return self.record_failure(now),
             _ => {}
         }
@@ -115,15 +115,15 @@ impl<Db: InboxDatabase> Job<Db> {
 
     fn is_permanent_failure(&self, outcome: Outcome) -> bool {
         use DeadLetterReason::{Blocked, Collision, Late, Rejected};
-        match outcome {
+        match outcome.map_err(|retry| retry.cause) {
             Ok(Finished::DeadLetter(Rejected)) => {
                 matches!(self.transform_error(), Some(TransformError::Bug(_)))
             }
             Ok(Finished::DeadLetter(reason)) => !matches!(reason, Collision | Blocked | Late),
             // Otherwise an outage would move the whole source into the database.
-            Err(Retry::Postponed { .. }) if self.awaits_transform() => true,
+            Err(Cause::Postponed(_)) if self.awaits_transform() => true,
             // A message counts once, however often it comes back.
-            Err(Retry::Postponed { fault, .. }) => {
+            Err(Cause::Postponed(fault)) => {
                 let earlier_tries = self
                     .receipt
                     .earlier_deliveries

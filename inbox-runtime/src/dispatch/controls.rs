@@ -82,9 +82,9 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
                     error,
                     "the consumer records cannot be read; the message will be retried"
                 );
-                return Err(Retry::Infrastructure(None));
+                return Err(Retry::INFRASTRUCTURE);
             }
-            None => return Err(Retry::Requeue),
+            None => return Err(Retry::REQUEUE),
         }
         cx.monitor.database().record_up();
         Ok(())

@@ -22,8 +22,8 @@ use crate::backoff;
 use crate::context::Context;
 use crate::db::{Content, InboxDatabase, Received};
 use crate::process::{
-    self, Connection, Finished, Group, History, Invalid, NoLookahead, Registered, Retry,
-    dead_letter_invalid,
+    self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Registered,
+    Retry, dead_letter_invalid,
 };
 use crate::settings::DIRECT;
 use crate::wording::list;
@@ -459,17 +459,17 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 Ok(Finished::Duplicate) => return Outcome::Duplicate,
                 Ok(Finished::DeadLetter(_) | Finished::Discarded) => return Outcome::DeadLettered,
                 // A copy is waiting in the database. It has not finished, so the caller cannot rely on it.
-                Ok(Finished::Parked | Finished::Stored) => Retry::InProgressElsewhere,
+                Ok(Finished::Parked | Finished::Stored) => Retry::IN_PROGRESS_ELSEWHERE,
                 Err(why) => why,
             };
             let delay = history.next_delay(why);
-            match why {
+            match why.cause {
                 // The retry policy limits these.
-                Retry::Conflict => {
+                Cause::Fault(Fault::Conflict) => {
                     self.conn.release().await;
                     self.conn.cx.sleep(delay).await;
                 }
-                Retry::Regroup(_) if repeats < MAX_REPEATS => repeats += 1,
+                Cause::Regroup(_) if repeats < MAX_REPEATS => repeats += 1,
                 _ => return Outcome::Retry(delay),
             }
         }

@@ -9,9 +9,10 @@ use inbox_core::{MessageId, OnDeadLetter, Peer, Reply};
 use super::queue::{Ordered, OrderingKey};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
+use super::wait::DeliveryFacts;
 use crate::db::{InboxDatabase, Received};
 use crate::process::{
-    FEW_ATTEMPTS, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
+    Cause, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
     TransformError,
 };
 
@@ -60,7 +61,7 @@ pub(crate) enum Status {
     Ready,
     Waiting {
         until: Instant,
-        why: Retry,
+        cause: Cause,
     },
     /// The job was not [admitted](Job::admit), and may ask again after this time.
     Held(Duration),
@@ -218,21 +219,20 @@ impl<Db: InboxDatabase> Job<Db> {
     /// Counts and logs an outcome, and sets the status accordingly.
     pub(crate) fn record(&mut self, id: Option<&MessageId>, outcome: Outcome) {
         self.message().report(id, outcome);
-        let why = match outcome {
-            Ok(_) => return self.status = Status::Finished,
-            Err(Retry::Requeue) => return,
-            Err(Retry::Regroup(limit)) => return self.group_limit = Some(limit),
-            Err(why) => why,
+        let Err(retry @ Retry { cause, .. }) = outcome else {
+            return self.status = Status::Finished;
         };
-        if why == Retry::InProgressElsewhere && self.receipt.peer != Peer::Broker {
+        let delay = match cause {
+            Cause::Requeue => return,
+            Cause::Regroup(limit) => return self.group_limit = Some(limit),
+            Cause::ProbeFailed => self.probe_delay(retry.after),
+            _ => self.history.next_delay(retry),
+        };
+        if cause == Cause::InProgressElsewhere && self.receipt.peer != Peer::Broker {
             self.history.reply = Some(Box::new(Reply::InProgress));
         }
-        let delay = match why {
-            Retry::ProbeFailed { retry_after } => self.probe_delay(retry_after),
-            _ => self.history.next_delay(why),
-        };
         let until = Instant::now() + delay;
-        self.status = Status::Waiting { until, why };
+        self.status = Status::Waiting { until, cause };
         self.group_limit = Some(1);
         self.is_probe = false;
     }
@@ -243,7 +243,7 @@ impl<Db: InboxDatabase> Job<Db> {
         if let Some(row) = self.row() {
             row.is_done.store(false, Relaxed);
         }
-        self.record(None, Err(Retry::UnknownCommit));
+        self.record(None, Err(Retry::UNKNOWN_COMMIT));
     }
 
     /// Returns how long a finished job may wait for its ack. Even a late one gets a chance, or it would never finish.
@@ -255,38 +255,24 @@ impl<Db: InboxDatabase> Job<Db> {
         })
     }
 
-    /// Returns `true` if the source can take the delivery back for this delay at no cost.
-    pub(super) fn source_can_delay(&self, delay: Duration, why: Retry) -> bool {
-        let capabilities = &self.route.capabilities;
-        let is_free = match why {
-            Retry::Failed { .. } => self.has_deliveries_left(),
-            Retry::Conflict | Retry::LostConnection => false,
-            // A broker would deliver it as a new message, and it would take the next probe's turn.
-            Retry::ProbeFailed { .. } => self.row().is_some(),
-            // A broker that counts nacks would eventually drop a message that is not at fault.
-            _ => !capabilities.counts_nacks,
-        };
-        // A nack also affects the other consumers, but a sender cannot be kept waiting for them.
-        let may_go = self.receipt.jobs == 1 || self.receipt.peer != Peer::Broker;
-        is_free && may_go && capabilities.max_delay >= Some(delay)
-    }
-
     /// Returns `true` if the ack deadline is near and no redeliveries remain.
     pub(super) fn must_be_acked(&self) -> bool {
-        self.time_left().is_zero() && !self.has_deliveries_left()
+        self.facts().must_be_acked(&self.route.capabilities)
     }
 
-    /// Returns `true` if the job may be nacked once more. A broker that counts nacks is assumed to allow a few.
-    fn has_deliveries_left(&self) -> bool {
-        !self.route.capabilities.counts_nacks || self.receipt.earlier_deliveries < FEW_ATTEMPTS - 1
-    }
-
-    /// Returns how much longer the job may wait unsettled. Half of the broker's window is left for the next pass.
-    pub(super) fn time_left(&self) -> Duration {
-        let window = self.route.capabilities.settle_window;
-        window.map_or(Duration::MAX, |window| {
-            (window / 2).saturating_sub(self.receipt.at.elapsed())
-        })
+    pub(super) fn facts(&self) -> DeliveryFacts {
+        let is_unidentified = self.row().is_some_and(|row| row.unidentified.is_some());
+        DeliveryFacts {
+            age: self.receipt.at.elapsed(),
+            earlier_deliveries: self.receipt.earlier_deliveries,
+            uncounted_tries: self.history.uncounted_tries,
+            has_other_consumers: self.receipt.jobs > 1,
+            has_pending_writes: self.has_pending_writes(),
+            is_row: self.row().is_some(),
+            is_invalid: self.id.is_err(),
+            is_newly_identified: is_unidentified && self.id.is_ok() && !self.is_to_be_stored(),
+            can_be_parked: false,
+        }
     }
 }
 

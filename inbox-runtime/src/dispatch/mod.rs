@@ -30,6 +30,7 @@ mod route;
 mod routing;
 mod settle;
 mod source_checks;
+mod wait;
 mod worker;
 
 pub(crate) use backlog::{Backlog, Cursor, Flag, LaneBacklog};

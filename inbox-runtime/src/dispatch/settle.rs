@@ -1,4 +1,4 @@
-//! Decides where a job goes after a pass: it is acked, nacked, parked, or returned to the queue.
+//! Acks a finished job, and takes any other to the place that `wait.rs` chooses for it.
 //!
 //! After a crash here the broker delivers the message again, and its claim identifies it as a duplicate.
 
@@ -15,27 +15,18 @@ use super::job::{Job, Status};
 use super::queue::Taken;
 use super::receipt::Receipt;
 use super::route::Route;
-use crate::backoff::LASTING_TRIES;
+use super::wait::{DeliveryFacts, Wait, wait_for, wait_for_breaker};
 use crate::barrier::Records;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Server};
 use crate::observe::FailPoint;
 use crate::process::{
-    Connection, FEW_ATTEMPTS, Fault, Finished, Invalid, Outcome, Retry, Revocable as _,
+    Cause, Connection, Fault, Finished, Invalid, Outcome, Retry, Revocable as _,
     dead_letter_invalid, park, park_unidentified, route_row,
 };
 
 /// How long a worker waits for the broker to confirm an ack or a nack.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
-
-/// The maximum delay for which an HTTP request is kept waiting.
-const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
-
-/// A failed message with a longer delay is parked, because an operator cannot see or retry it at its source.
-const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
-
-/// How often a held job checks whether its breaker has closed, or its consumer was resumed.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection, and the means to settle the jobs that have run on it.
 pub(crate) struct Settler<'d, Db: InboxDatabase> {
@@ -43,16 +34,6 @@ pub(crate) struct Settler<'d, Db: InboxDatabase> {
     pub(crate) conn: Connection<'d, Db>,
     /// Empty between calls. It is a field to reuse its memory.
     finished: Vec<Job<Db>>,
-}
-
-enum Next {
-    /// The delivery is acked when all of its jobs have finished.
-    Ack,
-    Requeue,
-    /// The job waits at its source.
-    Nack(Option<Duration>),
-    /// The job waits in memory, unsettled.
-    Delay(Duration),
 }
 
 impl<'d, Db: InboxDatabase> Settler<'d, Db> {
@@ -70,12 +51,31 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             cx, queue, delayed, ..
         } = self.dispatcher;
         let (mut requeued, mut nacked) = (Vec::new(), Vec::new());
+        let max_in_memory = cx.settings.retry.max_delay_in_memory;
         for job in jobs {
-            match next(&job, cx.settings.retry.max_delay_in_memory) {
-                Next::Ack => self.finished.push(job.release()),
-                Next::Requeue => requeued.push(job),
-                Next::Nack(delay) => nacked.push((job.release(), delay)),
-                Next::Delay(delay) => delayed.push(job.release(), delay),
+            let source = &job.route.capabilities;
+            let wait = match job.status {
+                Status::Finished => {
+                    self.finished.push(job.release());
+                    continue;
+                }
+                Status::Waiting { until, cause } => {
+                    let delay = until.saturating_duration_since(Instant::now());
+                    wait_for(cause, delay, source, job.facts(), max_in_memory)
+                }
+                Status::Paused => Wait::Source(None),
+                Status::Held(delay) if !job.must_be_acked() => {
+                    wait_for_breaker(delay, source, job.facts())
+                }
+                Status::Ready | Status::Held(_) => {
+                    requeued.push(job);
+                    continue;
+                }
+            };
+            match wait {
+                Wait::Source(delay) => nacked.push((job.release(), delay)),
+                // The job can no longer be parked, so `Database` does not occur.
+                Wait::Memory(delay) | Wait::Database(delay) => delayed.push(job.release(), delay),
             }
         }
         while let Some(job) = requeued.pop() {
@@ -116,45 +116,26 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     /// Returns the delay of a job that must wait in the database, and `None` if it waits in memory or at its source.
     pub(super) fn parking_delay(&self, job: &Job<Db>, outcome: Outcome) -> Option<Duration> {
-        let (why, peer) = (outcome.err()?, job.receipt.peer);
-        let in_memory = self.dispatcher.cx.settings.retry.max_delay_in_memory;
-        let (delay, prefers_database) = match why {
-            // A webhook sender gives up after a few errors, and a delay that the handler asked for is not an error.
-            Retry::Failed {
-                delay,
-                attempts,
-                is_requested,
-            } if peer == Peer::Sender => (
-                delay,
-                is_requested || attempts >= FEW_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SOURCE,
-            ),
-            Retry::Failed {
-                delay,
-                is_requested,
-                ..
-            } => (
-                delay,
-                !is_requested && delay > MAX_DELAY_AT_SOURCE.max(in_memory),
-            ),
-            // A broker may count a delayed message against its limit of unacknowledged ones.
-            Retry::Postponed { delay, fault } => {
-                (delay, matches!(fault, Fault::Connection | Fault::NotReady))
-            }
-            Retry::ProbeFailed { retry_after } => (job.probe_delay(retry_after), true),
-            _ => return None,
+        let Retry { cause, after } = outcome.err()?;
+        let delay = match cause {
+            Cause::ProbeFailed => job.probe_delay(after),
+            _ => after?,
         };
-        // A probe must make room in the prefetch for the next one.
-        let fits_memory = delay <= in_memory
-            && delay < job.time_left()
-            && !matches!(why, Retry::ProbeFailed { .. });
-        // Once a row's message has a handler and an id, it must wait under them, or it would be routed again.
-        let is_newly_identified = job.row().is_some_and(|row| row.unidentified.is_some())
-            && job.id().is_ok()
-            && !job.is_to_be_stored();
-        let must_park = is_newly_identified
-            || (prefers_database && job.row().is_none())
-            || !(fits_memory || job.source_can_delay(delay, why));
-        (must_park && peer != Peer::Client).then_some(delay)
+        let delivery = DeliveryFacts {
+            can_be_parked: true,
+            ..job.facts()
+        };
+        let max_in_memory = self.dispatcher.cx.settings.retry.max_delay_in_memory;
+        match wait_for(
+            cause,
+            delay,
+            &job.route.capabilities,
+            delivery,
+            max_in_memory,
+        ) {
+            Wait::Database(delay) => Some(delay),
+            Wait::Memory(_) | Wait::Source(_) => None,
+        }
     }
 
     pub(super) async fn park(&mut self, job: &mut Job<Db>, id: &MessageId, delay: Duration) {
@@ -224,16 +205,13 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 let delay =
                     error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
                 if let Some(delay) = delay.filter(|_| !job.is_probe) {
-                    return Err(Retry::Postponed {
-                        delay,
-                        fault: Fault::NotReady,
-                    });
+                    return Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay));
                 }
             }
             _ => {}
         }
         if job.is_probe {
-            return Err(Retry::ProbeFailed { retry_after: None });
+            return Err(Retry::new(Cause::ProbeFailed));
         }
         let id = job.any_id();
         let tenant = job.route.tenant_of(job.received.envelope()).ok().flatten();
@@ -264,42 +242,6 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             .map(|it| it.handler.spec.consumer)
             .collect();
         route_row(&mut self.conn, row, &takers).await
-    }
-}
-
-fn next<Db: InboxDatabase>(job: &Job<Db>, max_in_memory: Duration) -> Next {
-    let delay = match job.status {
-        Status::Finished => return Next::Ack,
-        Status::Ready => return Next::Requeue,
-        Status::Held(_) if job.must_be_acked() => return Next::Requeue,
-        // An invalid row must not use up the leases of its consumer's other messages.
-        Status::Held(delay) if job.row().is_some() && job.id().is_err() => {
-            return Next::Nack(Some(delay.max(RECHECK_INTERVAL)));
-        }
-        Status::Held(delay) => delay.min(RECHECK_INTERVAL),
-        Status::Paused => return Next::Nack(None),
-        Status::Waiting {
-            why: Retry::Aborted | Retry::Refused,
-            ..
-        } => return Next::Nack(None),
-        Status::Waiting { until, why } => {
-            let delay = until.saturating_duration_since(Instant::now());
-            // A request that is sent again has no history, so its first tries stay here to find out whether a fault
-            // lasts.
-            let stays_for_now = job.receipt.peer != Peer::Broker
-                && matches!(why, Retry::Infrastructure(_) | Retry::Postponed { .. })
-                && job.history.uncounted_tries < LASTING_TRIES
-                && delay <= MAX_REQUEST_DELAY;
-            if job.source_can_delay(delay, why) && !job.has_pending_writes() && !stays_for_now {
-                return Next::Nack(Some(delay));
-            }
-            // A long delay is split up, to notice when the delivery is revoked.
-            delay.min(max_in_memory)
-        }
-    };
-    match job.time_left() {
-        Duration::ZERO => Next::Nack(None),
-        left => Next::Delay(delay.min(left)),
     }
 }
 

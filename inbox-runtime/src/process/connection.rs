@@ -74,7 +74,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         let mut failures = 0_u32;
         loop {
             let opened = cx.unless_stopped(self.try_session()).await;
-            let opened = opened.ok_or(Retry::Requeue)?;
+            let opened = opened.ok_or(Retry::REQUEUE)?;
             if opened.is_ok() || !self.waits_for_database {
                 return opened;
             }
@@ -176,7 +176,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
                     "a copy of the message is in flight elsewhere"
                 );
                 self.roll_back(session).await;
-                Retry::InProgressElsewhere
+                Retry::IN_PROGRESS_ELSEWHERE
             }
             ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
             _ if Db::is_missing_partition(&error) => {
@@ -185,12 +185,12 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
                     owner of the tables";
                 self.cx.monitor.report_fault(what, text.as_str());
                 self.roll_back(session).await;
-                Retry::Infrastructure(None)
+                Retry::INFRASTRUCTURE
             }
             _ => {
                 let what = "the claim failed because of the schema, the privileges or the session's settings";
                 self.cx.monitor.report_fault(what, text.as_str());
-                Retry::Infrastructure(Some(backoff::misconfigured(1)))
+                Retry::INFRASTRUCTURE.after(backoff::misconfigured(1))
             }
         })
     }
@@ -223,7 +223,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             return Err(if is_known {
                 retry
             } else {
-                Retry::UnknownCommit
+                Retry::UNKNOWN_COMMIT
             });
         }
         self.keep_committed(session, None);
@@ -248,7 +248,7 @@ impl<Db: InboxDatabase> Connection<'_, Db> {
         self.keep_committed(session, None);
         match existing.first() {
             Some(ExistingClaim::Claim { .. }) => Ok(()),
-            _ => Err(Retry::Infrastructure(None)),
+            _ => Err(Retry::INFRASTRUCTURE),
         }
     }
 

@@ -4,7 +4,7 @@ use inbox_core::__private::ErrorClass;
 
 use super::call::Unhandled;
 use super::failure::{Failure, FailureKind};
-use super::outcome::{Fault, Finished, Outcome, Retry};
+use super::outcome::{Cause, Fault, Finished, Outcome};
 
 pub(super) const fn of_failure(failure: &Failure) -> Option<&'static str> {
     Some(match (failure.kind, failure.cause) {
@@ -29,24 +29,16 @@ pub(super) const fn of_call<T>(called: &Result<T, Unhandled>) -> Option<&'static
 }
 
 /// For a pass that ended without a [`Failure`], such as one whose claim or commit failed.
-pub(super) const fn of_outcome(outcome: Outcome) -> Option<&'static str> {
-    match outcome {
+pub(super) fn of_outcome(outcome: Outcome) -> Option<&'static str> {
+    match outcome.map_err(|retry| retry.cause) {
         Ok(Finished::DeadLetter(reason)) => Some(reason.as_str()),
         Ok(_)
-        | Err(Retry::InProgressElsewhere | Retry::Requeue | Retry::Regroup(_))
-        | Err(Retry::Postponed {
-            fault: Fault::NotReady,
-            ..
-        }) => None,
-        Err(Retry::Failed { .. } | Retry::ProbeFailed { .. }) => Some("handler"),
-        Err(Retry::Refused) => Some("rejected"),
-        Err(Retry::Conflict) => Some("conflict"),
-        Err(Retry::Aborted) => Some("shutdown"),
-        Err(
-            Retry::Infrastructure(_)
-            | Retry::LostConnection
-            | Retry::UnknownCommit
-            | Retry::Postponed { .. },
-        ) => Some("database"),
+        | Err(Cause::InProgressElsewhere | Cause::Requeue | Cause::Regroup(_))
+        | Err(Cause::Postponed(Fault::NotReady)) => None,
+        Err(Cause::Failed { .. } | Cause::ProbeFailed) => Some("handler"),
+        Err(Cause::Refused) => Some("rejected"),
+        Err(Cause::Fault(Fault::Conflict)) => Some("conflict"),
+        Err(Cause::Aborted) => Some("shutdown"),
+        Err(Cause::Fault(_) | Cause::Postponed(_) | Cause::UnknownCommit) => Some("database"),
     }
 }

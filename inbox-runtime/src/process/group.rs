@@ -403,7 +403,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
                     let meters = &handler.counters.meters;
                     meters.note_processed(started_at, published_at);
                 }
-                Ok(_) | Err(Retry::Refused) => {}
+                Ok(_) | Err(Retry::REFUSED) => {}
                 // A response is only valid if its transaction committed.
                 Err(_) => member.message.history.reply = None,
             }

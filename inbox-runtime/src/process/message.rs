@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::{HandlerSpec, MessageId, PayloadHash, Reply};
 
-use super::outcome::{Fault, Finished, Outcome, Retry};
+use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, LASTING_TRIES};
 use crate::db::{ClaimMark, Content, Lease, Recipients, StoredKey, Unidentified};
 use crate::observe::{Counters, Event};
@@ -129,12 +129,12 @@ impl<'a> Message<'a> {
     /// Responds to the sender with an error. Nothing is written.
     pub(crate) fn refuse(&mut self, reply: Reply) -> Retry {
         self.history.reply = Some(Box::new(reply));
-        Retry::Refused
+        Retry::REFUSED
     }
 
     /// Counts and logs the outcome of a pass.
     pub(crate) fn report(&self, id: Option<&MessageId>, outcome: Outcome) {
-        let (name, event) = match outcome {
+        let (name, event) = match outcome.map_err(|retry| retry.cause) {
             Ok(Finished::Processed) => ("processed", Some(Event::Processed)),
             Ok(Finished::Duplicate) => ("duplicate", Some(Event::Duplicate)),
             Ok(Finished::DeadLetter(_)) => ("dead_letter", Some(Event::DeadLetter)),
@@ -142,28 +142,22 @@ impl<'a> Message<'a> {
             Ok(Finished::Parked) => ("parked", Some(Event::Parked)),
             Ok(Finished::Stored) => ("stored", Some(Event::Stored)),
             // A failure is counted when it is written, because the message may then be parked or dead-lettered.
-            Err(Retry::Failed { .. }) => ("retry", None),
-            Err(Retry::ProbeFailed { .. }) => ("probe_failed", None),
-            Err(Retry::Conflict) => ("undecided", Some(Event::Conflict)),
-            Err(Retry::Postponed {
-                fault: Fault::Conflict,
-                ..
-            }) => {
+            Err(Cause::Failed { .. }) => ("retry", None),
+            Err(Cause::ProbeFailed) => ("probe_failed", None),
+            Err(Cause::Fault(Fault::Conflict)) => ("undecided", Some(Event::Conflict)),
+            Err(Cause::Postponed(Fault::Conflict)) => {
                 // A handler that never gets past its conflicts must still raise an alert.
                 self.counters.note_failed_run();
                 ("undecided", Some(Event::Conflict))
             }
-            Err(Retry::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
-            Err(Retry::Refused) => ("refused", None),
-            Err(Retry::Postponed {
-                fault: Fault::NotReady,
-                ..
-            }) => ("postponed", None),
-            Err(Retry::Infrastructure(_) | Retry::LostConnection | Retry::Postponed { .. }) => {
+            Err(Cause::Postponed(Fault::NotReady)) => ("postponed", None),
+            Err(Cause::Fault(_) | Cause::Postponed(_)) => {
                 ("undecided", Some(Event::Infrastructure))
             }
-            Err(Retry::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
-            Err(Retry::Aborted | Retry::Requeue | Retry::Regroup(_)) => return,
+            Err(Cause::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
+            Err(Cause::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
+            Err(Cause::Refused) => ("refused", None),
+            Err(Cause::Aborted | Cause::Requeue | Cause::Regroup(_)) => return,
         };
         if let Some(event) = event {
             self.counters.count(event);
@@ -211,24 +205,22 @@ impl History {
     }
 
     /// Notes a try that did not finish, and returns the delay before the next one.
-    pub(crate) fn next_delay(&mut self, why: Retry) -> Duration {
-        match why {
-            Retry::Failed { delay, .. } => {
+    pub(crate) fn next_delay(&mut self, retry: Retry) -> Duration {
+        let backoff = match retry.cause {
+            Cause::Failed { .. } => {
                 self.conflicts = 0;
-                delay
+                Duration::ZERO
             }
-            Retry::Conflict => {
+            Cause::Fault(Fault::Conflict) => {
                 self.conflicts += 1;
                 backoff::conflict(self.conflicts)
             }
             _ => {
                 self.uncounted_tries = self.uncounted_tries.saturating_add(1);
-                match why {
-                    Retry::Infrastructure(Some(delay)) | Retry::Postponed { delay, .. } => delay,
-                    _ => backoff::temporary(self.uncounted_tries),
-                }
+                backoff::temporary(self.uncounted_tries)
             }
-        }
+        };
+        retry.after.unwrap_or(backoff)
     }
 }
 

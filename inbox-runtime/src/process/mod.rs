@@ -26,7 +26,7 @@ pub(crate) use connection::Connection;
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
 pub(crate) use handler::{Registered, listens_to, takes_type};
 pub(crate) use message::{History, LeasedRow, Message, Revocable};
-pub(crate) use outcome::{Fault, Finished, Outcome, Retry};
+pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
     Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload, park,

@@ -21,30 +21,30 @@ pub(crate) enum Finished {
     Stored,
 }
 
-/// The reason why a message must be tried again. Only `Failed` costs an attempt.
+/// The message must be tried again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Retry {
-    /// The handler failed. `is_requested` is `true` if it chose the delay itself.
-    Failed {
-        delay: Duration,
-        attempts: u32,
-        is_requested: bool,
-    },
+pub(crate) struct Retry {
+    pub(crate) cause: Cause,
+    /// `None` leaves the delay to the message's [backoff](super::History::next_delay).
+    pub(crate) after: Option<Duration>,
+}
+
+/// The reason for a retry. Only `Failed` can have cost an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The handler failed. `chose_delay` is `true` if it asked for the delay.
+    Failed { attempts: u32, chose_delay: bool },
     /// The message was a [probe](super::Message::is_probe), and it failed.
-    ProbeFailed { retry_after: Option<Duration> },
-    /// The transaction conflicted with another one.
-    Conflict,
-    /// The connection failed while the handler ran.
-    LostConnection,
+    ProbeFailed,
+    /// A fault is likely to pass soon, or affects all messages alike.
+    Fault(Fault),
     /// A lasting fault affects this message but perhaps not others, so it should make room for them.
-    Postponed { delay: Duration, fault: Fault },
+    Postponed(Fault),
     /// Another process is handling a copy, or has taken over the lease.
     InProgressElsewhere,
-    /// The database or the configuration failed. Without a delay, the usual backoff applies.
-    Infrastructure(Option<Duration>),
     /// COMMIT got no response. The next claim shows whether it succeeded.
     UnknownCommit,
-    /// The sender gets a reply that explains the error, and decides whether to try again.
+    /// The inbox will not try the message again, unless its source sends it again.
     Refused,
     /// The shutdown dropped the handler.
     Aborted,
@@ -73,5 +73,20 @@ pub(crate) enum Fault {
 
 impl Retry {
     /// Runs the message again immediately, in its own transaction.
-    pub(crate) const ALONE: Self = Self::Regroup(1);
+    pub(crate) const ALONE: Self = Self::new(Cause::Regroup(1));
+    pub(crate) const REQUEUE: Self = Self::new(Cause::Requeue);
+    pub(crate) const INFRASTRUCTURE: Self = Self::new(Cause::Fault(Fault::OwnStatement));
+    pub(crate) const IN_PROGRESS_ELSEWHERE: Self = Self::new(Cause::InProgressElsewhere);
+    pub(crate) const UNKNOWN_COMMIT: Self = Self::new(Cause::UnknownCommit);
+    pub(crate) const REFUSED: Self = Self::new(Cause::Refused);
+    pub(crate) const ABORTED: Self = Self::new(Cause::Aborted);
+
+    pub(crate) const fn new(cause: Cause) -> Self {
+        Self { cause, after: None }
+    }
+
+    pub(crate) const fn after(mut self, delay: Duration) -> Self {
+        self.after = Some(delay);
+        self
+    }
 }

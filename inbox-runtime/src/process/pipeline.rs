@@ -79,7 +79,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
         lookahead.cancel();
         let tries = group.members[0].message.history.uncounted_tries;
         let delay = backoff::misconfigured(tries.saturating_add(1));
-        Err(Retry::Infrastructure(Some(delay)))
+        Err(Retry::INFRASTRUCTURE.after(delay))
     });
     record_error(&span, error.or(error_type::of_outcome(outcome)));
     group.finish(outcome)

@@ -45,7 +45,7 @@ pub(crate) fn not_stored<Db: InboxDatabase>(
                 .report_fault(&format!("{what} failed"), error.as_str())
         },
     );
-    Retry::Infrastructure(None)
+    Retry::INFRASTRUCTURE
 }
 
 /// Like [`statement`], for one that returns whether a stored message still has its lease.
@@ -60,7 +60,7 @@ pub(super) fn lease_lost() -> Retry {
     tracing::warn!(
         "a lease was lost while its message was in flight; the transaction is rolled back"
     );
-    Retry::InProgressElsewhere
+    Retry::IN_PROGRESS_ELSEWHERE
 }
 
 /// Logs a failure of the inbox's own statement, which is never the message's fault.
@@ -69,7 +69,7 @@ pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
         error = FailureText::of_error(error).as_str(),
         "{what} failed; this does not count as an attempt"
     );
-    Retry::Infrastructure(None)
+    Retry::INFRASTRUCTURE
 }
 
 /// Counts a second payload under one id, and logs an error unless the source is known to vary its retries.

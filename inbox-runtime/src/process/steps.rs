@@ -53,7 +53,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
             "the shutdown aborted the handler during its steps"
         );
         conn.aborted += 1;
-        return Err(Retry::Aborted.into());
+        return Err(Retry::ABORTED.into());
     }
     served.map(|()| suspended)
 }
@@ -128,9 +128,9 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 let is_durable = self.conn.is_replicated(limit).await;
                 is_durable
                     .then_some(None)
-                    .ok_or(Retry::UnknownCommit.into())
+                    .ok_or(Retry::UNKNOWN_COMMIT.into())
             }
-            StepState::Busy => Err(Retry::InProgressElsewhere.into()),
+            StepState::Busy => Err(Retry::IN_PROGRESS_ELSEWHERE.into()),
         }
     }
 

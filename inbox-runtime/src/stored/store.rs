@@ -19,8 +19,8 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
 use crate::observe::FailPoint;
 use crate::process::{
-    Connection, Finished, Retry, dead_letter_late, dead_letter_other_payload, infrastructure,
-    not_stored,
+    Cause, Connection, Fault, Finished, Retry, dead_letter_late, dead_letter_other_payload,
+    infrastructure, not_stored,
 };
 
 const STORING: &str = "storing the message";
@@ -158,7 +158,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 ))
                 .await
             }
-            Err(_) if count > 1 => Err(Retry::Regroup(count.div_ceil(2))),
+            Err(_) if count > 1 => Err(Retry::new(Cause::Regroup(count.div_ceil(2)))),
             Err(retry) => Err(*retry),
         };
         arrival.job.inform_breaker(outcome);
@@ -199,7 +199,7 @@ async fn transact<Db: InboxDatabase>(
     let class = Db::classify(&error);
     if met_a_copy || class == ErrorClass::Transient {
         conn.roll_back(session).await;
-        return Err(Retry::Conflict);
+        return Err(Retry::new(Cause::Fault(Fault::Conflict)));
     }
     Err(match batch {
         [alone] if class == ErrorClass::InboxTable => {

@@ -9,7 +9,7 @@ use crate::process::attempts::FailedAttempt;
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::outcome::{Outcome, Retry};
+use crate::process::outcome::{Cause, Outcome, Retry};
 use crate::process::report::{guarded, statement};
 
 const COUNTING: &str = "counting the failure";
@@ -70,9 +70,9 @@ pub(super) async fn count<Db: InboxDatabase>(
         let reason = DeadLetterReason::AttemptsExhausted;
         return dead_letter::failed(conn, handler, member, reason, failure).await;
     }
-    Err(Retry::Failed {
-        delay,
+    let cause = Cause::Failed {
         attempts,
-        is_requested: retry_after.is_some(),
-    })
+        chose_delay: retry_after.is_some(),
+    };
+    Err(Retry::new(cause).after(delay))
 }

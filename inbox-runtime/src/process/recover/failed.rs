@@ -15,7 +15,7 @@ use crate::process::failure::Failure;
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
 use crate::process::message::Message;
-use crate::process::outcome::{Fault, Outcome, Retry};
+use crate::process::outcome::{Cause, Fault, Outcome, Retry};
 use crate::wording::place;
 
 /// The delay when an argument of the handler cannot be provided.
@@ -54,7 +54,7 @@ fn split<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Retry {
         group.handler.sharing.note_conflict(group.members.len());
     }
     match group.handler.spec.batch {
-        Some(_) => Retry::Regroup(group.members.len().div_ceil(2)),
+        Some(_) => Retry::new(Cause::Regroup(group.members.len().div_ceil(2))),
         None => Retry::ALONE,
     }
 }
@@ -78,21 +78,21 @@ async fn apply_policy<Db: InboxDatabase>(
         Action::Retry(fault) => Err(retry(monitor, handler, message, fault, text)),
         Action::Postpone(fault) => Err(postpone(monitor, handler, message, fault, text)),
         // The client does the waiting, as it does for `retry_after`.
-        Action::Wait(delay) if message.is_request => Err(Retry::Failed {
-            delay,
+        Action::Wait(delay) if message.is_request => Err(Retry::new(Cause::Failed {
             attempts: 0,
-            is_requested: true,
-        }),
+            chose_delay: true,
+        })
+        .after(delay)),
         Action::Wait(delay) => {
             tracing::info!(reason = text, ?delay, "the handler postponed the message");
-            Err(Retry::Postponed {
-                delay,
-                fault: Fault::NotReady,
-            })
+            Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay))
         }
         Action::FailProbe { retry_after } => {
             tracing::warn!(failure = text, "the probe failed; no attempt is counted");
-            Err(Retry::ProbeFailed { retry_after })
+            Err(Retry {
+                cause: Cause::ProbeFailed,
+                after: retry_after,
+            })
         }
         // This is the client's mistake, so it raises no alert.
         Action::RejectRequest => Err(message.refuse(Reply::Rejected)),
@@ -105,11 +105,11 @@ async fn apply_policy<Db: InboxDatabase>(
                 "the handler failed"
             );
             Err(match retry_after {
-                Some(delay) => Retry::Failed {
-                    delay,
+                Some(delay) => Retry::new(Cause::Failed {
                     attempts: 0,
-                    is_requested: true,
-                },
+                    chose_delay: true,
+                })
+                .after(delay),
                 None => message.refuse(Reply::Failed),
             })
         }
@@ -140,33 +140,34 @@ fn retry<Db: InboxDatabase>(
     fault: Fault,
     failure: &str,
 ) -> Retry {
+    let retry = Retry::new(Cause::Fault(fault));
     match fault {
-        Fault::Conflict => Retry::Conflict,
+        Fault::Conflict => retry,
         Fault::Connection => {
             tracing::warn!(
                 failure,
                 "the handler's connection failed; this does not count as an attempt"
             );
-            Retry::LostConnection
+            retry
         }
         Fault::Schema => {
             tracing::warn!(
                 failure,
                 "the schema may have changed; trying another connection"
             );
-            Retry::Infrastructure(Some(backoff::temporary(message.uncounted_try())))
+            retry.after(backoff::temporary(message.uncounted_try()))
         }
         Fault::Configuration => {
             let what = format!("an argument of `{}` cannot be provided", handler.spec.name);
             monitor.report_fault(&what, failure);
-            Retry::Infrastructure(Some(MISCONFIGURED_DELAY))
+            retry.after(MISCONFIGURED_DELAY)
         }
         Fault::OwnStatement | Fault::Outage | Fault::InboxTable | Fault::NotReady => {
             tracing::warn!(
                 error = failure,
                 "ending the transaction failed; the message will be retried"
             );
-            Retry::Infrastructure(None)
+            retry
         }
     }
 }
@@ -206,5 +207,5 @@ fn postpone<Db: InboxDatabase>(
         ),
         _ => tracing::warn!(failure, "the database was not available to the handler"),
     }
-    Retry::Postponed { delay, fault }
+    Retry::new(Cause::Postponed(fault)).after(delay)
 }

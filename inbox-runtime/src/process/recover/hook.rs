@@ -15,7 +15,7 @@ use crate::process::connection::Connection;
 use crate::process::failure::{Class, Failure, classify};
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::outcome::Retry;
+use crate::process::outcome::{Cause, Retry};
 use crate::process::report::statement;
 use crate::process::stages::{Fence, outcome_of_timeout};
 
@@ -120,15 +120,15 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                         return Ok(true);
                     }
                     // The next pass finds out whether the dead letter exists.
-                    CommitOutcome::Unknown(_) => return Err(Retry::UnknownCommit),
-                    CommitOutcome::Failed(_) => return Err(Retry::Infrastructure(None)),
+                    CommitOutcome::Unknown(_) => return Err(Retry::UNKNOWN_COMMIT),
+                    CommitOutcome::Failed(_) => return Err(Retry::INFRASTRUCTURE),
                     outcome => fence.failure::<Db>(&outcome),
                 }
             }
             Err(Unhandled::Aborted) => {
                 conn.aborted += 1;
                 session.close().await;
-                return Err(Retry::Aborted);
+                return Err(Retry::ABORTED);
             }
             Err(Unhandled::Failed(failure)) if !failure.spoils_session() => {
                 conn.roll_back(session).await;
@@ -156,10 +156,9 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
             Class::Infrastructure(fault) => {
                 cx.monitor
                     .report_fault("a dead-letter hook cannot commit", failure.text.as_str());
-                return Err(Retry::Postponed {
-                    delay: backoff::temporary(self.runs),
-                    fault,
-                });
+                return Err(
+                    Retry::new(Cause::Postponed(fault)).after(backoff::temporary(self.runs))
+                );
             }
             _ => self.fail(failure.text),
         }

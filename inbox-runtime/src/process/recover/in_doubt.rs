@@ -24,7 +24,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
         error = FailureText::of_error(error).as_str(),
         "the outcome of COMMIT is unknown; looking up the claim"
     );
-    let unknown = Retry::UnknownCommit;
+    let unknown = Retry::UNKNOWN_COMMIT;
     let mut session = conn.try_session().await.or(Err(unknown))?;
     let member = group.claimed().next().ok_or(unknown)?;
     let mark = member.won().map(|won| won.mark);

@@ -21,7 +21,7 @@ pub(crate) use self::park::{park, park_unidentified, route_row};
 use super::connection::Connection;
 use super::failure::{Abort, Blocked};
 use super::group::Group;
-use super::outcome::{Outcome, Retry};
+use super::outcome::{Cause, Outcome, Retry};
 use crate::observe::Event;
 
 /// Returns the outcome of a group that a stage has aborted.
@@ -57,7 +57,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
             if message.is_probe =>
         {
             conn.roll_back(*session).await;
-            Err(Retry::ProbeFailed { retry_after: None })
+            Err(Retry::new(Cause::ProbeFailed))
         }
         // This claim may not have looked for a parked copy, so make another.
         Abort::Blocked(Blocked::Late, session) => {

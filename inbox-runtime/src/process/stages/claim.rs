@@ -32,7 +32,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     }
     if group.handler.spec.has_steps && Box::pin(is_in_a_call(conn, group, &mut session)).await? {
         conn.roll_back(session).await;
-        return Err(Retry::InProgressElsewhere.into());
+        return Err(Retry::IN_PROGRESS_ELSEWHERE.into());
     }
     // Claim first, so that other workers do not stop for a message that will not run anyway.
     if start == Start::Suspect && group.claimed().any(|member| member.blocked().is_none()) {
@@ -47,7 +47,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     let first = &group.members[0].message;
     if first.is_request && first.is_revoked() {
         conn.roll_back(session).await;
-        return Err(Retry::Requeue.into());
+        return Err(Retry::REQUEUE.into());
     }
     tracing::trace!("claimed");
     group.reach(conn.cx, FailPoint::AfterClaim);
@@ -57,7 +57,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
         }
     } else if single_out_known(group) {
         conn.roll_back(session).await;
-        return Err(Retry::Requeue.into());
+        return Err(Retry::REQUEUE.into());
     }
     compare_duplicates(conn.cx, group, &mut session).await?;
     hold_leases(group, &mut session).await?;
@@ -161,7 +161,7 @@ async fn wait_for_permit<Db: InboxDatabase>(
         if let Some((session, _)) = conn.claimed_ahead.take() {
             conn.roll_back(session).await;
         }
-        return Err(Retry::Requeue);
+        return Err(Retry::REQUEUE);
     }
     group.started_at = Instant::now();
     Ok(())
@@ -190,7 +190,7 @@ async fn insert_claims<Db: InboxDatabase>(
         if group.is_single() {
             return retry;
         }
-        if matches!(retry, Retry::InProgressElsewhere) {
+        if matches!(retry, Retry::IN_PROGRESS_ELSEWHERE) {
             group.handler.sharing.note_conflict(group.members.len());
         }
         Retry::ALONE

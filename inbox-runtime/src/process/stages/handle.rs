@@ -86,7 +86,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             for (_, member) in claimed.enumerate().filter(|(at, _)| positions.contains(at)) {
                 member.leave(Retry::ALONE);
             }
-            Retry::Requeue.into()
+            Retry::REQUEUE.into()
         }
         Unhandled::TimedOut => Abort::Failed(Failure::too_slow(spec)),
         Unhandled::Aborted => {
@@ -96,9 +96,9 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             );
             conn.aborted += 1;
             Abort::Retry(if group.is_single() {
-                Retry::Aborted
+                Retry::ABORTED
             } else {
-                Retry::Requeue
+                Retry::REQUEUE
             })
         }
     })

@@ -80,7 +80,7 @@ fn compare<Db: InboxDatabase>(
                 "the claim was not inserted, but does not exist either; a purge or a trigger on the table may have \
                  removed it. Trying again"
             );
-            member.leave(Retry::Infrastructure(None));
+            member.leave(Retry::INFRASTRUCTURE);
             continue;
         };
         let meters = &group.handler.counters.meters;

@@ -44,7 +44,7 @@ pub(super) async fn count_exclusively<Db: InboxDatabase>(
     let permit = cx
         .unless_stopped(cx.exclusive_among(group.handler.spec.mode).exclusive())
         .await;
-    group.permit = Some(permit.ok_or(Retry::Requeue)?);
+    group.permit = Some(permit.ok_or(Retry::REQUEUE)?);
     write(conn, group, None).await?;
     Ok(())
 }
