@@ -8,21 +8,20 @@ use inbox_core::{BoxError, Publisher, Source};
 use inbox_guarantees::nats::{CONSUMER, TestStream};
 use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::rabbitmq::{TestQueue, put_user};
-use inbox_guarantees::redis;
 use inbox_guarantees::servers::OwnServer;
+use inbox_guarantees::{BuilderExt as _, redis};
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, TestDatabase, environment, eventually, mysql_pool, order,
-    unique,
+    EventLog, OrderPlaced, TestDatabase, environment, eventually, mysql_pool, order, unique,
 };
 use inbox_runtime::adapter::ConsumerLimits;
-use inbox_runtime::brokers::{Endpoint, Kafka, MemoryBroker, Nats, QueueKind, RabbitMq, Redis};
-use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};
+use inbox_runtime::brokers::{Endpoint, Kafka, Nats, QueueKind, RabbitMq, Redis};
+use inbox_runtime::{HandlerError, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::{MySql, Sqlite};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
-use super::scene::{start, until_billed, until_reported};
+use super::scene::{billing, until_billed, until_reported};
 
 type Vault = watch::Sender<Endpoint>;
 
@@ -49,7 +48,8 @@ async fn survives_a_rotation(
     };
     let sandbox = Sqlite::fresh(3).await;
     publish("before").await;
-    let (running, monitor) = start(&sandbox, source).await;
+    let running = billing(&sandbox, source).start().await;
+    let monitor = running.monitor();
     until_billed(&sandbox, "before").await;
 
     let endpoint = rotate.await;
@@ -159,39 +159,36 @@ async fn mysql_ends_a_statement_with_the_pools_new_password() {
     let sandbox = MySql::fresh(3).await;
     let name = unique("u");
     let user = format!("{name}@'%'");
-    MySql::run(
-        &sandbox.pool,
-        &format!("CREATE USER {user} IDENTIFIED BY 'old'; GRANT ALL ON * TO {user}"),
-    )
-    .await;
+    sandbox
+        .run(&format!(
+            "CREATE USER {user} IDENTIFIED BY 'old'; GRANT ALL ON * TO {user}"
+        ))
+        .await;
     let options = (*sandbox.pool.connect_options()).clone().username(&name);
     let pool = mysql_pool(options.clone().password("old"), 4).await;
-    let broker = MemoryBroker::new();
-    let inbox = Inbox::builder(pool.clone())
-        .source("orders", broker.queue("orders"))
+    let inbox = sandbox
+        .inbox_on(pool.clone())
         .register(wait_for_row::handler())
         .concurrency(1)
         .shutdown_timeout(Duration::ZERO);
-    let running = Running::start(inbox.build().await.unwrap());
+    let running = inbox.start().await;
     let mut holder = sandbox.pool.begin().await.unwrap();
     sqlx::raw_sql("UPDATE accounts SET balance = 2")
         .execute(&mut *holder)
         .await
         .unwrap();
-    Publisher::publish(&broker, "orders", &order("m-1"))
+    Publisher::publish(&sandbox.broker, "orders", &order("m-1"))
         .await
         .unwrap();
     let waiting = format!(
         "SELECT count(*) FROM information_schema.PROCESSLIST WHERE USER = '{name}' AND INFO LIKE '%UPDATE accounts%'"
     );
-    let waiting = async || MySql::number(&sandbox.pool, &waiting).await;
+    let waiting = async || sandbox.number(&waiting).await;
     eventually("the handler waits", || async { waiting().await == 1 }).await;
 
-    MySql::run(
-        &sandbox.pool,
-        &format!("ALTER USER {user} IDENTIFIED BY 'new'"),
-    )
-    .await;
+    sandbox
+        .run(&format!("ALTER USER {user} IDENTIFIED BY 'new'"))
+        .await;
     pool.set_connect_options(options.password("new"));
     running.stop().await;
     eventually("its statement is ended", || async { waiting().await == 0 }).await;

@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use inbox_guarantees::proxy::FaultProxy;
-use inbox_guarantees::{TestDatabase as _, environment, nats, order, rabbitmq, redis};
+use inbox_guarantees::{
+    BuilderExt as _, TestDatabase as _, environment, nats, order, rabbitmq, redis,
+};
 use inbox_runtime::BoxError;
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Endpoint, Nats, Publisher, QueueKind, RabbitMq, Redis};
@@ -13,7 +15,7 @@ use serde_json::json;
 use sqlx::Sqlite;
 use tokio::sync::watch;
 
-use super::scene::{start, until_billed};
+use super::scene::{billing, until_billed};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -63,7 +65,7 @@ impl Nodes {
         publish("after").await;
 
         let sandbox = Sqlite::fresh(3).await;
-        let (running, _) = start(&sandbox, source).await;
+        let running = billing(&sandbox, source).start().await;
         until_billed(&sandbox, "before").await;
         until_billed(&sandbox, "after").await;
         running.stop().await;

@@ -12,10 +12,10 @@ use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::recorded::Recorded;
 use inbox_guarantees::settle_frames::{SettleFrame, SettleFrames};
 use inbox_guarantees::tap::Tap;
-use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, bill, eventually, order};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, order};
 use inbox_runtime::brokers::QueueKind;
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{Attempt, HandlerError, Inbox, MessageId, RetryPolicy, Tx, inbox_handler};
+use inbox_runtime::{Attempt, HandlerError, MessageId, RetryPolicy, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const NACK: Disposition = Disposition::Nack { delay: None };
@@ -282,14 +282,15 @@ async fn shared_transactions_are_acked_together_up_to_the_message_that_waits_for
     let frames = SettleFrames::default();
     let tap = frames.tap(queue.server()).await;
     let (source, record) = Recorded::new(queue.source_through(tap.address()));
-    let inbox = Inbox::builder(sandbox.pool.clone())
+    let inbox = sandbox
+        .builder()
         .source("orders", source)
         .register(charge::handler().messages_per_transaction(16))
         .concurrency(1)
         .prefetch(120)
         // Keeps the retry in memory instead of parking it.
         .retry(RetryPolicy::default().max_delay_in_memory(Duration::from_secs(60 * 60)));
-    let running = Running::start(inbox.build().await.unwrap());
+    let running = inbox.start().await;
     eventually("all are acked but the one that waits", || async {
         record.acks().len() == 119
     })

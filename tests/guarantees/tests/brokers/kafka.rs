@@ -3,7 +3,6 @@
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_core::{Publisher as _, Source as _};
@@ -14,7 +13,7 @@ use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::round_trips::RoundTrips;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
     on_each_database_tiered, order, unique,
 };
 use inbox_runtime::adapter::Disposition;
@@ -27,34 +26,10 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use tokio::sync::Semaphore;
+
+use super::scene::{Runs, recorded};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
-
-/// Records the order in which messages enter the handler, and blocks `slow-..` messages until the test releases them.
-#[derive(Clone)]
-struct Scene(Arc<(Mutex<Vec<String>>, Semaphore)>);
-
-impl Scene {
-    fn new() -> Self {
-        Self(Arc::new((Mutex::default(), Semaphore::new(0))))
-    }
-
-    fn entered(&self) -> Vec<String> {
-        self.0.0.lock().unwrap().clone()
-    }
-
-    fn entries(&self, id: &str) -> usize {
-        self.entered()
-            .iter()
-            .filter(|entered| *entered == id)
-            .count()
-    }
-
-    fn pass(&self, n: usize) {
-        self.0.1.add_permits(n);
-    }
-}
 
 /// Longer than any delay here, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
@@ -71,12 +46,12 @@ on_each_database_tiered!(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
-        State(scene): State<Scene>,
+        State(runs): State<Runs>,
     ) -> Result<(), HandlerError> {
-        scene.0.0.lock().unwrap().push(id.to_string());
+        runs.enter(id.as_str());
         // Blocks before locking the account's row, so that other messages can proceed.
         if id.as_str().starts_with("slow") {
-            scene.0.1.acquire().await.map_err(|_| "closed")?.forget();
+            runs.wait().await;
         }
         if id.as_str().starts_with("tedious") {
             // The poll interval is six seconds, and checked twice a second.
@@ -88,23 +63,19 @@ on_each_database_tiered!(
 
     pub(super) fn consuming(
         sandbox: &Sandbox<Db>,
-        scene: &Scene,
+        runs: &Runs,
         source: KafkaSource,
     ) -> (InboxBuilder<Db>, Record) {
-        let (source, record) = Recorded::new(source);
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", source)
-            .state(scene.clone())
-            .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED));
-        (inbox, record)
+        let retry = RetryPolicy::default().max_delay_in_memory(NEVER_PARKED);
+        recorded(sandbox.builder().retry(retry), runs, source)
     }
 
     pub(super) fn inbox(
         sandbox: &Sandbox<Db>,
-        scene: &Scene,
+        runs: &Runs,
         source: KafkaSource,
     ) -> (InboxBuilder<Db>, Record) {
-        let (inbox, record) = consuming(sandbox, scene, source);
+        let (inbox, record) = consuming(sandbox, runs, source);
         (inbox.serve(charge::handler()), record)
     }
 
@@ -126,8 +97,8 @@ on_each_database_tiered!(
         }
         topic.publish_to(0, &untyped, Some(good)).await;
 
-        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-        let running = Running::start(builder.build().await.unwrap());
+        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+        let running = builder.start().await;
         eventually("all six are acked", || async { record.acks().len() == 6 }).await;
         running.stop().await;
         assert_eq!(topic.committed().await, [6]);
@@ -145,8 +116,8 @@ on_each_database_tiered!(
         }
 
         // After a restart, only new records are delivered.
-        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-        let running = Running::start(builder.build().await.unwrap());
+        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+        let running = builder.start().await;
         topic.publish(order("m-6")).await;
         eventually("m-6 is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
@@ -207,10 +178,10 @@ use postgres::inbox;
 /// Records with a key would otherwise share transactions, which give way to a lock and enter the handler again.
 fn one_by_one(
     sandbox: &Sandbox<Postgres>,
-    scene: &Scene,
+    runs: &Runs,
     source: KafkaSource,
 ) -> (InboxBuilder<Postgres>, Record) {
-    let (inbox, record) = postgres::consuming(sandbox, scene, source);
+    let (inbox, record) = postgres::consuming(sandbox, runs, source);
     let inbox = inbox.prefetch(8);
     (inbox.register(postgres::charge::handler()), record)
 }
@@ -222,20 +193,16 @@ async fn publish(topic: &TestTopic, numbers: Range<usize>) {
     }
 }
 
-async fn sandbox() -> Sandbox<Postgres> {
-    Postgres::fresh(8).await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn finished_records_are_not_committed_before_an_earlier_in_flight_record() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     for id in ["m-0", "slow-1", "m-2", "m-3"] {
         topic.publish(order(id)).await;
     }
-    let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
-    let running = Running::start(builder.concurrency(4).build().await.unwrap());
+    let (builder, record) = one_by_one(&sandbox, &runs, topic.source());
+    let running = builder.concurrency(4).start().await;
     eventually("the others are acked", || async {
         record.acks().len() == 3
     })
@@ -248,29 +215,29 @@ async fn finished_records_are_not_committed_before_an_earlier_in_flight_record()
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(topic.committed().await, [1]);
     assert_eq!(sandbox.claims_total().await, 3);
-    scene.pass(1);
+    runs.pass(1);
     topic.until_committed().await;
     running.stop().await;
     assert_eq!(topic.committed().await, [4]);
     for id in ["m-0", "slow-1", "m-2", "m-3"] {
         sandbox.assert_stored_once(id).await;
-        assert_eq!(scene.entries(id), 1, "{id}");
+        assert_eq!(runs.entries(id).len(), 1, "{id}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zero_timeout_shutdown_commits_finished_records_and_the_rest_are_redelivered() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     for id in ["m-0", "slow-1", "m-2"] {
         topic.publish(order(id)).await;
     }
-    let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
+    let (builder, record) = one_by_one(&sandbox, &runs, topic.source());
     let builder = builder.concurrency(3).shutdown_timeout(Duration::ZERO);
-    let running = Running::start(builder.build().await.unwrap());
+    let running = builder.start().await;
     eventually("two are acked, one is in flight", || async {
-        record.acks().len() == 2 && scene.entries("slow-1") == 1
+        record.acks().len() == 2 && runs.entries("slow-1").len() == 1
     })
     .await;
     let stopped = running.stop().await;
@@ -278,9 +245,9 @@ async fn a_zero_timeout_shutdown_commits_finished_records_and_the_rest_are_redel
     assert_eq!(topic.committed().await, [1]);
     assert_eq!(topic.members().await, Some(0), "the group is left");
 
-    scene.pass(1);
-    let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
-    let running = Running::start(builder.build().await.unwrap());
+    runs.pass(1);
+    let (builder, record) = one_by_one(&sandbox, &runs, topic.source());
+    let running = builder.start().await;
     topic.until_committed().await;
     running.stop().await;
     assert_eq!(record.deliveries("m-0"), 0);
@@ -293,12 +260,12 @@ async fn a_zero_timeout_shutdown_commits_finished_records_and_the_rest_are_redel
     for id in ["m-0", "slow-1", "m-2"] {
         sandbox.assert_stored_once(id).await;
     }
-    assert_eq!(scene.entries("m-2"), 1, "a duplicate does not run");
+    assert_eq!(runs.entries("m-2").len(), 1, "a duplicate does not run");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_needs_no_extra_transaction_on_a_new_assignment() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(2).await;
     let direct: PgConnectOptions = sandbox.url.parse().unwrap();
     let server = format!("{}:{}", direct.get_host(), direct.get_port());
@@ -317,8 +284,8 @@ async fn a_record_needs_no_extra_transaction_on_a_new_assignment() {
         let inbox = Inbox::builder(pool.clone())
             .source("orders", source)
             .serve(postgres::charge::handler())
-            .state(Scene::new());
-        let running = Running::start(inbox.build().await.unwrap());
+            .state(Runs::new());
+        let running = inbox.start().await;
         topic.until_committed().await;
         running.stop().await;
         let trips = trips.take();
@@ -336,21 +303,21 @@ async fn a_record_needs_no_extra_transaction_on_a_new_assignment() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn never_more_than_the_prefetch_is_delivered_and_unsettled() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(3).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     for n in 0..30 {
         topic
             .publish(order(&format!("slow-{n}")).key(format!("{n}")))
             .await;
     }
-    let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
-    let running = Running::start(builder.concurrency(3).prefetch(5).build().await.unwrap());
+    let (builder, record) = one_by_one(&sandbox, &runs, topic.source());
+    let running = builder.concurrency(3).prefetch(5).start().await;
     eventually("three are in flight", || async {
-        scene.entered().len() == 3
+        runs.entered().len() == 3
     })
     .await;
-    scene.pass(30);
+    runs.pass(30);
     topic.until_committed().await;
     running.stop().await;
     assert!(
@@ -363,15 +330,15 @@ async fn never_more_than_the_prefetch_is_delivered_and_unsettled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_slower_than_the_poll_interval_keeps_its_partition() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     // With a prefetch of 1, the inbox takes nothing else while the handler runs.
     let source = || topic.source().set("max.poll.interval.ms", "6000");
-    let (builder, record) = one_by_one(&sandbox, &scene, source());
-    let one = Running::start(builder.concurrency(1).prefetch(1).build().await.unwrap());
-    let (builder, other_record) = one_by_one(&sandbox, &scene, source());
-    let other = Running::start(builder.concurrency(1).prefetch(1).build().await.unwrap());
+    let (builder, record) = one_by_one(&sandbox, &runs, source());
+    let one = builder.concurrency(1).prefetch(1).start().await;
+    let (builder, other_record) = one_by_one(&sandbox, &runs, source());
+    let other = builder.concurrency(1).prefetch(1).start().await;
     topic.until_members(2).await;
     topic.publish(order("tedious")).await;
     topic.publish(order("m-1").key("another")).await;
@@ -379,7 +346,7 @@ async fn a_handler_slower_than_the_poll_interval_keeps_its_partition() {
     assert_eq!(topic.members().await, Some(2));
     one.stop().await;
     other.stop().await;
-    assert_eq!(scene.entries("tedious"), 1);
+    assert_eq!(runs.entries("tedious").len(), 1);
     assert_eq!(
         record.deliveries("tedious") + other_record.deliveries("tedious"),
         1
@@ -392,9 +359,9 @@ async fn a_handler_slower_than_the_poll_interval_keeps_its_partition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_partition_is_committed_first_and_nothing_is_redelivered() {
     for strategy in ["cooperative-sticky", "range"] {
-        let sandbox = sandbox().await;
+        let sandbox = Postgres::fresh(8).await;
         let topic = TestTopic::new(2).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         let source = || {
             topic
                 .source()
@@ -409,24 +376,24 @@ async fn a_revoked_partition_is_committed_first_and_nothing_is_redelivered() {
                     .await;
             }
         }
-        let (builder, record) = one_by_one(&sandbox, &scene, source());
+        let (builder, record) = one_by_one(&sandbox, &runs, source());
         let builder = builder.concurrency(4);
-        let one = Running::start(builder.build().await.unwrap());
+        let one = builder.start().await;
         eventually("all are in flight or done", || async {
-            scene.entered().len() == 4 && record.acks().len() == 2
+            runs.entered().len() == 4 && record.acks().len() == 2
         })
         .await;
         assert_eq!(topic.committed().await, [0, 0], "{strategy}");
 
-        let (builder, other_record) = one_by_one(&sandbox, &scene, source());
-        let other = Running::start(builder.build().await.unwrap());
+        let (builder, other_record) = one_by_one(&sandbox, &runs, source());
+        let other = builder.start().await;
         eventually("the group is changing", || async {
             topic.members().await != Some(1)
         })
         .await;
         // The first member learns of the rebalance from a heartbeat (two per second), and then waits for its handlers.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        scene.pass(2);
+        runs.pass(2);
         topic.until_committed().await;
         topic.until_members(2).await;
         // Both have a partition now.
@@ -451,9 +418,9 @@ async fn a_revoked_partition_is_committed_first_and_nothing_is_redelivered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message_is_a_duplicate() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     // The partition goes to the member whose name sorts first.
     let source = |name: &str| {
         topic
@@ -465,14 +432,14 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
     for id in ["slow-0", "m-1"] {
         topic.publish(order(id)).await;
     }
-    let (builder, record) = one_by_one(&sandbox, &scene, source("z"));
-    let one = Running::start(builder.concurrency(2).build().await.unwrap());
+    let (builder, record) = one_by_one(&sandbox, &runs, source("z"));
+    let one = builder.concurrency(2).start().await;
     eventually("one is in flight, one is done", || async {
-        scene.entries("slow-0") == 1 && record.acks().len() == 1
+        runs.entries("slow-0").len() == 1 && record.acks().len() == 1
     })
     .await;
-    let (builder, other_record) = one_by_one(&sandbox, &scene, source("a"));
-    let other = Running::start(builder.concurrency(2).build().await.unwrap());
+    let (builder, other_record) = one_by_one(&sandbox, &runs, source("a"));
+    let other = builder.concurrency(2).start().await;
     eventually("the other one has it", || async {
         other_record.deliveries("slow-0") == 1
     })
@@ -482,7 +449,7 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
     })
     .await;
     assert_eq!(topic.committed().await, [0]);
-    scene.pass(1);
+    runs.pass(1);
     eventually("the first one may not settle it", || async {
         record.failed_settles() == ["slow-0"]
     })
@@ -490,15 +457,15 @@ async fn a_handler_that_outlives_its_partition_commits_no_offset_and_its_message
     topic.until_committed().await;
     one.stop().await;
     other.stop().await;
-    assert_eq!(scene.entries("slow-0"), 1);
-    assert_eq!(scene.entries("m-1"), 1);
+    assert_eq!(runs.entries("slow-0").len(), 1);
+    assert_eq!(runs.entries("m-1").len(), 1);
     sandbox.assert_stored_once("slow-0").await;
     sandbox.assert_stored_once("m-1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewound_group_finds_only_duplicates() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(2).await;
     let large = vec![b' '; 900_000];
     for n in 0..40 {
@@ -510,8 +477,8 @@ async fn a_rewound_group_finds_only_duplicates() {
         topic.publish(message).await;
     }
     for round in 0..2 {
-        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-        let running = Running::start(builder.prefetch(8).build().await.unwrap());
+        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+        let running = builder.prefetch(8).start().await;
         topic.until_committed().await;
         running.stop().await;
         assert_eq!(record.acks().len(), 40, "round {round}");
@@ -524,14 +491,14 @@ async fn a_rewound_group_finds_only_duplicates() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_and_recreated_topic_is_read_from_the_beginning() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
     // By default, the client assumes for 30 seconds that a missing topic is still being created.
     let source = topic
         .source()
         .set("topic.metadata.propagation.max.ms", "3000");
-    let (builder, record) = inbox(&sandbox, &Scene::new(), source);
-    let running = Running::start(builder.build().await.unwrap());
+    let (builder, record) = inbox(&sandbox, &Runs::new(), source);
+    let running = builder.start().await;
     publish(&topic, 0..20).await;
     topic.until_committed().await;
     topic.delete().await;
@@ -543,10 +510,7 @@ async fn a_deleted_and_recreated_topic_is_read_from_the_beginning() {
     // A producer that saw the topic disappear rejects messages until it refreshes its metadata.
     let topic = TestTopic::attach(&topic.brokers, topic.name.clone(), 1);
     publish(&topic, 15..25).await;
-    eventually("all that is new is billed", || async {
-        sandbox.ledger_total().await == 25
-    })
-    .await;
+    sandbox.until_count(25, "ledger").await;
     topic.until_committed().await;
     running.stop().await;
     assert_eq!(topic.committed().await, [10]);
@@ -558,10 +522,10 @@ async fn a_deleted_and_recreated_topic_is_read_from_the_beginning() {
 /// The client continues at its old offset, which does not exist in the new topic.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_recreated_unnoticed_is_read_from_the_beginning() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
-    let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
-    let running = Running::start(builder.build().await.unwrap());
+    let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
+    let running = builder.start().await;
     publish(&topic, 0..20).await;
     topic.until_committed().await;
     topic.delete().await;
@@ -578,10 +542,10 @@ async fn a_topic_recreated_unnoticed_is_read_from_the_beginning() {
 /// Transaction markers and aborted records also use up offsets.
 #[tokio::test(flavor = "multi_thread")]
 async fn transaction_markers_and_aborted_records_do_not_count_as_lag() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(2).await;
-    let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-    let running = Running::start(builder.build().await.unwrap());
+    let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+    let running = builder.start().await;
     for (partition, ids, is_aborted) in [
         (0, ["m-0", "m-1"], false),
         (0, ["not-2", "not-3"], true),
@@ -599,7 +563,7 @@ async fn transaction_markers_and_aborted_records_do_not_count_as_lag() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
     topic.publish(order("m-0")).await;
     let headers: [(&[u8], &[u8]); 3] = [
@@ -609,8 +573,8 @@ async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
     ];
     assert_eq!(topic.publish_raw(&headers, &order("m-1").payload).await, 0);
     topic.publish(order("m-2")).await;
-    let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
-    let running = Running::start(builder.build().await.unwrap());
+    let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
+    let running = builder.start().await;
     topic.until_committed().await;
     running.stop().await;
     for id in ["m-0", "m-1", "m-2"] {
@@ -621,15 +585,14 @@ async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
 /// The broker compresses records that are published uncompressed.
 #[tokio::test(flavor = "multi_thread")]
 async fn compressed_records_are_read_or_the_missing_codec_is_reported() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let brokers = environment("KAFKA_BROKERS");
     for codec in ["gzip", "snappy", "lz4", "zstd"] {
         let topic = TestTopic::on(&brokers, 1, &[("compression.type", codec)]).await;
         topic.publish(order(codec)).await;
-        let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
-        let inbox = builder.build().await.unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
+        let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
+        let running = builder.start().await;
+        let monitor = running.monitor();
         if codec == "zstd" {
             eventually("the feature is named", || async {
                 format!("{:?}", monitor.health()).contains("feature `zstd`")
@@ -645,13 +608,13 @@ async fn compressed_records_are_read_or_the_missing_codec_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partitions_that_are_added_while_it_runs_are_read_from_their_beginning() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
     let source = topic
         .source()
         .set("topic.metadata.refresh.interval.ms", "300");
-    let (builder, _) = inbox(&sandbox, &Scene::new(), source);
-    let running = Running::start(builder.build().await.unwrap());
+    let (builder, _) = inbox(&sandbox, &Runs::new(), source);
+    let running = builder.start().await;
     topic.publish(order("m-0")).await;
     topic.until_committed().await;
     let topic = topic.widened(3).await;
@@ -669,7 +632,7 @@ async fn partitions_that_are_added_while_it_runs_are_read_from_their_beginning()
 /// Covers offsets that an operator or another program committed for the group.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_group_resumes_from_externally_committed_offsets() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(1).await;
     let mut published = 0;
     for (offset, metadata, delivered, in_doubt) in [
@@ -686,8 +649,8 @@ async fn the_group_resumes_from_externally_committed_offsets() {
             published += 1;
         }
         topic.set(offset, metadata).await;
-        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-        let running = Running::start(builder.prefetch(8).build().await.unwrap());
+        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+        let running = builder.prefetch(8).start().await;
         eventually("all is committed", || async {
             topic.committed().await == [published]
         })
@@ -713,16 +676,16 @@ async fn a_commit_that_the_broker_rejects_is_sent_again() {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS,
         ],
     );
-    let sandbox = sandbox().await;
-    let scene = Scene::new();
+    let sandbox = Postgres::fresh(8).await;
+    let runs = Runs::new();
     topic.publish(order("m-0")).await;
     // The mock broker cannot report the topic's settings.
     let source = topic
         .source()
         .max_payload(1_000_000)
         .set("partition.assignment.strategy", "range");
-    let (builder, record) = inbox(&sandbox, &scene, source);
-    let running = Running::start(builder.settings(window("60s")).build().await.unwrap());
+    let (builder, record) = inbox(&sandbox, &runs, source);
+    let running = builder.settings(window("60s")).start().await;
     topic.until_committed().await;
     running.stop().await;
     assert_eq!(record.deliveries("m-0"), 1);
@@ -731,23 +694,23 @@ async fn a_commit_that_the_broker_rejects_is_sent_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_with_the_same_key_are_processed_in_their_order_and_others_do_not_wait() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(2).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     topic.publish(order("slow-a").key("a")).await;
     for n in 0..10 {
         topic.publish(order(&format!("a-{n}")).key("a")).await;
         topic.publish(order(&format!("b-{n}")).key("b")).await;
         topic.publish(order(&format!("c-{n}")).key("c")).await;
     }
-    let (builder, record) = one_by_one(&sandbox, &scene, topic.source());
-    let running = Running::start(builder.concurrency(4).prefetch(40).build().await.unwrap());
+    let (builder, record) = one_by_one(&sandbox, &runs, topic.source());
+    let running = builder.concurrency(4).prefetch(40).start().await;
     eventually("b and c are done", || async { record.acks().len() == 20 }).await;
-    assert!(!scene.entered().iter().any(|id| id.starts_with("a-")));
-    scene.pass(1);
+    assert!(!runs.entered().iter().any(|id| id.starts_with("a-")));
+    runs.pass(1);
     topic.until_committed().await;
     running.stop().await;
-    let entered = scene.entered();
+    let entered = runs.entered();
     for key in ["a", "b", "c"] {
         let of_key: Vec<_> = entered
             .iter()
@@ -760,9 +723,9 @@ async fn records_with_the_same_key_are_processed_in_their_order_and_others_do_no
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_can_keep_the_order_of_all_its_records() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let topic = TestTopic::new(2).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     let payload: &[u8] = br#"{"account":"acc-1","amount":100}"#;
     for n in 0..20 {
         let id = format!("m-{n}");
@@ -770,11 +733,11 @@ async fn a_partition_can_keep_the_order_of_all_its_records() {
             .publish_to(n % 2, &order(&id).key(id.as_str()), Some(payload))
             .await;
     }
-    let (builder, _) = one_by_one(&sandbox, &scene, topic.source().ordered_by_partition());
-    let running = Running::start(builder.concurrency(4).prefetch(40).build().await.unwrap());
+    let (builder, _) = one_by_one(&sandbox, &runs, topic.source().ordered_by_partition());
+    let running = builder.concurrency(4).prefetch(40).start().await;
     topic.until_committed().await;
     running.stop().await;
-    let entered = scene.entered();
+    let entered = runs.entered();
     for partition in 0..2 {
         let expected: Vec<_> = (0..20)
             .filter(|n| n % 2 == partition)
@@ -828,7 +791,7 @@ async fn a_nacked_record_is_redelivered_before_later_offsets_are_committed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retention_shorter_than_the_topics_is_rejected_with_both_values() {
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let day = Duration::from_secs(24 * 60 * 60);
     let kept = (30 * day).as_millis().to_string();
     let brokers = environment("KAFKA_BROKERS");
@@ -836,18 +799,18 @@ async fn a_retention_shorter_than_the_topics_is_rejected_with_both_values() {
     let segment = day.as_millis().to_string();
     let settings = [("retention.ms", kept.as_str()), ("segment.ms", &segment)];
     let topic = TestTopic::on(&brokers, 1, &settings).await;
-    let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
+    let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
     let error = builder.build().await.unwrap_err().to_string();
     assert!(
         error.contains("31 days (`retention.ms + segment.ms`)"),
         "{error}"
     );
-    let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
+    let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
     builder.retention(32 * day).build().await.unwrap();
-    let (builder, _) = inbox(&sandbox, &Scene::new(), topic.source());
+    let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
     builder.settings(window("7d")).build().await.unwrap();
     let compacted = TestTopic::on(&brokers, 1, &[("cleanup.policy", "compact")]).await;
-    let (builder, _) = inbox(&sandbox, &Scene::new(), compacted.source());
+    let (builder, _) = inbox(&sandbox, &Runs::new(), compacted.source());
     let error = builder.build().await.unwrap_err().to_string();
     assert!(error.contains("forever"), "{error}");
 }
@@ -874,9 +837,9 @@ async fn a_source_that_cannot_be_opened_is_reported_with_a_fix() {
             .to_string();
         assert!(error.contains(says), "{error}");
     }
-    let sandbox = sandbox().await;
+    let sandbox = Postgres::fresh(8).await;
     let source = topic.source().set("enable.auto.commit", "true");
-    let (builder, _) = inbox(&sandbox, &Scene::new(), source);
+    let (builder, _) = inbox(&sandbox, &Runs::new(), source);
     let error = builder.build().await.unwrap_err().to_string();
     assert!(error.contains("enable.auto.commit"), "{error}");
 }
@@ -958,7 +921,7 @@ mod slow {
         let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
         let sandbox = Sandbox::on_server(&admin, &app, 5).await;
         let topic = TestTopic::new(2).await;
-        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
+        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
         let built = builder.concurrency(2).prefetch(10).build().await.unwrap();
         tokio::task::block_in_place(|| server.stop());
         for n in 0..10 {
@@ -990,7 +953,7 @@ mod slow {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_record_that_kills_its_process_becomes_a_dead_letter_and_its_neighbors_do_not() {
         const INNOCENTS: i64 = 40;
-        let sandbox = sandbox().await;
+        let sandbox = Postgres::fresh(8).await;
         let topic = TestTopic::new(1).await;
         let orders = Orders {
             database: sandbox.url.clone(),
@@ -1031,12 +994,12 @@ mod slow {
             sandbox.assert_stored_once(&format!("m-{n}")).await;
         }
         let counted = "SELECT count(*) FROM inbox_attempts WHERE message_id <> 'killer'";
-        assert_eq!(Postgres::number(&sandbox.pool, counted).await, 0);
+        assert_eq!(sandbox.number(counted).await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_member_presumed_dead_commits_nothing_when_it_resumes() {
-        let sandbox = sandbox().await;
+        let sandbox = Postgres::fresh(8).await;
         let topic = TestTopic::new(1).await;
         let orders = Orders {
             database: sandbox.url.clone(),
@@ -1076,23 +1039,23 @@ mod slow {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_broker_crash_and_restart_loses_no_message() {
         let server = OwnServer::start("kafka");
-        let sandbox = sandbox().await;
+        let sandbox = Postgres::fresh(8).await;
         let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 2, &[]).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         topic.publish(order("slow-0")).await;
         for n in 1..20 {
             topic
                 .publish(order(&format!("m-{n}")).key(format!("{n}")))
                 .await;
         }
-        let (builder, _) = one_by_one(&sandbox, &scene, topic.source());
-        let running = Running::start(builder.concurrency(2).build().await.unwrap());
+        let (builder, _) = one_by_one(&sandbox, &runs, topic.source());
+        let running = builder.concurrency(2).start().await;
         eventually("some are done", || async {
             sandbox.ledger_total().await >= 5
         })
         .await;
         tokio::task::block_in_place(|| server.crash());
-        scene.pass(2);
+        runs.pass(2);
         tokio::task::block_in_place(|| server.again());
         for n in 20..30 {
             topic
@@ -1110,7 +1073,7 @@ mod slow {
     /// Members join, leave, die and hang while records arrive. Three in ten records are sent twice.
     #[tokio::test(flavor = "multi_thread")]
     async fn each_message_takes_effect_once_while_members_join_leave_and_die_under_load() {
-        let sandbox = sandbox().await;
+        let sandbox = Postgres::fresh(8).await;
         let topic = TestTopic::new(4).await;
         let is_over = AtomicBool::new(false);
         let orders = Orders {
@@ -1165,10 +1128,7 @@ mod slow {
         assert_eq!(topic.committed().await, topic.ends().await);
         assert_eq!(sandbox.balance("acc-1").await, 100 * i64::from(messages));
         let billed = "SELECT count(DISTINCT msg_id) FROM ledger";
-        assert_eq!(
-            Postgres::number(&sandbox.pool, billed).await,
-            i64::from(messages)
-        );
+        assert_eq!(sandbox.number(billed).await, i64::from(messages));
         assert_eq!(sandbox.claims_total().await, i64::from(messages));
         assert_eq!(sandbox.ledger_total().await, i64::from(messages));
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -1178,11 +1138,11 @@ mod slow {
     async fn a_broker_that_keeps_no_metadata_loses_no_message() {
         let server =
             OwnServer::start_with("kafka", "KAFKA_EXTRA_CONF", "offset.metadata.max.bytes=20");
-        let sandbox = sandbox().await;
+        let sandbox = Postgres::fresh(8).await;
         let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 1, &[]).await;
         topic.publish(order("m-0")).await;
-        let (builder, record) = inbox(&sandbox, &Scene::new(), topic.source());
-        let running = Running::start(builder.build().await.unwrap());
+        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+        let running = builder.start().await;
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         topic.until_committed().await;
         running.stop().await;

@@ -11,20 +11,20 @@ use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, environment, eventually,
     on_each_database_tiered, order, unique, workers,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
 use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, SourceConfig,
-    State, Tx, inbox_handler,
+    Attempt, Envelope, HandlerError, InboxBuilder, MessageId, RetryPolicy, SourceConfig, State, Tx,
+    inbox_handler,
 };
 use serde_json::json;
 use sqlx::Postgres;
 
-use super::scene::{Scene, recorded, until_reported};
+use super::scene::{Runs, recorded, until_reported};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -45,13 +45,13 @@ on_each_database_tiered!(
         tx: &mut Tx<Db>,
         id: MessageId,
         Attempt(attempt): Attempt,
-        State(scene): State<Scene>,
+        State(runs): State<Runs>,
     ) -> Result<(), HandlerError> {
-        scene.enter(id.as_str());
+        runs.enter(id.as_str());
         bill!(Db, order, id, tx);
         match id.as_str() {
             slow if slow.starts_with("slow") => {
-                scene.wait().await;
+                runs.wait().await;
                 Ok(())
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
@@ -70,9 +70,9 @@ on_each_database_tiered!(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
-        State(scene): State<Scene>,
+        State(runs): State<Runs>,
     ) -> Result<(), HandlerError> {
-        scene.enter(id.as_str());
+        runs.enter(id.as_str());
         bill!(Db, order, id, tx);
         tokio::time::sleep(SECOND).await;
         Ok(())
@@ -80,22 +80,18 @@ on_each_database_tiered!(
 
     pub(super) fn inbox(
         sandbox: &Sandbox<Db>,
-        scene: &Scene,
+        runs: &Runs,
         source: JetStreamSource,
     ) -> (InboxBuilder<Db>, Record) {
-        recorded(
-            Inbox::builder(sandbox.pool.clone()).serve(charge::handler()),
-            scene,
-            source,
-        )
+        recorded(sandbox.builder().serve(charge::handler()), runs, source)
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_is_acked_when_its_change_is_durable_and_not_before() {
         let sandbox = Db::fresh(5).await;
         let stream = Arc::new(TestStream::new(json!({})).await);
-        let scene = Scene::new();
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
+        let runs = Runs::new();
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
         let seen = Arc::new(Mutex::new(Vec::new()));
         let inbox = inbox.on_fail_point({
             let (seen, pool, stream) =
@@ -119,7 +115,7 @@ on_each_database_tiered!(
                 }
             }
         });
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         stream.publish(order("m-1")).await;
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
@@ -143,8 +139,8 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
         let proxy = Arc::new(FaultProxy::to(stream.server()).await);
-        let scene = Scene::new();
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source_through(proxy.address()));
+        let runs = Runs::new();
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source_through(proxy.address()));
         let cuts = Arc::new(Mutex::new(1));
         let inbox = inbox.on_fail_point({
             let (cuts, proxy) = (Arc::clone(&cuts), Arc::clone(&proxy));
@@ -156,12 +152,12 @@ on_each_database_tiered!(
                 }
             }
         });
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         stream.publish(order("m-1")).await;
         stream.until_all_acked().await;
         running.stop().await;
         assert!(record.deliveries("m-1") >= 2, "{:?}", record.events());
-        assert_eq!(scene.entries("m-1").len(), 1);
+        assert_eq!(runs.entries("m-1").len(), 1);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.attempts("m-1").await, 0);
     }
@@ -171,15 +167,15 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(2 * SECOND)).await;
         let proxy = FaultProxy::to(stream.server()).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         let ids = ["slow-1", "m-2", "m-3", "m-4"];
         for id in ids {
             stream.publish(order(id)).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source_through(proxy.address()));
-        let running = Running::start(inbox.concurrency(1).prefetch(4).build().await.unwrap());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source_through(proxy.address()));
+        let running = inbox.concurrency(1).prefetch(4).start().await;
         eventually("all four are here, the first in flight", || async {
-            record.deliveries("m-4") == 1 && scene.entries("slow-1").len() == 1
+            record.deliveries("m-4") == 1 && runs.entries("slow-1").len() == 1
         })
         .await;
 
@@ -188,7 +184,7 @@ on_each_database_tiered!(
             record.opened().1 == 2
         })
         .await;
-        scene.pass(2);
+        runs.pass(2);
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
         let void = record.failed_settles();
         assert!(in_one_transaction().contains(&void.len()), "{void:?}");
@@ -199,7 +195,7 @@ on_each_database_tiered!(
         );
         for id in ids {
             assert!(record.deliveries(id) >= 2, "{id}");
-            assert_eq!(scene.entries(id).len(), 1, "{id}");
+            assert_eq!(runs.entries(id).len(), 1, "{id}");
             sandbox.assert_stored_once(id).await;
             assert_eq!(sandbox.attempts(id).await, 0, "{id}");
         }
@@ -213,33 +209,26 @@ on_each_database_tiered!(
     async fn in_flight_and_queued_messages_are_extended_and_delivered_once() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         let ids: Vec<_> = (0..8).map(|n| format!("slow-{n}")).collect();
         for id in &ids {
             stream.publish(order(id)).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
         let workers = workers::<Db>(4);
-        let running = Running::start(
-            inbox
-                .concurrency(workers)
-                .prefetch(8)
-                .build()
-                .await
-                .unwrap(),
-        );
+        let running = inbox.concurrency(workers).prefetch(8).start().await;
         eventually("all are here", || async {
             record.deliveries("slow-7") == 1
         })
         .await;
         // Several times the `ack_wait`, both for running and for queued messages.
         tokio::time::sleep(4 * SECOND).await;
-        scene.pass(8);
+        runs.pass(8);
         eventually("all are acked", || async { record.acks().len() == 8 }).await;
         running.stop().await;
         for id in &ids {
             assert_eq!(record.deliveries(id), 1, "{id}");
-            assert_eq!(scene.entries(id).len(), 1, "{id}");
+            assert_eq!(runs.entries(id).len(), 1, "{id}");
             sandbox.assert_stored_once(id).await;
         }
         assert_eq!(stream.consumer().await["num_redelivered"], 0);
@@ -250,18 +239,15 @@ on_each_database_tiered!(
     async fn an_unextended_message_is_redelivered_and_processed_once() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(2 * SECOND)).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         for n in 0..5 {
             stream.publish(order(&format!("m-{n}"))).await;
         }
-        let builder = Inbox::builder(sandbox.pool.clone()).serve(charge_slowly::handler());
-        let (inbox, record) = recorded(builder, &scene, stream.source().without_extension());
-        let running = Running::start(inbox.concurrency(1).prefetch(8).build().await.unwrap());
+        let builder = sandbox.builder().serve(charge_slowly::handler());
+        let (inbox, record) = recorded(builder, &runs, stream.source().without_extension());
+        let running = inbox.concurrency(1).prefetch(8).start().await;
         // Processing them in sequence takes five seconds.
-        eventually("all are processed", || async {
-            sandbox.ledger_total().await == 5
-        })
-        .await;
+        sandbox.until_count(5, "ledger").await;
         stream.until_all_acked().await;
         running.stop().await;
         assert!(
@@ -279,22 +265,22 @@ on_each_database_tiered!(
     async fn failed_messages_are_redelivered_after_their_delays_while_others_continue() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(ack_wait(SECOND)).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         stream.publish(order("fails-thrice-1")).await;
         for n in 0..20 {
             stream.publish(order(&format!("m-{n}"))).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
         // The last delay is longer than the `ack_wait`.
         let first = Duration::from_millis(500);
         let inbox = inbox
             .concurrency(1)
             .prefetch(4)
             .retry(RetryPolicy::default().first_delay(first));
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         eventually("all is acked", || async { record.acks().len() == 21 }).await;
         running.stop().await;
-        let entries = scene.entries("fails-thrice-1");
+        let entries = runs.entries("fails-thrice-1");
         assert_runs(entries.len(), 4, "three failures and the success");
         let alone = &entries[entries.len() - 4..];
         for (n, pair) in alone.windows(2).enumerate() {
@@ -322,15 +308,15 @@ on_each_database_tiered!(
     async fn a_long_delay_is_parked_and_leaves_nothing_unacked() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(json!({})).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         stream.publish(order("later-1")).await;
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
-        let running = Running::start(inbox.build().await.unwrap());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+        let running = inbox.start().await;
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         stream.until_all_acked().await;
         running.stop().await;
         let parked = "SELECT count(*) FROM inbox_messages WHERE status = 'pending'";
-        assert_eq!(Db::number(&sandbox.pool, parked).await, 1);
+        assert_eq!(sandbox.number(parked).await, 1);
         assert_eq!(sandbox.attempts("later-1").await, 1);
         assert_eq!(sandbox.ledger_total().await, 0);
         assert_eq!(record.nacks(), 0);
@@ -340,30 +326,28 @@ on_each_database_tiered!(
     async fn a_message_that_used_up_its_attempts_is_a_dead_letter_before_it_is_acked() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(json!({})).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         stream.publish(order("poison-1")).await;
         for n in 2..6 {
             stream.publish(order(&format!("m-{n}"))).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
         let letters_at_ack = Arc::new(Mutex::new(None));
-        let inbox = inbox
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
-            .on_fail_point({
-                let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
-                move |point, id| {
-                    if point == FailPoint::BeforeAck && id == "poison-1" {
-                        let count = <Db as TestDatabase>::number(
-                            &pool,
-                            "SELECT count(*) FROM inbox_dead_letters",
-                        );
-                        *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
-                            tokio::runtime::Handle::current().block_on(count)
-                        }));
-                    }
+        let inbox = inbox.fast_retries().on_fail_point({
+            let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
+            move |point, id| {
+                if point == FailPoint::BeforeAck && id == "poison-1" {
+                    let count = <Db as TestDatabase>::number(
+                        &pool,
+                        "SELECT count(*) FROM inbox_dead_letters",
+                    );
+                    *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
+                        tokio::runtime::Handle::current().block_on(count)
+                    }));
                 }
-            });
-        let running = Running::start(inbox.build().await.unwrap());
+            }
+        });
+        let running = inbox.start().await;
         eventually("all are acked", || async { record.acks().len() == 5 }).await;
         running.stop().await;
         assert_eq!(
@@ -371,7 +355,7 @@ on_each_database_tiered!(
             Some(1),
             "dead letter first, ack second"
         );
-        assert_runs(scene.entries("poison-1").len(), 4, "max_attempts is 4");
+        assert_runs(runs.entries("poison-1").len(), 4, "max_attempts is 4");
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(sandbox.claims("poison-1").await, 0);
         assert_eq!(sandbox.ledger_rows("poison-1").await, 0);
@@ -385,20 +369,13 @@ on_each_database_tiered!(
     async fn no_more_than_the_prefetch_is_ever_unacked() {
         let sandbox = Db::fresh(6).await;
         let stream = TestStream::new(json!({})).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         for n in 0..40 {
             stream.publish(order(&format!("slow-{n}"))).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
         let workers = workers::<Db>(4);
-        let running = Running::start(
-            inbox
-                .concurrency(workers)
-                .prefetch(6)
-                .build()
-                .await
-                .unwrap(),
-        );
+        let running = inbox.concurrency(workers).prefetch(6).start().await;
         eventually("six are taken", || async {
             record.deliveries("slow-5") == 1
         })
@@ -411,7 +388,7 @@ on_each_database_tiered!(
         );
         let mut most = 0;
         while record.acks().len() < 40 {
-            scene.pass(1);
+            runs.pass(1);
             most = most.max(stream.seen().await.unacked);
         }
         assert_eq!(most, 6, "by the server's own count");
@@ -426,26 +403,19 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         // A message that is not nacked will not be redelivered during this test.
         let stream = TestStream::new(ack_wait(Duration::from_secs(600))).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         let workers = workers::<Db>(3);
         let all = 20 + workers;
         let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
         for id in &ids {
             stream.publish(order(id)).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
         // The prefetch is not full, so a pull is still open at shutdown.
-        let running = Running::start(
-            inbox
-                .concurrency(workers)
-                .prefetch(all + 10)
-                .build()
-                .await
-                .unwrap(),
-        );
+        let running = inbox.concurrency(workers).prefetch(all + 10).start().await;
         eventually("all are taken, each worker runs one", || async {
             let taken = record.deliveries(&ids[all - 1]) == 1;
-            taken && ids.iter().filter(|id| scene.entries(id).len() == 1).count() == workers
+            taken && ids.iter().filter(|id| runs.entries(id).len() == 1).count() == workers
         })
         .await;
         let stopping = tokio::spawn(running.stop());
@@ -470,7 +440,7 @@ on_each_database_tiered!(
         let answers = other.settle.settle(back.collect()).await;
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
         drop(other);
-        scene.pass(most);
+        runs.pass(most);
         let stopped = stopping.await.unwrap();
         let finished = record.acks().len();
         assert!((workers..=most).contains(&finished), "{finished}");
@@ -484,9 +454,9 @@ on_each_database_tiered!(
             i64::try_from(finished).unwrap()
         );
 
-        scene.pass(all);
-        let (inbox, record) = self::inbox(&sandbox, &scene, stream.source());
-        let running = Running::start(inbox.concurrency(workers).build().await.unwrap());
+        runs.pass(all);
+        let (inbox, record) = self::inbox(&sandbox, &runs, stream.source());
+        let running = inbox.concurrency(workers).start().await;
         eventually("another one has the rest", || async {
             record.acks().len() == all - finished
         })
@@ -500,7 +470,7 @@ on_each_database_tiered!(
     async fn an_unprocessable_message_is_dead_lettered_with_its_bytes_and_not_redelivered() {
         let sandbox = Db::fresh(5).await;
         let stream = TestStream::new(json!({})).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         let id = "Nats-Msg-Id";
         let typed = ("type", "OrderPlaced");
         let body = br#"{"account":"acc-1","amount":1}"#;
@@ -537,8 +507,8 @@ on_each_database_tiered!(
             .publish_raw(&[(id, "same"), (id, "same"), typed], body)
             .await;
         stream.publish(order("m-2")).await;
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
-        let running = Running::start(inbox.concurrency(1).build().await.unwrap());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+        let running = inbox.concurrency(1).start().await;
         eventually("all nine are acked", || async { record.acks().len() == 9 }).await;
         running.stop().await;
 
@@ -591,12 +561,12 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let stream =
             TestStream::new(json!({ "max_deliver": 5, "ack_wait": nanoseconds(SECOND) })).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         stream.publish(order("fails-thrice-1")).await;
-        let (inbox, record) = inbox(&sandbox, &scene, stream.source());
+        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
         let retry = RetryPolicy::default().first_delay(Duration::from_millis(400));
         let inbox = inbox.retry(retry.max_delay_in_memory(60 * SECOND));
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
         assert_eq!(
@@ -609,10 +579,11 @@ on_each_database_tiered!(
     }
 );
 
-fn of(sandbox: &Sandbox<Postgres>, scene: &Scene) -> InboxBuilder<Postgres> {
-    Inbox::builder(sandbox.pool.clone())
+fn of(sandbox: &Sandbox<Postgres>, runs: &Runs) -> InboxBuilder<Postgres> {
+    sandbox
+        .builder()
         .serve(postgres::charge::handler())
-        .state(scene.clone())
+        .state(runs.clone())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -668,7 +639,7 @@ async fn an_incompatible_broker_setting_is_rejected_by_name() {
         ),
     ] {
         let stream = TestStream::on(&url, stream.clone(), consumer).await;
-        let builder = of(&sandbox, &Scene::new()).source("orders", stream.source());
+        let builder = of(&sandbox, &Runs::new()).source("orders", stream.source());
         let refused = builder
             .concurrency(4)
             .prefetch(8)
@@ -683,7 +654,7 @@ async fn an_incompatible_broker_setting_is_rejected_by_name() {
 
     let stream = TestStream::new(ack_wait(2 * SECOND)).await;
     let source = stream.source().without_extension();
-    let builder = of(&sandbox, &Scene::new()).source("orders", source);
+    let builder = of(&sandbox, &Runs::new()).source("orders", source);
     let refused = builder.build().await.unwrap_err();
     assert_eq!(refused.problems().len(), 1, "{refused}");
     for word in ["2 seconds (`ack_wait`)", "charge", "3 minutes", "`timeout`"] {
@@ -693,11 +664,11 @@ async fn an_incompatible_broker_setting_is_rejected_by_name() {
     // A declared redelivery window is accepted, and so is a stream that deletes acked messages.
     let stream = TestStream::on(&url, forever, json!({})).await;
     let source = SourceConfig::new(stream.source()).redelivery_window(60 * SECOND);
-    let builder = of(&sandbox, &Scene::new()).source("orders", source);
+    let builder = of(&sandbox, &Runs::new()).source("orders", source);
     builder.build().await.unwrap();
     let stream = json!({ "max_age": 0, "retention": "workqueue" });
     let stream = TestStream::on(&url, stream, json!({})).await;
-    let builder = of(&sandbox, &Scene::new()).source("orders", stream.source());
+    let builder = of(&sandbox, &Runs::new()).source("orders", stream.source());
     builder.build().await.unwrap();
 }
 
@@ -739,13 +710,11 @@ async fn the_monitor_reports_missing_resources_until_they_exist() {
             ],
         ),
     ] {
-        let inbox = of(&sandbox, &Scene::new())
+        let running = of(&sandbox, &Runs::new())
             .source("orders", source)
-            .build()
-            .await
-            .unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
+            .start()
+            .await;
+        let monitor = running.monitor();
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         until_reported(&monitor, &words).await;
         running.stop().await;
@@ -753,14 +722,12 @@ async fn the_monitor_reports_missing_resources_until_they_exist() {
         assert!(!told.contains("wrong-one"), "{told}");
     }
 
-    let scene = Scene::new();
-    let inbox = of(&sandbox, &scene)
+    let runs = Runs::new();
+    let running = of(&sandbox, &runs)
         .source("orders", stream.source())
-        .build()
-        .await
-        .unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
+        .start()
+        .await;
+    let monitor = running.monitor();
     until_reported(
         &monitor,
         &["no consumer `billing`", &stream.name, ".declare("],
@@ -782,7 +749,7 @@ async fn the_monitor_reports_missing_resources_until_they_exist() {
 async fn a_consumer_is_made_as_declared_and_never_changed() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::without_consumer(&environment("NATS_URL"), json!({})).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     stream.publish(order("m-1")).await;
     let declared = ConsumerDeclaration::new()
         .filter(stream.subject())
@@ -791,11 +758,11 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
         .max_deliver(NonZeroU32::new(100).unwrap());
     for _ in 0..2 {
         let (builder, record) = recorded(
-            Inbox::builder(sandbox.pool.clone()).serve(postgres::charge::handler()),
-            &scene,
+            sandbox.builder().serve(postgres::charge::handler()),
+            &runs,
             stream.source().declare(declared.clone()),
         );
-        let running = Running::start(builder.build().await.unwrap());
+        let running = builder.start().await;
         eventually("it is open", || async { record.opened().1 == 1 }).await;
         stream.until_all_acked().await;
         running.stop().await;
@@ -808,7 +775,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
     assert_eq!(config["filter_subject"], stream.subject());
 
     let other = stream.source().declare(declared.ack_wait(21 * SECOND));
-    let refused = of(&sandbox, &scene)
+    let refused = of(&sandbox, &runs)
         .source("orders", other)
         .build()
         .await
@@ -829,7 +796,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
 async fn unreadable_headers_drop_the_connection_but_lose_no_message() {
     const BODY: &[u8] = br#"{"account":"acc-1","amount":100}"#;
     let sandbox = Postgres::fresh(5).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     let stream = TestStream::new(ack_wait(2 * SECOND)).await;
     stream.publish(order("m-1")).await;
     for first in [
@@ -848,8 +815,8 @@ async fn unreadable_headers_drop_the_connection_but_lose_no_message() {
     stream.publish_bytes(no_id, BODY).await;
     stream.publish(order("m-2")).await;
 
-    let (inbox, record) = postgres::inbox(&sandbox, &scene, stream.source());
-    let running = Running::start(inbox.prefetch(10).build().await.unwrap());
+    let (inbox, record) = postgres::inbox(&sandbox, &runs, stream.source());
+    let running = inbox.prefetch(10).start().await;
     stream.until_all_acked().await;
     running.stop().await;
     for id in ["m-1", "bytes", "name", "lost", "silent", "m-2"] {
@@ -865,14 +832,12 @@ async fn unreadable_headers_drop_the_connection_but_lose_no_message() {
 async fn a_deleted_consumer_is_detected_immediately() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::new(json!({})).await;
-    let scene = Scene::new();
-    let inbox = of(&sandbox, &scene)
+    let runs = Runs::new();
+    let running = of(&sandbox, &runs)
         .source("orders", stream.source())
-        .build()
-        .await
-        .unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
+        .start()
+        .await;
+    let monitor = running.monitor();
     stream.publish(order("m-1")).await;
     stream.until_all_acked().await;
     stream.delete_consumer().await;
@@ -892,14 +857,12 @@ async fn a_deleted_consumer_is_detected_immediately() {
 async fn settings_changed_while_running_are_detected() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::new(ack_wait(SECOND)).await;
-    let inbox = of(&sandbox, &Scene::new())
+    let running = of(&sandbox, &Runs::new())
         .source("orders", stream.source())
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
-        .build()
-        .await
-        .unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
+        .fast_retries()
+        .start()
+        .await;
+    let monitor = running.monitor();
     stream.publish(order("m-1")).await;
     stream.until_all_acked().await;
     let limited = json!({ "max_deliver": 2, "ack_wait": nanoseconds(SECOND) });
@@ -951,13 +914,11 @@ async fn a_permission_that_is_missing_is_reported() {
     let stream = TestStream::new(json!({})).await;
     let url = environment("NATS_URL").replace("inbox:inbox@", "stranger:stranger@");
     let source = Nats::new(url).consumer(&stream.name, CONSUMER);
-    let inbox = of(&sandbox, &Scene::new())
+    let running = of(&sandbox, &Runs::new())
         .source("orders", source)
-        .build()
-        .await
-        .unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
+        .start()
+        .await;
+    let monitor = running.monitor();
     until_reported(
         &monitor,
         &["silent for 15s", "Permissions Violation", "MSG.NEXT"],
@@ -970,7 +931,7 @@ async fn a_permission_that_is_missing_is_reported() {
 async fn several_inboxes_share_one_consumer_and_take_over_each_others_messages() {
     let sandbox = Postgres::fresh(20).await;
     let stream = TestStream::new(ack_wait(2 * SECOND)).await;
-    let scene = Scene::new();
+    let runs = Runs::new();
     let proxy = FaultProxy::to(stream.server()).await;
     for n in 0..100 {
         stream.publish(order(&format!("m-{n}"))).await;
@@ -990,21 +951,18 @@ async fn several_inboxes_share_one_consumer_and_take_over_each_others_messages()
         stream.source(),
         stream.source_through(proxy.address()),
     ] {
-        let inbox = of(&sandbox, &scene)
+        let inbox = of(&sandbox, &runs)
             .source("orders", source)
             .concurrency(2)
             .prefetch(8);
-        running.push(Running::start(inbox.build().await.unwrap()));
+        running.push(inbox.start().await);
     }
     eventually("some are processed", || async {
         sandbox.ledger_total().await > 20
     })
     .await;
     proxy.refuse();
-    eventually("all are processed", || async {
-        sandbox.ledger_total().await == 100
-    })
-    .await;
+    sandbox.until_count(100, "ledger").await;
     stream.until_all_acked().await;
     proxy.accept();
     for running in running {
@@ -1107,14 +1065,12 @@ async fn a_publisher_waits_until_the_message_is_stored() {
     );
     assert_eq!(stream.seen().await.pending, 1);
 
-    let scene = Scene::new();
+    let runs = Runs::new();
     let sandbox = Postgres::fresh(5).await;
-    let inbox = of(&sandbox, &scene)
+    let running = of(&sandbox, &runs)
         .source("orders", stream.source())
-        .build()
-        .await
-        .unwrap();
-    let running = Running::start(inbox);
+        .start()
+        .await;
     stream.until_all_acked().await;
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;
@@ -1130,28 +1086,21 @@ mod slow {
             let url = server.url("NATS_URL");
             let sandbox = Postgres::fresh(5).await;
             let stream = TestStream::on(&url, json!({}), ack_wait(2 * SECOND)).await;
-            let scene = Scene::new();
-            let builder = Inbox::builder(sandbox.pool.clone()).serve(postgres::charge::handler());
-            let (builder, record) = recorded(builder, &scene, stream.source());
-            let inbox = builder.concurrency(2).prefetch(4).build().await.unwrap();
-            let monitor = inbox.monitor();
-            let running = Running::start(inbox);
+            let runs = Runs::new();
+            let builder = sandbox.builder().serve(postgres::charge::handler());
+            let (builder, record) = recorded(builder, &runs, stream.source());
+            let running = builder.concurrency(2).prefetch(4).start().await;
+            let monitor = running.monitor();
             stream.publish(order("m-1")).await;
             // All messages bill the same account, so this one must finish before a slow one locks the row.
-            eventually("the first is billed", || async {
-                sandbox.ledger_total().await == 1
-            })
-            .await;
+            sandbox.until_count(1, "ledger").await;
             for id in ["slow-2", "slow-3", "m-4"] {
                 stream.publish(order(id)).await;
             }
             let at_once = if is_shared() { 1 } else { 2 };
             eventually("the slow ones run", || async {
                 let slow = ["slow-2", "slow-3"];
-                slow.iter()
-                    .filter(|id| scene.entries(id).len() == 1)
-                    .count()
-                    >= at_once
+                slow.iter().filter(|id| runs.entries(id).len() == 1).count() >= at_once
             })
             .await;
             tokio::task::block_in_place(|| {
@@ -1161,7 +1110,7 @@ mod slow {
                     server.stop()
                 }
             });
-            scene.pass(2);
+            runs.pass(2);
             // Messages that had not started yet wait for their redelivery.
             let done = 1 + i64::try_from(at_once).unwrap();
             eventually("work continues without the broker", || async {
@@ -1184,7 +1133,7 @@ mod slow {
                 sandbox.assert_stored_once(id).await;
                 assert_eq!(sandbox.attempts(id).await, 0, "{id}");
             }
-            assert_eq!(scene.entries("slow-2").len(), 1);
+            assert_eq!(runs.entries("slow-2").len(), 1);
         }
     }
 
@@ -1194,14 +1143,12 @@ mod slow {
         let url = server.url("NATS_URL");
         let sandbox = Postgres::fresh(5).await;
         let stream = TestStream::on(&url, json!({}), ack_wait(2 * SECOND)).await;
-        let scene = Scene::new();
-        let inbox = of(&sandbox, &scene)
+        let runs = Runs::new();
+        let running = of(&sandbox, &runs)
             .source("orders", stream.source())
-            .build()
-            .await
-            .unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
+            .start()
+            .await;
+        let monitor = running.monitor();
         stream.publish(order("m-1")).await;
         stream.until_all_acked().await;
         tokio::task::block_in_place(|| server.pause());

@@ -9,8 +9,8 @@ use inbox_guarantees::rabbitmq::{TestQueue, close_connections};
 use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered, order,
-    workers,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered,
+    order, workers,
 };
 use inbox_runtime::brokers::{QueueKind, RabbitMqSource};
 use inbox_runtime::handler::Handler;
@@ -22,7 +22,7 @@ use lapin::types::AMQPValue;
 use sqlx::pool::PoolOptions;
 use tokio::sync::Barrier;
 
-use super::scene::{Scene, recorded};
+use super::scene::{Runs, recorded};
 
 /// Longer than any delay here, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
@@ -40,13 +40,13 @@ on_each_database_tiered!(
         tx: &mut Tx<Db>,
         id: MessageId,
         Attempt(attempt): Attempt,
-        State(scene): State<Scene>,
+        State(runs): State<Runs>,
     ) -> Result<(), HandlerError> {
-        scene.enter(id.as_str());
+        runs.enter(id.as_str());
         bill!(Db, order, id, tx);
         match id.as_str() {
             slow if slow.starts_with("slow") => {
-                scene.wait().await;
+                runs.wait().await;
                 Ok(())
             }
             poison if poison.starts_with("poison") => Err("it never works".into()),
@@ -61,28 +61,24 @@ on_each_database_tiered!(
 
     fn inbox(
         sandbox: &Sandbox<Db>,
-        scene: &Scene,
+        runs: &Runs,
         source: RabbitMqSource,
     ) -> (InboxBuilder<Db>, Record) {
-        recorded(
-            Inbox::builder(sandbox.pool.clone()).serve(charge::handler()),
-            scene,
-            source,
-        )
+        recorded(sandbox.builder().serve(charge::handler()), runs, source)
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn deliveries_on_a_connection_closed_by_the_server_are_dropped_and_redelivered() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         for id in ["slow-1", "m-2", "m-3", "m-4"] {
             queue.publish(order(id)).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, queue.named_source());
-        let running = Running::start(inbox.concurrency(1).prefetch(4).build().await.unwrap());
+        let (inbox, record) = inbox(&sandbox, &runs, queue.named_source());
+        let running = inbox.concurrency(1).prefetch(4).start().await;
         eventually("all four are here, the first in flight", || async {
-            record.deliveries("m-4") == 1 && scene.entries("slow-1").len() == 1
+            record.deliveries("m-4") == 1 && runs.entries("slow-1").len() == 1
         })
         .await;
 
@@ -91,7 +87,7 @@ on_each_database_tiered!(
             record.opened().1 == 2
         })
         .await;
-        scene.pass(2);
+        runs.pass(2);
         eventually("all four are acked", || async { record.acks().len() == 4 }).await;
         let ids = ["slow-1", "m-2", "m-3", "m-4"];
         let void = record.failed_settles();
@@ -103,7 +99,7 @@ on_each_database_tiered!(
         );
         for id in ids {
             assert_eq!(record.deliveries(id), 2, "{id}");
-            assert_eq!(scene.entries(id).len(), 1, "{id}");
+            assert_eq!(runs.entries(id).len(), 1, "{id}");
             sandbox.assert_stored_once(id).await;
             assert_eq!(sandbox.attempts(id).await, 0, "{id}");
         }
@@ -118,23 +114,20 @@ on_each_database_tiered!(
     async fn messages_delayed_for_a_retry_do_not_block_the_next_connection() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Classic).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         for n in 0..4 {
             queue.publish(order(&format!("later-{n}"))).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, queue.named_source());
-        let running = Running::start(
-            inbox
-                .concurrency(1)
-                .prefetch(4)
-                .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED))
-                .build()
-                .await
-                .unwrap(),
-        );
+        let (inbox, record) = inbox(&sandbox, &runs, queue.named_source());
+        let running = inbox
+            .concurrency(1)
+            .prefetch(4)
+            .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED))
+            .start()
+            .await;
         eventually("all have failed", || async {
             let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
-            Db::number(&sandbox.pool, failed).await == 4
+            sandbox.number(failed).await == 4
         })
         .await;
         queue.publish(order("m-4")).await;
@@ -156,23 +149,23 @@ on_each_database_tiered!(
         for kind in [QueueKind::Quorum, QueueKind::Classic] {
             let sandbox = Db::fresh(5).await;
             let queue = TestQueue::new(kind).await;
-            let scene = Scene::new();
+            let runs = Runs::new();
             queue.publish(order("fails-thrice-1")).await;
             for n in 0..20 {
                 queue.publish(order(&format!("m-{n}"))).await;
             }
-            let (inbox, record) = inbox(&sandbox, &scene, queue.source());
+            let (inbox, record) = inbox(&sandbox, &runs, queue.source());
             let first = Duration::from_millis(300);
             let inbox = inbox.concurrency(1).prefetch(4).retry(
                 RetryPolicy::default()
                     .max_delay_in_memory(NEVER_PARKED)
                     .first_delay(first),
             );
-            let running = Running::start(inbox.build().await.unwrap());
+            let running = inbox.start().await;
             eventually("all is acked", || async { record.acks().len() == 21 }).await;
             running.stop().await;
 
-            let entries = scene.entries("fails-thrice-1");
+            let entries = runs.entries("fails-thrice-1");
             assert_runs(entries.len(), 4, "three failures and the success");
             let alone = &entries[entries.len() - 4..];
             for (n, pair) in alone.windows(2).enumerate() {
@@ -201,28 +194,26 @@ on_each_database_tiered!(
     async fn a_message_that_used_up_its_attempts_is_a_dead_letter_before_it_is_acked() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         queue.publish(order("poison-1")).await;
         queue.publish(order("m-2")).await;
-        let (inbox, record) = inbox(&sandbox, &scene, queue.source());
+        let (inbox, record) = inbox(&sandbox, &runs, queue.source());
         let letters_at_ack = Arc::new(Mutex::new(None));
-        let inbox = inbox
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
-            .on_fail_point({
-                let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
-                move |point, id| {
-                    if point == inbox_runtime::testing::FailPoint::BeforeAck && id == "poison-1" {
-                        let count = <Db as TestDatabase>::number(
-                            &pool,
-                            "SELECT count(*) FROM inbox_dead_letters",
-                        );
-                        *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
-                            tokio::runtime::Handle::current().block_on(count)
-                        }));
-                    }
+        let inbox = inbox.fast_retries().on_fail_point({
+            let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
+            move |point, id| {
+                if point == inbox_runtime::testing::FailPoint::BeforeAck && id == "poison-1" {
+                    let count = <Db as TestDatabase>::number(
+                        &pool,
+                        "SELECT count(*) FROM inbox_dead_letters",
+                    );
+                    *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
+                        tokio::runtime::Handle::current().block_on(count)
+                    }));
                 }
-            });
-        let running = Running::start(inbox.build().await.unwrap());
+            }
+        });
+        let running = inbox.start().await;
         eventually("both are acked", || async { record.acks().len() == 2 }).await;
         running.stop().await;
         assert_eq!(
@@ -230,7 +221,7 @@ on_each_database_tiered!(
             Some(1),
             "dead letter first, ack second"
         );
-        assert_runs(scene.entries("poison-1").len(), 4, "max_attempts is 4");
+        assert_runs(runs.entries("poison-1").len(), 4, "max_attempts is 4");
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(sandbox.claims("poison-1").await, 0);
         assert_eq!(sandbox.ledger_rows("poison-1").await, 0);
@@ -242,12 +233,12 @@ on_each_database_tiered!(
     async fn no_more_than_the_prefetch_is_ever_unsettled() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         for n in 0..10 {
             queue.publish(order(&format!("slow-{n}"))).await;
         }
-        let (inbox, record) = inbox(&sandbox, &scene, queue.source());
-        let running = Running::start(inbox.concurrency(1).prefetch(4).build().await.unwrap());
+        let (inbox, record) = inbox(&sandbox, &runs, queue.source());
+        let running = inbox.concurrency(1).prefetch(4).start().await;
         eventually("four are taken", || async {
             record.deliveries("slow-3") == 1
         })
@@ -257,7 +248,7 @@ on_each_database_tiered!(
             6,
             "the others stay with the broker"
         );
-        scene.pass(10);
+        runs.pass(10);
         eventually("all are acked", || async { record.acks().len() == 10 }).await;
         assert_eq!(record.max_outstanding(), 4);
         running.stop().await;
@@ -270,19 +261,19 @@ on_each_database_tiered!(
         for kind in [QueueKind::Quorum, QueueKind::Classic] {
             let sandbox = Db::fresh(5).await;
             let queue = TestQueue::new(kind).await;
-            let scene = Scene::new();
+            let runs = Runs::new();
             let workers = workers::<Db>(3);
             let all = 20 + workers;
             let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
             for id in &ids {
                 queue.publish(order(id)).await;
             }
-            let (inbox, record) = inbox(&sandbox, &scene, queue.source());
+            let (inbox, record) = inbox(&sandbox, &runs, queue.source());
             let inbox = inbox.concurrency(workers).prefetch(all);
-            let running = Running::start(inbox.build().await.unwrap());
+            let running = inbox.start().await;
             eventually("all are taken, each worker runs one", || async {
                 let taken = record.deliveries(&ids[all - 1]) == 1;
-                taken && ids.iter().filter(|id| scene.entries(id).len() == 1).count() == workers
+                taken && ids.iter().filter(|id| runs.entries(id).len() == 1).count() == workers
             })
             .await;
             let stopping = tokio::spawn(running.stop());
@@ -295,7 +286,7 @@ on_each_database_tiered!(
                 },
             )
             .await;
-            scene.pass(most);
+            runs.pass(most);
             let stopped = stopping.await.unwrap();
             let finished = record.acks().len();
             assert!((workers..=most).contains(&finished), "{finished}");
@@ -316,7 +307,7 @@ on_each_database_tiered!(
     async fn an_unprocessable_message_is_dead_lettered_with_its_bytes_and_not_redelivered() {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
-        let scene = Scene::new();
+        let runs = Runs::new();
         let typed = |body: &'static [u8]| Envelope::new(body).message_type("OrderPlaced");
         queue
             .publish(typed(b"\xff\xfe\x00 no JSON").id("undecodable-1"))
@@ -338,8 +329,8 @@ on_each_database_tiered!(
             )
             .await;
         queue.publish(order("m-2")).await;
-        let (inbox, record) = inbox(&sandbox, &scene, queue.source());
-        let running = Running::start(inbox.concurrency(1).build().await.unwrap());
+        let (inbox, record) = inbox(&sandbox, &runs, queue.source());
+        let running = inbox.concurrency(1).start().await;
         eventually("all six are acked", || async { record.acks().len() == 6 }).await;
         running.stop().await;
 
@@ -383,9 +374,9 @@ on_each_database_tiered!(
             .execute(&mut *elsewhere)
             .await
             .unwrap();
-        let scene = Scene::new();
-        let builder = Inbox::builder(sandbox.pool.clone()).serve(charge::handler());
-        let (builder, record) = recorded(builder, &scene, queue.source());
+        let runs = Runs::new();
+        let builder = sandbox.builder().serve(charge::handler());
+        let (builder, record) = recorded(builder, &runs, queue.source());
         let claims = Arc::new(Mutex::new(0));
         let builder = builder
             .concurrency(1)
@@ -398,14 +389,14 @@ on_each_database_tiered!(
                     }
                 }
             });
-        let running = Running::start(builder.build().await.unwrap());
+        let running = builder.start().await;
         queue.publish(order("m-1")).await;
         eventually("it was tried four times", || async {
             *claims.lock().unwrap() >= 4
         })
         .await;
         assert!(record.acks().is_empty());
-        assert!(scene.entries("m-1").is_empty());
+        assert!(runs.entries("m-1").is_empty());
         elsewhere.rollback().await.unwrap();
         eventually("it is acked", || async { record.acks().len() == 1 }).await;
         running.stop().await;
@@ -438,8 +429,8 @@ on_each_database_tiered!(
                 ["1 redeliveries", "`x-delivery-limit`", "`max_attempts`"],
             ),
         ] {
-            let builder = Inbox::builder(sandbox.pool.clone()).serve(charge::handler());
-            let (builder, _) = recorded(builder, &Scene::new(), source);
+            let builder = sandbox.builder().serve(charge::handler());
+            let (builder, _) = recorded(builder, &Runs::new(), source);
             let refused = builder.build().await.unwrap_err();
             assert_eq!(refused.problems().len(), 1, "{words:?}: {refused}");
             for word in words.iter().chain(&["`orders`"]) {
@@ -447,8 +438,8 @@ on_each_database_tiered!(
             }
         }
 
-        let builder = Inbox::builder(sandbox.pool.clone()).serve(charge::handler());
-        let (builder, _) = recorded(builder, &Scene::new(), patient());
+        let builder = sandbox.builder().serve(charge::handler());
+        let (builder, _) = recorded(builder, &Runs::new(), patient());
         let refused = builder.prefetch(0).build().await.unwrap_err();
         assert!(refused.to_string().contains("prefetch(0)"), "{refused}");
     }
@@ -457,23 +448,17 @@ on_each_database_tiered!(
     pub(super) async fn across_a_restart(url: &str, restart: &Barrier) {
         let sandbox = Db::fresh(5).await;
         let queue = TestQueue::on(url, QueueKind::Quorum, &[]).await;
-        let scene = Scene::new();
-        let builder = Inbox::builder(sandbox.pool.clone()).serve(charge::handler());
-        let (builder, record) = recorded(builder, &scene, queue.source());
-        let running = Running::start(
-            builder
-                .concurrency(workers::<Db>(2))
-                .prefetch(4)
-                .build()
-                .await
-                .unwrap(),
-        );
+        let runs = Runs::new();
+        let builder = sandbox.builder().serve(charge::handler());
+        let (builder, record) = recorded(builder, &runs, queue.source());
+        let running = builder
+            .concurrency(workers::<Db>(2))
+            .prefetch(4)
+            .start()
+            .await;
         queue.publish(order("m-1")).await;
         // All messages bill the same account, so this one must finish before a slow one locks the row.
-        eventually("the first is billed", || async {
-            sandbox.ledger_total().await == 1
-        })
-        .await;
+        sandbox.until_count(1, "ledger").await;
         for id in ["slow-2", "slow-3", "m-4"] {
             queue.publish(order(id)).await;
         }
@@ -481,15 +466,12 @@ on_each_database_tiered!(
         let at_once = if is_shared() { 1 } else { workers::<Db>(2) };
         eventually("the slow ones run", || async {
             let slow = ["slow-2", "slow-3"];
-            slow.iter()
-                .filter(|id| scene.entries(id).len() == 1)
-                .count()
-                >= at_once
+            slow.iter().filter(|id| runs.entries(id).len() == 1).count() >= at_once
         })
         .await;
         restart.wait().await;
         restart.wait().await;
-        scene.pass(2);
+        runs.pass(2);
         // Messages that had not started yet wait for their redelivery.
         let done = 1 + i64::try_from(at_once).unwrap();
         eventually("work continues without the broker", || async {
@@ -523,7 +505,7 @@ on_each_database_tiered!(
             sandbox.assert_stored_once(id).await;
             assert_eq!(sandbox.attempts(id).await, 0, "{id}");
         }
-        assert_eq!(scene.entries("slow-2").len(), 1);
+        assert_eq!(runs.entries("slow-2").len(), 1);
     }
 );
 
@@ -552,10 +534,10 @@ async fn lost_commits_and_outages<Db: Proxied, H: Handler<Db = Db>>(handler: H) 
         .max_connections(3)
         .acquire_timeout(Duration::from_secs(1))
         .connect_lazy_with(options);
-    let scene = Scene::new();
+    let runs = Runs::new();
     let builder = Inbox::builder(pool).serve(handler);
-    let (builder, record) = recorded(builder, &scene, queue.source());
-    let running = Running::start(builder.concurrency(1).build().await.unwrap());
+    let (builder, record) = recorded(builder, &runs, queue.source());
+    let running = builder.concurrency(1).start().await;
     proxy.at_commits(&[AtCommit::CutBefore; 4]);
     queue.publish(order("m-1")).await;
     eventually("four commits are lost", || async { proxy.struck() == 4 }).await;

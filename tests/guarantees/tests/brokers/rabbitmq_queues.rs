@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use inbox_core::{Assignment, Delivery, Source as _};
 use inbox_guarantees::rabbitmq::{TestQueue, put_user};
-use inbox_guarantees::{EventLog, TestDatabase, environment, eventually, order, unique};
+use inbox_guarantees::{
+    BuilderExt as _, EventLog, TestDatabase, environment, eventually, order, unique,
+};
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqSource};
 use lapin::BasicProperties;
@@ -15,7 +17,7 @@ use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use sqlx::Sqlite;
 
-use super::scene::{billing, start, until_billed};
+use super::scene::{billing, until_billed};
 
 /// More than RabbitMQ 4 allows by default.
 const REDELIVERIES: usize = 25;
@@ -72,7 +74,7 @@ async fn nack(source: &RabbitMqSource, times: usize) {
 
 async fn assert_billed_once(queue: &TestQueue, source: RabbitMqSource) {
     let sandbox = Sqlite::fresh(3).await;
-    let (running, _) = start(&sandbox, source).await;
+    let running = billing(&sandbox, source).start().await;
     until_billed(&sandbox, "m-1").await;
     running.stop().await;
     assert_eq!(queue.left().await, 0);

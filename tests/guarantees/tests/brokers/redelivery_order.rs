@@ -4,12 +4,12 @@
 use std::num::NonZeroUsize;
 
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, TestDatabase as _, bill, environment, eventually, nats, order,
-    rabbitmq, redis,
+    EventLog, OrderPlaced, Running, TestDatabase as _, bill, environment, nats, order, rabbitmq,
+    redis,
 };
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{QueueKind, Redis};
-use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
 use lapin::types::AMQPValue;
 use serde_json::json;
 use sqlx::Sqlite;
@@ -30,7 +30,7 @@ async fn charge(
 async fn warns(source: impl Source, setting: &str) {
     let (log, _guard) = EventLog::of_thread();
     let sandbox = Sqlite::fresh(5).await;
-    let builder = Inbox::builder(sandbox.pool.clone()).source("orders", source);
+    let builder = sandbox.builder().source("orders", source);
     builder.register(charge::handler()).build().await.unwrap();
     let log = log.text();
     assert!(
@@ -47,22 +47,16 @@ async fn keeps_the_order(source: impl Source) {
     lost.deliveries.next().await.unwrap().unwrap();
     drop(lost);
     let sandbox = Sqlite::fresh(5).await;
-    let builder = Inbox::builder(sandbox.pool.clone()).source("orders", source);
+    let builder = sandbox.builder().source("orders", source);
     let inbox = builder
         .register(charge::handler())
         .prefetch(1)
         .build()
         .await;
     let running = Running::start(inbox.unwrap());
-    eventually("all are billed", || async {
-        sandbox.ledger_total().await == 3
-    })
-    .await;
+    sandbox.until_count(3, "ledger").await;
     running.stop().await;
-    assert_eq!(
-        Sqlite::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await,
-        IDS
-    );
+    assert_eq!(sandbox.ledger().await, IDS);
     assert!(!log.text().contains(WARNING), "{}", log.text());
 }
 

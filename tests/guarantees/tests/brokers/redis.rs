@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use inbox_guarantees::redis::{GROUP, TestStream};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, From, Listener, Tap};
-use inbox_guarantees::{EventLog, Running, TestDatabase, eventually, order};
+use inbox_guarantees::{BuilderExt as _, EventLog, Running, TestDatabase, eventually, order};
 use inbox_runtime::adapter::{Assignment, Delivery, Disposition, Source};
 use inbox_runtime::brokers::{PublishError, Publisher, Redis, RedisSource};
 use inbox_runtime::testing::TimeLimit;
 use redis::streams::StreamInfoConsumersReply;
 use sqlx::Sqlite;
 
-use super::scene::{billing, start, until_billed, until_reported};
+use super::scene::{billing, until_billed, until_reported};
 
 const SHORT: Duration = Duration::from_secs(1);
 
@@ -77,7 +77,9 @@ async fn trimmed_pending_entries_are_reported_and_the_others_are_processed() {
         let pending = stream.pending().await;
         stream.run("XTRIM $key MAXLEN 3").await;
 
-        let (running, _) = start(&sandbox, stream.source().lease(lease)).await;
+        let running = billing(&sandbox, stream.source().lease(lease))
+            .start()
+            .await;
         until_empty(&stream).await;
         running.stop().await;
         sandbox
@@ -104,7 +106,7 @@ async fn an_entry_that_is_trimmed_in_flight_is_reported_and_still_processed() {
 #[tokio::test]
 async fn a_lost_stream_or_group_is_recreated_and_nothing_is_skipped() {
     let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
-    let (running, _) = start(&sandbox, stream.source()).await;
+    let running = billing(&sandbox, stream.source()).start().await;
     stream.publish(&["m-1"]).await;
     until_billed(&sandbox, "m-1").await;
     for (id, loss) in [
@@ -128,7 +130,10 @@ async fn a_lost_stream_or_group_is_recreated_and_nothing_is_skipped() {
 async fn creating_a_stream_is_retried_with_backoff() {
     let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
     let (wire, tap) = Wire::to(&stream).await;
-    let (running, monitor) = start(&sandbox, stream.source_at(tap.address())).await;
+    let running = billing(&sandbox, stream.source_at(tap.address()))
+        .start()
+        .await;
+    let monitor = running.monitor();
     let since = Instant::now();
     stream.run("SET $key text").await;
     until_reported(&monitor, &[&stream.key, "WRONGTYPE"]).await;
@@ -327,7 +332,7 @@ async fn a_missing_stream_is_unroutable_until_a_source_creates_it() {
     let exists = || stream.ask::<bool>("EXISTS $key");
     assert!(!exists().await);
 
-    let (running, _) = start(&sandbox, stream.source()).await;
+    let running = billing(&sandbox, stream.source()).start().await;
     eventually("the stream exists", exists).await;
     for result in publisher.publish_all(&stream.key, &batch).await {
         result.unwrap();
@@ -384,7 +389,7 @@ mod slow {
         let publisher = Redis::new(&stream.url).publisher();
         let refused = publisher.publish(&stream.key, &order("m-2")).await;
         assert!(format!("{refused:?}").contains("maxmemory"), "{refused:?}");
-        let (running, _) = start(&sandbox, stream.source()).await;
+        let running = billing(&sandbox, stream.source()).start().await;
         until_empty(&stream).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    Running, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
+    BuilderExt as _, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
 };
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Nats, Publisher, QueueKind, RabbitMq, Redis, Sqs};
@@ -64,14 +64,11 @@ async fn relays(
     let inbox = Inbox::builder(receiver.pool.clone())
         .source("charges", source)
         .register(note::handler());
-    let inbox = Running::start(inbox.retention(Retention::forever()).build().await.unwrap());
-    let relay = Running::start(
-        Inbox::builder(sender.pool.clone())
-            .relay(publisher)
-            .build()
-            .await
-            .unwrap(),
-    );
+    let inbox = inbox.retention(Retention::forever()).start().await;
+    let relay = Inbox::builder(sender.pool.clone())
+        .relay(publisher)
+        .start()
+        .await;
     eventually("all have arrived", || async {
         receiver.ledger_total().await == 5
     })
@@ -191,29 +188,24 @@ async fn drops_only_copies(
             .unwrap();
     }
     tx.commit().await.unwrap();
-    let relay = Inbox::builder(sandbox.pool.clone()).relay(publisher);
-    let relay = Running::start(relay.build().await.unwrap());
-    let sent = "SELECT count(*) FROM inbox_outbox WHERE status = 'sent'";
-    eventually("all are sent", || async {
-        Sqlite::number(&sandbox.pool, sent).await == 4
-    })
-    .await;
+    let relay = sandbox.builder().relay(publisher);
+    let relay = relay.start().await;
+    let sent = "inbox_outbox WHERE status = 'sent'";
+    sandbox.until_count(4, sent).await;
     relay.stop().await;
     assert_eq!(stored.await, 3);
 
-    let inbox = Inbox::builder(sandbox.pool.clone())
+    let inbox = sandbox
+        .builder()
         .source("shipments", source)
         .tenant(Place::header("tenant-id"))
         .register(ship::handler())
         .ignore(["Packed"])
         .retention(Retention::forever());
-    let inbox = Running::start(inbox.build().await.unwrap());
-    eventually("both have shipped", || async {
-        sandbox.ledger_total().await == 2
-    })
-    .await;
+    let inbox = inbox.start().await;
+    sandbox.until_count(2, "ledger").await;
     inbox.stop().await;
-    let shipped = Sqlite::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY 1").await;
+    let shipped = sandbox.texts("SELECT msg_id FROM ledger ORDER BY 1").await;
     assert_eq!(shipped, ["acme/order-1001", "globex/order-1001"]);
 }
 

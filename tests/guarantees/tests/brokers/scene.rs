@@ -1,32 +1,32 @@
 //! Support code for the tests of several brokers.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use inbox_guarantees::recorded::{Record, Recorded};
-use inbox_guarantees::{OrderPlaced, Running, Sandbox, bill, eventually};
+use inbox_guarantees::{OrderPlaced, Sandbox, bill, eventually};
 use inbox_runtime::adapter::Source;
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::{
-    HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, Tx, inbox_handler,
+    HandlerError, InboxBuilder, InboxDatabase, MessageId, Monitor, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 use tokio::sync::Semaphore;
 
 /// Records the handler's runs, and controls its behavior by message id.
 #[derive(Clone)]
-pub(super) struct Scene(Arc<SceneState>);
+pub(super) struct Runs(Arc<RunsState>);
 
-struct SceneState {
-    entries: Mutex<HashMap<String, Vec<Instant>>>,
+struct RunsState {
+    /// The message id and the start of each run, in order.
+    entries: Mutex<Vec<(String, Instant)>>,
     /// Each permit releases one `slow-..` message.
     permits: Semaphore,
 }
 
-impl Scene {
+impl Runs {
     pub(super) fn new() -> Self {
-        Self(Arc::new(SceneState {
+        Self(Arc::new(RunsState {
             entries: Mutex::default(),
             permits: Semaphore::new(0),
         }))
@@ -34,13 +34,20 @@ impl Scene {
 
     pub(super) fn enter(&self, id: &str) {
         let mut entries = self.0.entries.lock().unwrap();
-        let entries = entries.entry(id.to_owned()).or_default();
-        entries.push(Instant::now());
+        entries.push((id.to_owned(), Instant::now()));
     }
 
+    /// Returns the message id of each run, in order.
+    pub(super) fn entered(&self) -> Vec<String> {
+        let entries = self.0.entries.lock().unwrap();
+        entries.iter().map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Returns the start of each run of one message.
     pub(super) fn entries(&self, id: &str) -> Vec<Instant> {
         let entries = self.0.entries.lock().unwrap();
-        entries.get(id).cloned().unwrap_or_default()
+        let matching = entries.iter().filter(|(entered, _)| entered == id);
+        matching.map(|(_, start)| *start).collect()
     }
 
     pub(super) async fn wait(&self) {
@@ -55,11 +62,11 @@ impl Scene {
 
 pub(super) fn recorded<Db: InboxDatabase>(
     builder: InboxBuilder<Db>,
-    scene: &Scene,
+    runs: &Runs,
     source: impl Source,
 ) -> (InboxBuilder<Db>, Record) {
     let (source, record) = Recorded::new(source);
-    let builder = builder.source("orders", source).state(scene.clone());
+    let builder = builder.source("orders", source).state(runs.clone());
     (builder, record)
 }
 
@@ -75,15 +82,10 @@ async fn charge(
 
 /// Returns an inbox that bills every message, for tests in which the database does not matter.
 pub(super) fn billing(sandbox: &Sandbox<Sqlite>, source: impl Source) -> InboxBuilder<Sqlite> {
-    Inbox::builder(sandbox.pool.clone())
+    sandbox
+        .builder()
         .source("orders", source)
         .register(charge::handler())
-}
-
-pub(super) async fn start(sandbox: &Sandbox<Sqlite>, source: impl Source) -> (Running, Monitor) {
-    let inbox = billing(sandbox, source).build().await.unwrap();
-    let monitor = inbox.monitor();
-    (Running::start(inbox), monitor)
 }
 
 pub(super) async fn until_billed(sandbox: &Sandbox<Sqlite>, id: &str) {

@@ -11,7 +11,9 @@ use axum::response::IntoResponse as _;
 use axum::routing::MethodFilter;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use inbox_guarantees::http::{Client, Response};
-use inbox_guarantees::{EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually};
+use inbox_guarantees::{
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
+};
 use inbox_runtime::brokers::webhooks::{
     GitHub, Scheme, SignatureError, Slack, Stripe, Webhook, serve,
 };
@@ -108,7 +110,7 @@ impl Site {
             .state(Arc::<AtomicBool>::default())
             .register(with_steps::handler())
             .dead_letter_collisions()
-            .poll_interval(Duration::from_millis(20));
+            .fast_polls();
         let manifest = builder.manifest();
         let inbox = builder.build().await.unwrap();
         let (monitor, admin) = (inbox.monitor(), inbox.admin());
@@ -221,7 +223,7 @@ async fn a_form_is_processed_and_stored_unchanged() {
     assert_eq!(site.post_as_github("2", "stored", &body).await, 200);
     site.until_balance_is(200).await;
     let payloads = "SELECT convert_from(payload, 'UTF8') FROM inbox_messages";
-    assert_eq!(Postgres::texts(&site.sandbox.pool, payloads).await, [body]);
+    assert_eq!(site.sandbox.texts(payloads).await, [body]);
 }
 
 #[tokio::test]

@@ -6,10 +6,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use inbox_guarantees::http::Client;
-use inbox_guarantees::{OrderPlaced, Running, Sandbox, TestDatabase, eventually, order};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, order};
 use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook, serve};
 use inbox_runtime::{
-    Inbox, InboxBuilder, MessageId, Place, ProcessRequest, SourceConfig, Tx, inbox_handler,
+    InboxBuilder, MessageId, Place, ProcessRequest, SourceConfig, Tx, inbox_handler,
 };
 use sha2::Sha256;
 use sqlx::Postgres;
@@ -65,7 +65,9 @@ impl Bank {
         &self,
         configure: impl FnOnce(SourceConfig) -> SourceConfig,
     ) -> InboxBuilder<Postgres> {
-        Inbox::builder(self.sandbox.pool.clone()).source("bank", configure(self.source.clone()))
+        self.sandbox
+            .builder()
+            .source("bank", configure(self.source.clone()))
     }
 
     /// Sends the event `evt_1` with a valid signature.
@@ -92,9 +94,8 @@ fn now() -> String {
 }
 
 async fn start(builder: InboxBuilder<Postgres>) -> Running {
-    let inbox = builder.build().await.unwrap();
-    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
-    eventually("the source opens", || async { monitor.health().is_ready() }).await;
+    let running = builder.start().await;
+    running.until_ready().await;
     running
 }
 
@@ -177,7 +178,7 @@ async fn a_backfill_is_told_the_scope_that_keeps_the_ids() {
             .source("backfill", backfill)
             .shared_id_space(["bank", "backfill"])
     };
-    let script = Inbox::builder(bank.sandbox.pool.clone()).register(book::handler());
+    let script = bank.sandbox.builder().register(book::handler());
     for unscoped in [with(SourceConfig::without_broker()), script] {
         let refused = unscoped.build().await.unwrap_err().to_string();
         assert!(refused.contains(r#"`.id_scope("bank")`"#), "{refused}");

@@ -10,18 +10,18 @@ use aws_sdk_sqs::config::timeout::TimeoutConfig;
 use inbox_guarantees::recorded::Recorded;
 use inbox_guarantees::sqs::{Call, Meddler, TestQueue};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase as _, bill, environment, eventually, http, order,
-    unique,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase as _, bill, environment, eventually, http,
+    order, unique,
 };
 use inbox_runtime::adapter::{Assignment, ConsumerLimits, Disposition, SettleToken, Source};
 use inbox_runtime::brokers::{PublishError, Publisher as _, Sqs, SqsSource};
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::scene::{Scene, billing, recorded, start, until_reported};
+use super::scene::{Runs, billing, recorded, until_reported};
 
 const RECEIVE: &str = "ReceiveMessage";
 const DELETE: &str = "DeleteMessageBatch";
@@ -106,7 +106,7 @@ async fn take(
 
 async fn bill_all(queue: &TestQueue, source: impl Source) -> Sandbox<Sqlite> {
     let sandbox = Sqlite::fresh(3).await;
-    let (running, _) = start(&sandbox, source).await;
+    let running = billing(&sandbox, source).start().await;
     queue.until_empty().await;
     running.stop().await;
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -284,9 +284,9 @@ async fn slowly(
     order: OrderPlaced,
     tx: &mut Tx<Sqlite>,
     id: MessageId,
-    State(scene): State<Scene>,
+    State(runs): State<Runs>,
 ) -> Result<(), HandlerError> {
-    scene.wait().await;
+    runs.wait().await;
     bill!(Sqlite, order, id, tx);
     Ok(())
 }
@@ -298,10 +298,10 @@ async fn the_timeout_of_the_queue_is_extended_while_a_handler_runs() {
         queue_with(1, ("VisibilityTimeout", "6")).await,
         onlooker().await,
     );
-    let (sandbox, scene) = (Sqlite::fresh(3).await, Scene::new());
-    let inbox = Inbox::builder(sandbox.pool.clone()).register(slowly::handler());
-    let (inbox, _) = recorded(inbox, &scene, queue.source_with(meddler.config()));
-    let running = Running::start(inbox.build().await.unwrap());
+    let (sandbox, runs) = (Sqlite::fresh(3).await, Runs::new());
+    let inbox = sandbox.builder().register(slowly::handler());
+    let (inbox, _) = recorded(inbox, &runs, queue.source_with(meddler.config()));
+    let running = inbox.start().await;
     eventually("two extensions", || async {
         let changes = meddler.batches(HIDE).concat();
         changes
@@ -311,7 +311,7 @@ async fn the_timeout_of_the_queue_is_extended_while_a_handler_runs() {
             >= 2
     })
     .await;
-    scene.pass(1);
+    runs.pass(1);
     queue.until_empty().await;
     running.stop().await;
     sandbox.assert_stored_once("m-0").await;
@@ -418,10 +418,10 @@ async fn in_order(
     order: OrderPlaced,
     tx: &mut Tx<Sqlite>,
     id: MessageId,
-    State(scene): State<Scene>,
+    State(runs): State<Runs>,
 ) -> Result<(), HandlerError> {
-    scene.enter(id.as_str());
-    if id.as_str() == "m-1" && scene.entries("m-1").len() == 1 {
+    runs.enter(id.as_str());
+    if id.as_str() == "m-1" && runs.entries("m-1").len() == 1 {
         return Err(HandlerError::retry_after(Duration::from_secs(1), "not yet"));
     }
     bill!(Sqlite, order, id, tx);
@@ -440,14 +440,14 @@ async fn a_stored_handler_keeps_the_order_of_a_fifo_group_through_a_failure() {
             .iter()
             .all(Result::is_ok)
     );
-    let (sandbox, scene) = (Sqlite::fresh(5).await, Scene::new());
-    let inbox = Inbox::builder(sandbox.pool.clone()).register(in_order::handler());
-    let (inbox, _) = recorded(inbox, &scene, queue.source());
-    let running = Running::start(inbox.build().await.unwrap());
-    eventually("all rows", || async { sandbox.ledger_total().await == 25 }).await;
+    let (sandbox, runs) = (Sqlite::fresh(5).await, Runs::new());
+    let inbox = sandbox.builder().register(in_order::handler());
+    let (inbox, _) = recorded(inbox, &runs, queue.source());
+    let running = inbox.start().await;
+    sandbox.until_count(25, "ledger").await;
     running.stop().await;
     sandbox.assert_stored_exactly(ids(25)).await;
-    assert!(ids(25).is_sorted_by_key(|id| scene.entries(&id).pop()));
+    assert!(ids(25).is_sorted_by_key(|id| runs.entries(&id).pop()));
 }
 
 #[tokio::test]
@@ -523,7 +523,10 @@ async fn queue_problems_are_reported_at_startup() {
             .to_string();
         assert!(parts.iter().all(|part| told.contains(part)), "{told}");
     }
-    let (running, monitor) = start(&sandbox, sqs.queue(queue.url + "-missing")).await;
+    let running = billing(&sandbox, sqs.queue(queue.url + "-missing"))
+        .start()
+        .await;
+    let monitor = running.monitor();
     until_reported(&monitor, &["there is no queue", "-missing"]).await;
     running.stop().await;
 }

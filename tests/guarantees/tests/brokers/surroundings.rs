@@ -7,14 +7,14 @@ use futures_util::future::join_all;
 use inbox_core::Source;
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::nats::{TestStream, nanoseconds};
-use inbox_guarantees::{TestDatabase, environment, eventually, order};
+use inbox_guarantees::{BuilderExt as _, TestDatabase, environment, eventually, order};
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Kafka, Nats, RabbitMq};
 use serde_json::json;
 use sqlx::Sqlite;
 use tokio::time::timeout;
 
-use super::scene::{billing, start, until_billed, until_reported};
+use super::scene::{billing, until_billed, until_reported};
 
 async fn assert_shared<S: Source>(one: S, other: S, what: Option<&str>) {
     let sandbox = Sqlite::fresh(3).await;
@@ -78,11 +78,12 @@ async fn a_member_whose_instance_id_is_taken_stays_out_and_says_why() {
             .set("session.timeout.ms", "120000")
     };
     let source = member();
-    let (first, monitor) = start(&sandbox, source.clone()).await;
+    let first = billing(&sandbox, source.clone()).start().await;
+    let monitor = first.monitor();
     topic.publish(order("m-1")).await;
     until_billed(&sandbox, "m-1").await;
 
-    let (second, _) = start(&sandbox, member()).await;
+    let second = billing(&sandbox, member()).start().await;
     let told = until_reported(&monitor, &["`group.instance.id` `pod-1`"]).await;
     assert_eq!(
         source
@@ -157,7 +158,7 @@ mod slow {
             .await;
 
         for stream in [expiring, bucket] {
-            let (running, _) = start(&sandbox, stream.source()).await;
+            let running = billing(&sandbox, stream.source()).start().await;
             stream.until_all_acked().await;
             running.stop().await;
             assert_eq!(sandbox.dead_letters().await, [""; 0]);

@@ -11,7 +11,9 @@ use axum::http::Request;
 use futures_util::future::join_all;
 use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::proxy::Proxied as _;
-use inbox_guarantees::{EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually};
+use inbox_guarantees::{
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
+};
 use inbox_runtime::brokers::webhooks::{GitHub, Webhook, serve};
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};
@@ -110,10 +112,8 @@ impl Site {
             .register(stored::handler())
             .state(Arc::clone(&clerk))
             .retention(Duration::from_hours(31 * 24));
-        let inbox = inbox.build().await.unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
-        eventually("the sources open", || async { monitor.health().is_ready() }).await;
+        let running = inbox.start().await;
+        running.until_ready().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(serve(listener, router, pending()));
@@ -210,7 +210,7 @@ async fn a_stored_request_gets_a_response_without_waiting_for_its_handler() {
     let gate = site.clerk.gate.lock().await;
     for _ in 0..2 {
         assert_eq!(site.post("eu/1", "stored", ORDER).await, 200);
-        let rows = Postgres::texts(&sandbox.pool, "SELECT m::text FROM inbox_messages m").await;
+        let rows = sandbox.texts("SELECT m::text FROM inbox_messages m").await;
         assert!(
             rows.len() == 1 && !rows[0].contains(SECRET) && !rows[0].contains(ORDER.1),
             "{rows:?}"
@@ -273,7 +273,7 @@ async fn a_rejected_request_writes_nothing_and_logs_no_secret() {
     site.ends_having_billed(&sandbox, &[""; 0]).await;
     for table in ["inbox_messages", "inbox_dead_letters", "inbox_attempts"] {
         let count = format!("SELECT count(*) FROM {table}");
-        assert_eq!(Postgres::number(&sandbox.pool, &count).await, 0, "{table}");
+        assert_eq!(sandbox.number(&count).await, 0, "{table}");
     }
     let log = log.text();
     for secret in [SECRET, ORDER.1, OTHER_ORDER.1, "acc-1"] {

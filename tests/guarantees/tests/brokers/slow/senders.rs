@@ -3,9 +3,9 @@
 use std::future::pending;
 use std::time::Duration;
 
-use inbox_guarantees::{Running, TestDatabase as _};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
 use inbox_runtime::brokers::webhooks::{GitHub, Scheme, StandardWebhooks, Stripe, Webhook, serve};
-use inbox_runtime::{Envelope, Inbox, MessageId, SourceConfig, Tx, inbox_handler};
+use inbox_runtime::{Envelope, MessageId, SourceConfig, Tx, inbox_handler};
 use serde::de::IgnoredAny;
 use sqlx::Postgres;
 use tokio::net::TcpListener;
@@ -51,18 +51,19 @@ async fn send(sender: &str, url: &str) -> Vec<Hook> {
 async fn assert_one_row_each(sender: &str, scheme: impl Scheme, count: usize) {
     let sandbox = Postgres::fresh(6).await;
     let table = "CREATE TABLE archive (id text, type text, body text)";
-    Postgres::run(&sandbox.pool, table).await;
+    sandbox.run(table).await;
     let hook = Webhook::new("/hook", scheme);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
     tokio::spawn(serve(listener, hook.router(), pending()));
-    let inbox = Inbox::builder(sandbox.pool.clone())
+    let inbox = sandbox
+        .builder()
         .source(
             sender,
             SourceConfig::new(hook).redelivery_window(Duration::from_secs(3600)),
         )
         .register(archive::handler());
-    let running = Running::start(inbox.build().await.unwrap());
+    let running = inbox.start().await;
 
     let mut sent = send(sender, &url).await;
     running.stop().await;

@@ -11,7 +11,7 @@ use inbox_core::{Publisher, Source};
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::servers::OwnServer;
-use inbox_guarantees::{TestDatabase as _, environment, eventually, order, sqs};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, environment, eventually, order, sqs};
 use inbox_runtime::brokers::{
     ConsumerDeclaration, Endpoint, Kafka, Nats, QueueKind, RabbitMq, Redis, Sqs, Tls,
 };
@@ -19,7 +19,7 @@ use nkeys::KeyPair;
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 
-use crate::scene::{billing, start, until_billed};
+use crate::scene::{billing, until_billed};
 
 /// What rustls says about a server's certificate from another CA, and about one for another host.
 const RUSTLS: [&str; 2] = ["UnknownIssuer", "not valid for name"];
@@ -41,7 +41,7 @@ fn tls(ca: &str, client: &str) -> Tls {
 
 async fn delivers((source, publisher): (impl Source, impl Publisher), destination: &str) {
     let sandbox = Sqlite::fresh(3).await;
-    let (running, _) = start(&sandbox, source).await;
+    let running = billing(&sandbox, source).start().await;
     // The payload spans many TLS records.
     let mut message = order("m-1");
     message.payload = [&message.payload[..], &vec![b' '; 200_000]].concat().into();
