@@ -33,7 +33,7 @@ async fn assert_all_zero<Db: TestDatabase>(
             .iter()
             .map(|(name, sql)| format!("SELECT '{name}' FROM (SELECT 1) one WHERE ({sql}) <> 0"))
             .collect();
-        let wrong = Db::texts(&sandbox.pool, &selects.join(" UNION ALL ")).await;
+        let wrong = sandbox.texts(&selects.join(" UNION ALL ")).await;
         assert_eq!(wrong, [""; 0]);
     }
 }

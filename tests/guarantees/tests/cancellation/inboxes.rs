@@ -100,14 +100,13 @@ on_each_database!(
             let ways = [Way::Alone, Way::Shared, Way::Batches];
             let mut random = fastrand::Rng::with_seed(7);
             let sandbox = Db::fresh(4).await;
-            let broker = MemoryBroker::new();
             let mut all = Vec::new();
             for round in 0..ROUNDS {
                 let way = ways[random.usize(..ways.len())];
                 warm_up(&sandbox.pool).await;
                 let building = inbox(
                     &sandbox.pool,
-                    &broker,
+                    &sandbox.broker,
                     "orders",
                     workers::<Db>(3),
                     |builder| register_patient(builder, way),
@@ -118,7 +117,9 @@ on_each_database!(
                     .enumerate()
                 {
                     let id = format!("{kind}-{round}-{number}");
-                    broker.publish_copies("orders", message(&id), random.u32(1..3));
+                    sandbox
+                        .broker
+                        .publish_copies("orders", message(&id), random.u32(1..3));
                     all.push(id);
                 }
                 let lives = Duration::from_micros(random.u64(..25_000));
@@ -151,18 +152,18 @@ on_each_database!(
             }
             let building = inbox(
                 &sandbox.pool,
-                &broker,
+                &sandbox.broker,
                 "orders",
                 workers::<Db>(3),
                 |builder| register_patient(builder, Way::Shared),
             );
             let running = Running::start(building.await);
-            all_acked(&broker).await;
+            sandbox.until_acked().await;
             running.stop().await;
             // A message that is interrupted more often than it has attempts is dead-lettered. That happens on a slow
             // database.
             let ended = "SELECT message_id FROM inbox_dead_letters WHERE failure LIKE '%because the process died%'";
-            let given_up = Db::texts(&sandbox.pool, ended).await;
+            let given_up = sandbox.texts(ended).await;
             assert!(given_up.len() < all.len() / 10, "{given_up:?}");
             all.retain(|id| !given_up.contains(id));
             assert_each_once(&sandbox, &all).await;

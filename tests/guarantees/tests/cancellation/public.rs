@@ -2,8 +2,7 @@
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, on_each_database_tiered};
 use inbox_runtime::admin::{Admin, Filter};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, Tables, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Tables, Tx, inbox_handler};
 use sqlx::Pool;
 
 use crate::sessions::{Answering as _, polled};
@@ -58,10 +57,10 @@ on_each_database_tiered!(
 
         #[tokio::test(flavor = "multi_thread")]
         async fn a_dropped_build_leaves_the_pool_clean() {
-            let (sandbox, broker) = (Db::fresh(3).await, MemoryBroker::new());
+            let sandbox = Db::fresh(3).await;
             let (pool, _tap) = Db::unhurried(&sandbox).await;
             drop_at_each_poll(&pool, async || {
-                let builder = Inbox::builder(pool.clone()).source("orders", broker.queue("orders"));
+                let builder = sandbox.inbox_on(pool.clone());
                 builder
                     .register(charge::handler())
                     .concurrency(1)
