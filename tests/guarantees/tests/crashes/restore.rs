@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, environment,
     on_each_database_tiered, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection, Pool, Postgres, Sqlite};
 
 #[derive(Clone, Default)]
@@ -36,30 +35,27 @@ on_each_database_tiered!(
     async fn after_a_restore_a_message_is_processed_again_and_stored_once() {
         let mut sandbox = Db::fresh(10).await;
         let entered = Entered::default();
-        let broker = MemoryBroker::new();
-        let deliver = async |pool: &sqlx::Pool<Db>, id: &str| {
-            let inbox = Inbox::builder(pool.clone())
-                .source("orders", broker.queue("orders"))
+        let deliver = async |sandbox: &Sandbox<Db>, id: &str| {
+            let running = sandbox
+                .inbox()
                 .serve(charge::handler())
                 .state(entered.clone())
-                .build()
-                .await
-                .unwrap();
-            let running = Running::start(inbox);
-            broker.publish_copies("orders", order(id), 2);
-            all_acked(&broker).await;
+                .start()
+                .await;
+            sandbox.broker.publish_copies("orders", order(id), 2);
+            sandbox.until_acked().await;
             running.stop().await;
         };
-        deliver(&sandbox.pool, "m-0").await;
+        deliver(&sandbox, "m-0").await;
         let snapshot = Db::snapshot(&mut sandbox).await;
-        deliver(&sandbox.pool, "m-1").await;
+        deliver(&sandbox, "m-1").await;
         sandbox.assert_stored_once("m-1").await;
 
         Db::restore(&mut sandbox, &snapshot).await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 0);
         assert_eq!(sandbox.claims("m-1").await, 0);
         for id in ["m-0", "m-1"] {
-            deliver(&sandbox.pool, id).await;
+            deliver(&sandbox, id).await;
             sandbox.assert_stored_once(id).await;
         }
         assert_eq!(sandbox.ledger_total().await, 2);
@@ -73,29 +69,28 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn after_a_restore_the_next_service_books_a_message_once() {
         let (mut sandbox, next) = (Db::fresh(10).await, Db::fresh(10).await);
-        let (broker, between) = (MemoryBroker::new(), MemoryBroker::new());
-        let downstream = Inbox::builder(next.pool.clone())
-            .source("charges", between.queue("charges"))
+        let downstream = next
+            .builder()
+            .source("charges", next.broker.queue("charges"))
             .serve(charge::handler())
             .state(Entered::default());
-        let downstream = Running::start(downstream.build().await.unwrap());
+        let downstream = downstream.start().await;
         // The backup is older than the service's first start.
         let snapshot = Db::snapshot(&mut sandbox).await;
         for _ in 0..2 {
             Db::restore(&mut sandbox, &snapshot).await;
-            let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
+            let inbox = sandbox
+                .inbox()
                 .register(forward::handler())
                 .state(Destination("charges".to_owned()))
-                .relay(between.clone());
-            let running = Running::start(inbox.build().await.unwrap());
-            broker.publish("orders", order("m-1"));
-            all_acked(&broker).await;
+                .relay(next.broker.clone());
+            let running = inbox.start().await;
+            sandbox.deliver(order("m-1")).await;
             until_sent(&sandbox, 1).await;
             running.stop().await;
             sandbox.assert_stored_once("m-1").await;
         }
-        all_acked(&between).await;
+        all_acked(&next.broker).await;
         downstream.stop().await;
         assert_eq!(next.ledger_total().await, 1);
     }
@@ -114,11 +109,9 @@ on_each_database_tiered!(
 );
 
 async fn until_sent<Db: TestDatabase>(sandbox: &Sandbox<Db>, count: i64) {
-    let sent = "SELECT count(*) FROM inbox_outbox WHERE status = 'sent'";
-    eventually("the outbox is sent", || async {
-        Db::number(&sandbox.pool, sent).await == count
-    })
-    .await;
+    sandbox
+        .until_count(count, "inbox_outbox WHERE status = 'sent'")
+        .await;
 }
 
 mod slow {
@@ -134,12 +127,13 @@ mod slow {
         charges: &TestTopic,
         total: i64,
     ) {
-        let inbox = Inbox::builder(sandbox.pool.clone())
+        let inbox = sandbox
+            .builder()
             .source("orders", orders.source())
             .register(postgres::forward::handler())
             .state(Destination(charges.name.clone()))
             .relay(Kafka::new(&*charges.brokers).publisher());
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         orders.until_committed().await;
         until_sent(sandbox, total).await;
         running.stop().await;
@@ -151,11 +145,12 @@ mod slow {
     async fn a_restore_and_a_rewind_of_kafka_lose_and_repeat_nothing_in_either_service() {
         let (mut sandbox, next) = (Postgres::fresh(10).await, Postgres::fresh(10).await);
         let (orders, charges) = (TestTopic::new(2).await, TestTopic::new(1).await);
-        let downstream = Inbox::builder(next.pool.clone())
+        let downstream = next
+            .builder()
             .source("charges", charges.source())
             .register(postgres::charge::handler())
             .state(Entered::default());
-        let downstream = Running::start(downstream.build().await.unwrap());
+        let downstream = downstream.start().await;
         let ids = Vec::from_iter((0..30).map(|number| format!("m-{number}")));
         let publish = async |ids: &[String]| {
             for id in ids {
@@ -284,7 +279,7 @@ async fn run(conn: &mut MySqlConnection, sql: &str) {
 impl Restorable for Sqlite {
     async fn snapshot(sandbox: &mut Sandbox<Self>) -> String {
         let snapshot = format!("{}.snapshot", sandbox.url);
-        Self::run(&sandbox.pool, &format!("VACUUM INTO '{snapshot}'")).await;
+        sandbox.run(&format!("VACUUM INTO '{snapshot}'")).await;
         snapshot
     }
 

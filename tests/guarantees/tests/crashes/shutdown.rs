@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use inbox_guarantees::dispatch::{Serve as _, in_one_transaction, is_shared};
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, eventually, on_each_database_tiered,
     order, workers,
 };
 use inbox_runtime::adapter::Disposition;
@@ -58,17 +58,15 @@ on_each_database_tiered!(
         grace: Duration,
     ) -> (
         inbox_guarantees::Sandbox<Db>,
-        MemoryBroker,
         inbox_runtime::ShutdownReport,
         Gate,
         Duration,
     ) {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let gate = Gate::default();
         let running_at_once = workers::<Db>(3);
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(charge::handler())
             .state(gate.clone())
             .concurrency(running_at_once)
@@ -78,15 +76,15 @@ on_each_database_tiered!(
             .await
             .unwrap();
         for number in 0..running_at_once + PREFETCHED {
-            broker.publish("orders", order(&format!("m-{number}")));
+            sandbox.publish(order(&format!("m-{number}")));
         }
         // One more, which stays with the broker.
-        broker.publish("orders", order("later"));
+        sandbox.publish(order("later"));
         let monitor = inbox.monitor();
         let running = Running::start(inbox);
         eventually("the workers and prefetch are full", || async {
             gate.started() >= running_at_once
-                && broker.queue_state("orders").outstanding == running_at_once + PREFETCHED
+                && sandbox.broker.queue_state("orders").outstanding == running_at_once + PREFETCHED
         })
         .await;
         let asked = Instant::now();
@@ -94,13 +92,13 @@ on_each_database_tiered!(
             eventually("the shutdown", || async { monitor.health().is_stopping }).await;
             gate.is_open.send_replace(handlers_finish);
         });
-        (sandbox, broker, stopped, gate, asked.elapsed())
+        (sandbox, stopped, gate, asked.elapsed())
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn running_handlers_finish_within_the_shutdown_timeout_and_prefetched_messages_are_nacked()
      {
-        let (sandbox, broker, stopped, gate, _) = stopped_with(true, Duration::from_mins(1)).await;
+        let (sandbox, stopped, gate, _) = stopped_with(true, Duration::from_mins(1)).await;
         let running_at_once = workers::<Db>(3);
         let all = running_at_once + PREFETCHED;
         let finished = gate.started();
@@ -111,7 +109,7 @@ on_each_database_tiered!(
         );
         assert_eq!(stopped.aborted, 0);
         assert_eq!(stopped.nacked, all - finished);
-        let settled = broker.settled();
+        let settled = sandbox.broker.settled();
         let acked = settled
             .iter()
             .filter(|s| s.disposition == Disposition::Ack)
@@ -119,13 +117,16 @@ on_each_database_tiered!(
         assert_eq!((acked, settled.len()), (finished, all));
         assert_eq!(sandbox.ledger_total().await, acked as i64);
         assert_eq!(sandbox.claims_total().await, acked as i64);
-        assert_eq!(broker.queue_state("orders").ready, all - finished + 1);
+        assert_eq!(
+            sandbox.broker.queue_state("orders").ready,
+            all - finished + 1
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn handlers_that_exceed_the_shutdown_timeout_are_rolled_back() {
         let grace = Duration::from_secs(1);
-        let (sandbox, broker, stopped, gate, took) = stopped_with(false, grace).await;
+        let (sandbox, stopped, gate, took) = stopped_with(false, grace).await;
         let running_at_once = workers::<Db>(3);
         assert_eq!(gate.started(), running_at_once, "no new handler starts");
         assert_eq!(stopped.aborted, running_at_once);
@@ -134,7 +135,8 @@ on_each_database_tiered!(
         assert!((PREFETCHED..=most).contains(&stopped.nacked), "{stopped:?}");
         assert!(took >= grace, "{took:?}");
         assert!(
-            broker
+            sandbox
+                .broker
                 .settled()
                 .iter()
                 .all(|s| s.disposition != Disposition::Ack)
@@ -143,12 +145,12 @@ on_each_database_tiered!(
         assert_eq!(sandbox.claims_total().await, 0);
         assert_eq!(sandbox.balance("acc-1").await, 0);
         assert_eq!(
-            Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await,
+            sandbox.count("inbox_attempts").await,
             0,
             "it counts nothing"
         );
         assert_eq!(
-            broker.queue_state("orders").ready,
+            sandbox.broker.queue_state("orders").ready,
             running_at_once + PREFETCHED + 1,
             "all messages are redelivered"
         );
@@ -160,11 +162,10 @@ on_each_database_tiered!(
         #[tokio::test(flavor = "multi_thread")]
         async fn dropping_run_until_anywhere_leaves_no_open_transaction_and_no_partial_work() {
             let sandbox = Db::fresh(10).await;
-            let broker = MemoryBroker::new();
             let rounds: u64 = 30;
             for round in 0..rounds {
-                let inbox = Inbox::builder(sandbox.pool.clone())
-                    .source("orders", broker.queue("orders"))
+                let inbox = sandbox
+                    .inbox()
                     .serve(charge::handler())
                     .state(Gate::opened())
                     .concurrency(workers::<Db>(3))
@@ -172,7 +173,7 @@ on_each_database_tiered!(
                     .await
                     .unwrap();
                 for number in 0..4 {
-                    broker.publish("orders", order(&format!("m-{round}-{number}")));
+                    sandbox.publish(order(&format!("m-{round}-{number}")));
                 }
                 let running = tokio::spawn(inbox.run_until(pending()));
                 // Ranges from before the first statement to after the last, in uneven steps.
@@ -182,21 +183,22 @@ on_each_database_tiered!(
                 if round % 3 == 0 {
                     // Only some rounds wait, so that in the others the new workers overlap with the old.
                     eventually("the workers gone", || async {
-                        broker.queue_state("orders").outstanding == 0
+                        sandbox.broker.queue_state("orders").outstanding == 0
                     })
                     .await;
                 }
             }
             eventually("the last workers gone", || async {
-                broker.queue_state("orders").outstanding == 0
+                sandbox.broker.queue_state("orders").outstanding == 0
             })
             .await;
             // A dropped inbox takes no new messages.
-            broker.publish("orders", order("late"));
+            sandbox.publish(order("late"));
             tokio::time::sleep(Duration::from_millis(500)).await;
             assert_eq!(sandbox.ledger_rows("late").await, 0);
             // Every ack follows a commit, and the broker keeps all unacknowledged messages.
-            let acked = broker
+            let acked = sandbox
+                .broker
                 .settled()
                 .iter()
                 .filter(|s| s.disposition == Disposition::Ack)
@@ -205,25 +207,20 @@ on_each_database_tiered!(
             assert_eq!(sandbox.claims_total().await, sandbox.ledger_total().await);
             Db::assert_clean(&sandbox.pool).await;
 
-            let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
+            let running = sandbox
+                .inbox()
                 .serve(charge::handler())
                 .state(Gate::opened())
-                .build()
-                .await
-                .unwrap();
-            let running = Running::start(inbox);
-            all_acked(&broker).await;
+                .start()
+                .await;
+            sandbox.until_acked().await;
             running.stop().await;
             let all = 4 * rounds as i64 + 1;
             assert_eq!(sandbox.ledger_total().await, all);
             assert_eq!(sandbox.claims_total().await, all);
             assert_eq!(sandbox.balance("acc-1").await, 100 * all);
             assert!(sandbox.dead_letters().await.is_empty());
-            assert_eq!(
-                Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await,
-                0
-            );
+            assert_eq!(sandbox.count("inbox_attempts").await, 0);
             Db::assert_clean(&sandbox.pool).await;
         }
     }
@@ -274,7 +271,7 @@ mod statements_on_mysql {
         let at_it = "SELECT count(*) FROM information_schema.PROCESSLIST \
                      WHERE DB = DATABASE() AND INFO LIKE 'DO SLEEP%'";
         eventually("the statement runs", || async {
-            MySql::number(&sandbox.pool, at_it).await == 1
+            sandbox.number(at_it).await == 1
         })
         .await;
         stop.send(()).unwrap();
@@ -283,7 +280,7 @@ mod statements_on_mysql {
             .unwrap();
         assert_eq!(stopped.aborted, 1);
         eventually("the statement has ended", || async {
-            MySql::number(&sandbox.pool, at_it).await == 0
+            sandbox.number(at_it).await == 0
         })
         .await;
         MySql::assert_clean(&sandbox.pool).await;

@@ -25,10 +25,6 @@ fn orders<Db: TestDatabase>(sandbox: &Sandbox<Db>, queue: &TestQueue) -> Orders 
     }
 }
 
-async fn rows<Db: TestDatabase>(sandbox: &Sandbox<Db>, sql: &str) -> i64 {
-    Db::number(&sandbox.pool, sql).await
-}
-
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_kills_its_process_becomes_a_dead_letter_and_its_neighbors_do_not() {
@@ -58,11 +54,9 @@ on_each_database_tiered!(
                 text.contains("5 attempts ended because the process died"),
                 "{text}"
             );
-            let killer = rows(
-                &sandbox,
-                "SELECT count(*) FROM inbox_dead_letters WHERE message_id = 'killer'",
-            )
-            .await;
+            let killer = sandbox
+                .count("inbox_dead_letters WHERE message_id = 'killer'")
+                .await;
             assert_eq!(killer, 1);
             let consumer = Consumer::start(PROGRAM, &orders(&sandbox, &queue));
             eventually("the others are done", || async {
@@ -75,11 +69,9 @@ on_each_database_tiered!(
                 sandbox.assert_stored_once(&format!("m-{number}")).await;
             }
             assert_eq!(sandbox.ledger_total().await, INNOCENTS as i64);
-            let counted = rows(
-                &sandbox,
-                "SELECT count(*) FROM inbox_attempts WHERE message_id <> 'killer'",
-            )
-            .await;
+            let counted = sandbox
+                .count("inbox_attempts WHERE message_id <> 'killer'")
+                .await;
             assert_eq!(counted, 0, "a finished run is not counted");
         }
     }
@@ -102,7 +94,9 @@ on_each_database_tiered!(
             consumer.kill().await;
             queue.until_consumed_by(0).await;
         }
-        let starts = rows(&sandbox, "SELECT sum(starts) FROM inbox_attempts").await;
+        let starts = sandbox
+            .number("SELECT sum(starts) FROM inbox_attempts")
+            .await;
         assert_eq!(starts, 1, "the second one was a redelivery");
         for _ in 0..4 {
             let mut consumer = Consumer::start(
@@ -117,7 +111,9 @@ on_each_database_tiered!(
             queue.until_consumed_by(0).await;
         }
         assert_eq!(
-            rows(&sandbox, "SELECT sum(starts) FROM inbox_attempts").await,
+            sandbox
+                .number("SELECT sum(starts) FROM inbox_attempts")
+                .await,
             1
         );
         let consumer = Consumer::start(
@@ -134,10 +130,7 @@ on_each_database_tiered!(
         consumer.stop().await;
         assert_eq!(queue.left().await, 0);
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(
-            rows(&sandbox, "SELECT count(*) FROM inbox_attempts").await,
-            0
-        );
+        assert_eq!(sandbox.count("inbox_attempts").await, 0);
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
 );

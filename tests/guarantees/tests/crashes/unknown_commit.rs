@@ -11,13 +11,13 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::proxy::{AtCommit, FaultProxy, Proxied};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_server, order,
+    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_server, order,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, State, Tx, inbox_handler,
+    Attempt, HandlerError, InboxBuilder, MessageId, Monitor, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, PgPool, Pool, Postgres};
@@ -106,12 +106,12 @@ on_each_server!(
     }
 
     pub(super) fn builder(
+        sandbox: &Sandbox<Db>,
         pool: Pool<Db>,
-        broker: &MemoryBroker,
         entered: &Entered,
     ) -> InboxBuilder<Db> {
-        Inbox::builder(pool)
-            .source("orders", broker.queue("orders"))
+        sandbox
+            .inbox_on(pool)
             .serve(charge::handler())
             .state(entered.clone())
             .concurrency(1)
@@ -124,17 +124,17 @@ on_each_server!(
     {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
-        let (broker, entered) = (MemoryBroker::new(), Entered::default());
-        let inbox = builder(pool, &broker, &entered).build().await.unwrap();
+        let entered = Entered::default();
+        let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
         proxy.at_commits(&[AtCommit::CutBefore]);
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let running = Running::start(inbox);
 
-        settled(&broker, 1).await;
+        settled(&sandbox.broker, 1).await;
         assert_eq!(proxy.struck(), 1);
-        assert_eq!(acks(&broker), 0);
-        all_acked(&broker).await;
-        assert_acked_once_at_the_end(&broker);
+        assert_eq!(acks(&sandbox.broker), 0);
+        sandbox.until_acked().await;
+        assert_acked_once_at_the_end(&sandbox.broker);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 2);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -145,16 +145,16 @@ on_each_server!(
     async fn a_connection_cut_after_commit_was_executed_is_acked_when_the_claim_was_found() {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
-        let (broker, entered) = (MemoryBroker::new(), Entered::default());
-        let inbox = builder(pool, &broker, &entered).build().await.unwrap();
+        let entered = Entered::default();
+        let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
         proxy.at_commits(&[AtCommit::CutAfter]);
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let monitor = inbox.monitor();
         let running = Running::start(inbox);
 
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         assert_eq!(proxy.struck(), 1);
-        assert_acked_immediately(&broker, &monitor);
+        assert_acked_immediately(&sandbox.broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -165,13 +165,13 @@ on_each_server!(
     async fn commits_lost_many_times_in_a_row_count_no_attempt_and_make_no_dead_letter() {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
-        let (broker, entered) = (MemoryBroker::new(), Entered::default());
-        let inbox = builder(pool, &broker, &entered).build().await.unwrap();
+        let entered = Entered::default();
+        let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
         // One more than the handler's max_attempts.
         proxy.at_commits(&[AtCommit::CutBefore; 6]);
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         assert_eq!(proxy.struck(), 6);
         assert_eq!(entered.times(), 7);
         sandbox.assert_stored_once("m-1").await;
@@ -184,10 +184,10 @@ on_each_server!(
     async fn a_commit_without_a_response_is_in_doubt_and_then_found_committed() {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
-        let (broker, entered) = (MemoryBroker::new(), Entered::default());
-        let inbox = builder(pool, &broker, &entered).build().await.unwrap();
+        let entered = Entered::default();
+        let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
         proxy.at_commits(&[AtCommit::FreezeAfter]);
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let monitor = inbox.monitor();
         let running = Running::start(inbox);
         eventually("the commit is executed", || async {
@@ -195,11 +195,11 @@ on_each_server!(
         })
         .await;
         assert!(
-            broker.settled().is_empty(),
+            sandbox.broker.settled().is_empty(),
             "settled although COMMIT has no response"
         );
-        all_acked(&broker).await;
-        assert_acked_immediately(&broker, &monitor);
+        sandbox.until_acked().await;
+        assert_acked_immediately(&sandbox.broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -212,19 +212,19 @@ on_each_server!(
     async fn while_a_cut_off_commit_holds_the_claim_its_redelivery_is_neither_acked_nor_counted() {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
-        let (broker, entered) = (MemoryBroker::new(), Entered::default());
-        let inbox = builder(pool, &broker, &entered).build().await.unwrap();
+        let entered = Entered::default();
+        let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
         proxy.at_commits(&[AtCommit::FreezeBefore]);
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let running = Running::start(inbox);
         // One in-doubt commit, and then two deliveries that find the claim locked.
-        settled(&broker, 3).await;
-        assert_eq!(acks(&broker), 0);
+        settled(&sandbox.broker, 3).await;
+        assert_eq!(acks(&sandbox.broker), 0);
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.claims("m-1").await, 0);
         proxy.cut();
-        all_acked(&broker).await;
-        assert_acked_once_at_the_end(&broker);
+        sandbox.until_acked().await;
+        assert_acked_once_at_the_end(&sandbox.broker);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 2);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -236,14 +236,14 @@ on_each_server!(
         for strike in [AtCommit::CutBefore, AtCommit::CutAfter] {
             let sandbox = Db::fresh(3).await;
             let (proxy, pool) = through_a_proxy(&sandbox).await;
-            let (broker, entered) = (MemoryBroker::new(), Entered::default());
-            let inbox = builder(pool, &broker, &entered).build().await.unwrap();
+            let entered = Entered::default();
+            let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
             proxy.at_commits(&[strike]);
-            broker.publish("orders", order("rejected-1"));
+            sandbox.publish(order("rejected-1"));
             let running = Running::start(inbox);
-            all_acked(&broker).await;
+            sandbox.until_acked().await;
             assert_eq!(proxy.struck(), 1);
-            assert_acked_once_at_the_end(&broker);
+            assert_acked_once_at_the_end(&sandbox.broker);
             assert_eq!(sandbox.dead_letters().await, ["rejected"], "{strike:?}");
             assert_eq!(sandbox.claims("rejected-1").await, 0, "{strike:?}");
             assert_eq!(sandbox.ledger_total().await, 0, "{strike:?}");
@@ -257,9 +257,9 @@ on_each_server!(
 async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
     let sandbox = MySql::fresh(3).await;
     let (proxy, pool) = through_a_proxy(&sandbox).await;
-    let (broker, entered) = (MemoryBroker::new(), Entered::default());
-    let inbox = Inbox::builder(pool)
-        .source("orders", broker.queue("orders"))
+    let entered = Entered::default();
+    let inbox = sandbox
+        .inbox_on(pool)
         .register(mysql::charge::handler())
         .state(entered)
         .concurrency(1)
@@ -271,10 +271,10 @@ async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
     let monitor = inbox.monitor();
     proxy.at_commits(&[AtCommit::FreezeBehind]);
     for id in ["m-1", "m-2"] {
-        broker.publish("orders", order(id));
+        sandbox.publish(order(id));
     }
     let running = Running::start(inbox);
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(proxy.struck(), 1);
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -298,8 +298,8 @@ mod slow {
             Postgres::run(&admin, sql).await;
             Postgres::run(&admin, "SELECT pg_reload_conf()").await;
         };
-        let (broker, entered) = (MemoryBroker::new(), Entered::default());
-        let inbox = postgres::builder(sandbox.pool.clone(), &broker, &entered)
+        let entered = Entered::default();
+        let inbox = postgres::builder(&sandbox, sandbox.pool.clone(), &entered)
             .build()
             .await
             .unwrap();
@@ -310,7 +310,7 @@ mod slow {
             texts == ["missing"]
         })
         .await;
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let running = Running::start(inbox);
 
         eventually("COMMIT waits", || async {
@@ -319,14 +319,14 @@ mod slow {
         })
         .await;
         // The in-doubt commit is nacked, and its redelivery waits until commits work again.
-        settled(&broker, 1).await;
+        settled(&sandbox.broker, 1).await;
         assert!(monitor.health().are_commits_stalled);
-        assert_eq!(acks(&broker), 0, "{:?}", broker.settled());
+        assert_eq!(acks(&sandbox.broker), 0, "{:?}", sandbox.broker.settled());
         assert_eq!(entered.times(), 1);
 
         set("ALTER SYSTEM RESET synchronous_standby_names").await;
-        all_acked(&broker).await;
-        assert_acked_once_at_the_end(&broker);
+        sandbox.until_acked().await;
+        assert_acked_once_at_the_end(&sandbox.broker);
         assert!(!monitor.health().are_commits_stalled);
         assert_eq!(entered.times(), 1);
         sandbox.assert_stored_once("m-1").await;

@@ -43,7 +43,7 @@ async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
             "INSERT INTO accounts (id, balance) VALUES {}",
             accounts.join(", ")
         );
-        Db::run(&sandbox.pool, &insert).await;
+        sandbox.run(&insert).await;
         // No consumer is running, so these form a backlog.
         join_all((0..MESSAGES + MESSAGES.div_ceil(4)).map(|number| {
             let original = if number < MESSAGES {
@@ -89,13 +89,13 @@ async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
     let messages = messages - i64::try_from(suspects.len()).unwrap();
     assert_eq!(sandbox.ledger_total().await, messages);
     let ids = "SELECT count(DISTINCT msg_id) FROM ledger";
-    assert_eq!(Db::number(&sandbox.pool, ids).await, messages);
+    assert_eq!(sandbox.number(ids).await, messages);
     assert_eq!(sandbox.claims_total().await, messages);
     let charged_once = "SELECT count(*) FROM accounts WHERE balance = 100";
-    assert_eq!(Db::number(&sandbox.pool, charged_once).await, messages);
+    assert_eq!(sandbox.number(charged_once).await, messages);
     let counted = "SELECT count(*) FROM inbox_attempts WHERE message_id NOT IN \
         (SELECT message_id FROM inbox_dead_letters)";
-    assert_eq!(Db::number(&sandbox.pool, counted).await, 0);
+    assert_eq!(sandbox.number(counted).await, 0);
     (sandbox, all_said)
 }
 
@@ -110,7 +110,7 @@ trait Shared: TestDatabase {
 impl Shared for Postgres {
     async fn shared(sandbox: &Sandbox<Self>, _said: &Said) -> i64 {
         let shared = "SELECT count(*) FROM (SELECT xmin::text FROM ledger GROUP BY 1 HAVING count(*) > 1) AS shared";
-        Self::number(&sandbox.pool, shared).await
+        sandbox.number(shared).await
     }
 }
 
@@ -118,7 +118,7 @@ impl Shared for MySql {
     async fn shared(sandbox: &Sandbox<Self>, _said: &Said) -> i64 {
         let shared = "SELECT count(*) FROM (SELECT claim_nonce FROM inbox_processed_messages \
                       GROUP BY claim_nonce HAVING count(*) > 1) AS shared";
-        Self::number(&sandbox.pool, shared).await
+        sandbox.number(shared).await
     }
 }
 

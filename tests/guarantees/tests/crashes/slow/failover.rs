@@ -9,10 +9,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use async_trait::async_trait;
 use inbox_guarantees::http::Client;
 use inbox_guarantees::replication::{Cluster, Replication, STANDBY};
-use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, all_acked, eventually};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, TestDatabase as _, eventually};
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
-use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
+use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::{
     Durability, Envelope, Inbox, InboxBuilder, MessageId, Monitor, Outcome, Processor,
     SourceConfig, Tx, inbox_handler,
@@ -103,7 +103,6 @@ fn ids(rounds: usize) -> Vec<String> {
 /// An inbox for each of the [`WAYS`], and one that relays their events. Each round sends one message each way.
 struct Shop {
     cluster: Cluster,
-    broker: MemoryBroker,
     url: String,
     processor: Processor<Postgres>,
     told: Told,
@@ -116,7 +115,7 @@ impl Shop {
     /// Starts the servers and the inboxes, and finishes a first round.
     async fn open(replication: Replication, durability: fn() -> Durability) -> Self {
         let cluster = Cluster::start(replication).await;
-        let (broker, told) = (MemoryBroker::new(), Told::default());
+        let (broker, told) = (&cluster.sandbox.broker, Told::default());
         let webhook = Webhook::unverified("/orders");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/orders", listener.local_addr().unwrap());
@@ -147,7 +146,6 @@ impl Shop {
             monitors: inboxes.iter().map(Inbox::monitor).collect(),
             running: inboxes.into_iter().map(Running::start).collect(),
             cluster,
-            broker,
             url,
             told,
             rounds: 0,
@@ -161,8 +159,14 @@ impl Shop {
     fn send_a_round(&mut self) {
         self.rounds += 1;
         let [inline, stored, webhook, direct] = WAYS.map(|way| format!("{way}/{}", self.rounds));
-        self.broker.publish("inline", order(&inline));
-        self.broker.publish("stored", order(&stored));
+        self.cluster
+            .sandbox
+            .broker
+            .publish("inline", order(&inline));
+        self.cluster
+            .sandbox
+            .broker
+            .publish("stored", order(&stored));
         let (url, told) = (self.url.clone(), self.told.clone());
         tokio::spawn(async move {
             // The inbox puts the name of the source in front of the id of a request.
@@ -187,7 +191,7 @@ impl Shop {
     /// Returns everything that was acked, answered or sent.
     fn confirmed(&self) -> BTreeSet<String> {
         let mut all = self.told.0.lock().unwrap().clone();
-        let settled = self.broker.settled().into_iter();
+        let settled = self.cluster.sandbox.broker.settled().into_iter();
         let acks = settled.filter(|one| one.disposition == Disposition::Ack);
         all.extend(acks.filter_map(|one| one.message_id));
         all
@@ -199,8 +203,7 @@ impl Shop {
     }
 
     async fn count(&self, rows: &str) -> usize {
-        let sql = format!("SELECT count(*) FROM {rows}");
-        let count = Postgres::number(&self.cluster.sandbox.pool, &sql).await;
+        let count = self.cluster.sandbox.count(rows).await;
         count.try_into().unwrap()
     }
 
@@ -355,20 +358,18 @@ async fn an_old_primary_that_stays_alive_confirms_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acks_wait_with_an_alert_while_a_required_standby_is_missing() {
     let cluster = Cluster::start(Replication::Asynchronous).await;
-    let broker = MemoryBroker::new();
+    let broker = &cluster.sandbox.broker;
     let stalls = async |id: &str, durability: Durability| {
         // Otherwise, the standbys of the previous case would still be required.
-        Postgres::run(
-            &cluster.sandbox.pool,
-            "UPDATE inbox_consumers SET standbys = NULL; UPDATE inbox_relay SET standbys = NULL",
-        )
-        .await;
+        let sql =
+            "UPDATE inbox_consumers SET standbys = NULL; UPDATE inbox_relay SET standbys = NULL";
+        cluster.sandbox.run(sql).await;
         let inbox = builder(&cluster, id, durability)
             .source("orders", broker.queue("orders"))
             .register(book::handler())
             .shutdown_timeout(POLL);
-        let inbox = inbox.build().await.unwrap();
-        let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+        let running = inbox.start().await;
+        let monitor = running.monitor();
         broker.publish("orders", order(id));
         eventually("an alert about the standby", || async {
             cluster.sandbox.ledger_rows(id).await == 1 && has_alert(&monitor, "standby")
@@ -389,7 +390,7 @@ async fn acks_wait_with_an_alert_while_a_required_standby_is_missing() {
     let (monitor, running) = stalls("cut-off", Durability::standbys(1)).await;
 
     cluster.link_with_delay(Duration::ZERO);
-    all_acked(&broker).await;
+    cluster.sandbox.until_acked().await;
     eventually("the alert clears", || async {
         !has_alert(&monitor, "standby")
     })
@@ -402,17 +403,17 @@ async fn acks_wait_with_an_alert_while_a_required_standby_is_missing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_commits_raise_an_alert_and_do_not_pile_up_sessions() {
     let cluster = Cluster::start(Replication::Synchronous).await;
-    let broker = MemoryBroker::new();
+    let broker = &cluster.sandbox.broker;
     let inbox = builder(&cluster, "inline", Durability::primary())
         .source("orders", broker.queue("orders"))
         .register(book::handler())
         .commit_timeout(POLL)
         .claim_timeout(POLL / 5);
-    let inbox = inbox.build().await.unwrap();
-    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+    let running = inbox.start().await;
+    let monitor = running.monitor();
     let ids = Vec::from_iter((0..60).map(|n| format!("m-{n}")));
     broker.publish("orders", order(&ids[0]));
-    all_acked(&broker).await;
+    cluster.sandbox.until_acked().await;
 
     cluster.cut_link();
     for id in &ids[1..] {
@@ -426,7 +427,7 @@ async fn stalled_commits_raise_an_alert_and_do_not_pile_up_sessions() {
     assert!(sessions <= 12, "{sessions} sessions for a pool of 8");
 
     cluster.link_with_delay(Duration::ZERO);
-    all_acked(&broker).await;
+    cluster.sandbox.until_acked().await;
     eventually("the alert clears", || async {
         !has_alert(&monitor, "commit")
     })

@@ -287,7 +287,7 @@ where
         let stalling = H::Db::stall(&database).await;
         publish(&queue, 1).await;
         eventually("a commit does not end", || async {
-            H::Db::number(&database.sandbox.pool, H::Db::STALLED).await > 0
+            database.sandbox.number(H::Db::STALLED).await > 0
         })
         .await;
         database.crash();
@@ -336,7 +336,7 @@ async fn a_full_disk_during_processing_loses_no_message_and_costs_no_attempt() {
     let sandbox = Sqlite::fresh(3).await;
     let counts = "CREATE TABLE counts (message_id TEXT); CREATE TRIGGER counts AFTER INSERT ON inbox_attempts \
                   BEGIN INSERT INTO counts VALUES (NEW.message_id); END";
-    Sqlite::run(&sandbox.pool, counts).await;
+    sandbox.run(counts).await;
     let queue = TestQueue::new(QueueKind::Quorum).await;
     let mut consumer = Consumer::start(
         env!("CARGO_BIN_EXE_consumer"),
@@ -358,16 +358,13 @@ async fn a_full_disk_during_processing_loses_no_message_and_costs_no_attempt() {
 
     consumer.let_files_grow(true);
     let all = i64::try_from(MESSAGES).unwrap();
-    eventually("all is stored", || async {
-        sandbox.ledger_total().await == all
-    })
-    .await;
+    sandbox.until_count(all, "ledger").await;
     consumer.stop().await;
     assert_eq!(queue.left().await, 0);
     for n in 0..MESSAGES {
         sandbox.assert_stored_once(&format!("m-{n}")).await;
     }
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
-    let counted = Sqlite::texts(&sandbox.pool, "SELECT message_id FROM counts").await;
+    let counted = sandbox.texts("SELECT message_id FROM counts").await;
     assert_eq!(counted, [""; 0], "the outage was counted");
 }

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use inbox_guarantees::replication::{Cluster, Replication};
-use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase as _, all_acked, eventually, from_orders, order,
-};
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, eventually, from_orders, order};
 use inbox_runtime::{
     Durability, Inbox, MessageId, Monitor, Outcome, Publish as _, Tx, inbox_handler,
 };
@@ -32,13 +29,17 @@ async fn book(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx:
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() {
     let cluster = Cluster::start(Replication::Asynchronous).await;
-    let (sandbox, broker) = (&cluster.sandbox, MemoryBroker::new());
+    let sandbox = &cluster.sandbox;
     let builder = || Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
-    let relay = builder().relay(broker.clone()).build().await.unwrap();
+    let relay = builder()
+        .relay(sandbox.broker.clone())
+        .build()
+        .await
+        .unwrap();
     let (admin, monitor, running) = (relay.admin(), relay.monitor(), Running::start(relay));
     for owner in [
         builder().register(book::handler()),
-        builder().relay(broker.clone()),
+        builder().relay(sandbox.broker.clone()),
     ] {
         owner.durability(unreachable()).build().await.unwrap();
     }
@@ -46,7 +47,7 @@ async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() 
     tx.publish("events", &1).await.unwrap();
     tx.commit().await.unwrap();
 
-    let sent = || broker.queue_state("events").ready;
+    let sent = || sandbox.broker.queue_state("events").ready;
     eventually("the relay waits for both", || async {
         assert_eq!(sent(), 0, "the message is not replicated");
         suggests(&monitor, "inbox consumers reset-durability billing")
@@ -62,11 +63,11 @@ async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_process_of_a_consumer_waits_for_its_standbys() {
     let cluster = Cluster::start(Replication::Asynchronous).await;
-    let (sandbox, broker) = (&cluster.sandbox, MemoryBroker::new());
+    let sandbox = &cluster.sandbox;
     let builder = || {
         let builder = Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
         builder
-            .source("orders", broker.queue("orders"))
+            .source("orders", sandbox.broker.queue("orders"))
             .register(book::handler())
             .commit_timeout(Duration::from_secs(2))
     };
@@ -81,18 +82,15 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
         suggests(&monitor, "inbox consumers reset-durability billing")
     })
     .await;
-    broker.publish("orders", order("m-1"));
-    broker.publish("orders", order("m-2"));
-    eventually("both are committed", || async {
-        sandbox.ledger_total().await == 2
-    })
-    .await;
+    sandbox.publish(order("m-1"));
+    sandbox.publish(order("m-2"));
+    sandbox.until_count(2, "ledger").await;
     let outcome = later.process(from_orders(order("m-2"))).await.unwrap();
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
-    assert!(broker.settled().is_empty());
+    assert!(sandbox.broker.settled().is_empty());
 
     admin.reset_durability("billing", "ada").await.unwrap();
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(sandbox.ledger_total().await, 2);
 }

@@ -8,9 +8,8 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::script::{Script, run};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -64,7 +63,6 @@ const ROUNDS: usize = 20;
 async fn after_a_crash_a_copy_that_reuses_a_lost_transaction_id_is_a_duplicate() {
     const OWN_NUMBER: &str = "SELECT pg_current_xact_id()";
     let (server, sandbox) = lazy_server().await;
-    let broker = MemoryBroker::new();
     let script = (0..ROUNDS).fold(Script::default(), |script, round| {
         let lost = [run(OWN_NUMBER), run("SELECT pg_sleep(60)")];
         script.once(&id(round), lost)
@@ -72,9 +70,9 @@ async fn after_a_crash_a_copy_that_reuses_a_lost_transaction_id_is_a_duplicate()
     // Blocks the second attempt of each message until its copy is processed.
     let (go_on, held) = mpsc::channel::<()>();
     let (held, claims) = (Mutex::new(held), Mutex::new(HashMap::new()));
-    let inbox = Inbox::builder(impatient_pool(&sandbox))
+    let running = Inbox::builder(impatient_pool(&sandbox))
         .report_interval(None)
-        .source("orders", broker.queue("orders"))
+        .source("orders", sandbox.broker.queue("orders"))
         .serve(charge::handler())
         .state(script.clone())
         .concurrency(1)
@@ -89,16 +87,14 @@ async fn after_a_crash_a_copy_that_reuses_a_lost_transaction_id_is_a_duplicate()
                 let _ = tokio::task::block_in_place(|| held.lock().unwrap().recv());
             }
         })
-        .build()
-        .await
-        .unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
+        .start()
+        .await;
+    let monitor = running.monitor();
     let mut is_given_again = false;
     for round in 0..ROUNDS {
         let id = id(round);
         let failures = monitor.total().infrastructure;
-        broker.publish("orders", order(&id));
+        sandbox.publish(order(&id));
         eventually("the handler has a transaction id", || async {
             !script.answers(&id).is_empty()
         })
@@ -113,13 +109,13 @@ async fn after_a_crash_a_copy_that_reuses_a_lost_transaction_id_is_a_duplicate()
         let copy = format!(
             "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('{id}', 'billing')"
         );
-        Postgres::run(&sandbox.pool, &copy).await;
+        sandbox.run(&copy).await;
         let number = format!(
             "SELECT xmin::text::bigint FROM inbox_processed_messages WHERE message_id = '{id}'"
         );
-        is_given_again = Postgres::number(&sandbox.pool, &number).await == lost;
+        is_given_again = sandbox.number(&number).await == lost;
         go_on.send(()).unwrap();
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         assert_eq!(script.runs(&id), 1);
         assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
         // Otherwise the server had already persisted the transaction id, and another round is needed.
