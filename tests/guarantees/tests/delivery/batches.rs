@@ -5,15 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered, order, workers,
 };
-use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Batch, Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, RetryPolicy, State, Tx,
-    inbox_handler,
+    Batch, Envelope, HandlerError, InboxBuilder, InboxDatabase, State, Tx, inbox_handler,
 };
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres, QueryBuilder, Sqlite};
 
@@ -139,7 +136,6 @@ const MANY: usize = 64;
 /// One worker with a backlog.
 struct Ledger<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
-    broker: MemoryBroker,
     calls: Calls,
     running: Running,
 }
@@ -153,32 +149,21 @@ impl<Db: TestDatabase> Ledger<Db> {
         configure: impl FnOnce(InboxBuilder<Db>) -> InboxBuilder<Db>,
     ) -> Self {
         let sandbox = Db::fresh(4).await;
-        let broker = MemoryBroker::new();
         for message in messages {
-            broker.publish("orders", message);
+            sandbox.publish(message);
         }
-        let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let builder = sandbox
+            .inbox()
             .register(handler)
             .state(calls.clone())
             .concurrency(1)
             .prefetch(200)
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)));
-        let inbox = configure(builder).build().await.unwrap();
+            .fast_retries();
         Self {
-            running: Running::start(inbox),
+            running: configure(builder).start().await,
             sandbox,
-            broker,
             calls,
         }
-    }
-
-    fn acks(&self, id: &str) -> usize {
-        let settled = self.broker.settled();
-        let acks = settled.iter().filter(|settled| {
-            settled.message_id.as_deref() == Some(id) && settled.disposition == Disposition::Ack
-        });
-        acks.count()
     }
 
     /// Asserts that all messages except `dead` were stored and acked once.
@@ -188,7 +173,7 @@ impl<Db: TestDatabase> Ledger<Db> {
             let stored = i64::from(!dead.contains(&number));
             assert_eq!(self.sandbox.ledger_rows(&id).await, stored, "{id}");
             assert_eq!(self.sandbox.claims(&id).await, stored, "{id}");
-            assert_eq!(self.acks(&id), 1, "{id}");
+            assert_eq!(self.sandbox.acks(&id), 1, "{id}");
         }
         let stored = i64::try_from(MANY - dead.len()).unwrap();
         assert_eq!(self.sandbox.balance("acc-1").await, 100 * stored);
@@ -228,7 +213,7 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn waiting_messages_arrive_in_order_in_as_few_batches_as_the_limit_allows() {
         let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), many(), |b| b).await;
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.until_acked().await;
         ledger.harmed_nobody_but(&[]).await;
         let calls = ledger.calls.all();
         assert_eq!(calls.concat(), (0..MANY).map(id).collect::<Vec<_>>());
@@ -242,12 +227,12 @@ on_each_database_tiered!(
     async fn duplicates_and_copies_never_reach_the_handler() {
         let twice = many().chain(many());
         let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), twice, |b| b).await;
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.until_acked().await;
         // Mixes duplicates with new messages.
         for number in 0..2 * MANY {
-            ledger.broker.publish("orders", order(&id(number)));
+            ledger.sandbox.publish(order(&id(number)));
         }
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.until_acked().await;
         let mut seen = ledger.calls.all().concat();
         seen.sort_by_key(|id| id[2..].parse::<usize>().unwrap());
         assert_eq!(seen, (0..2 * MANY).map(id).collect::<Vec<_>>());
@@ -268,7 +253,7 @@ on_each_database_tiered!(
             false => order(&id(number)),
         });
         let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), messages, |b| b).await;
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.until_acked().await;
         ledger.harmed_nobody_but(&broken).await;
         assert_eq!(ledger.sandbox.dead_letters().await, ["undecodable"; 3]);
         let expected: Vec<_> = (0..MANY)
@@ -305,13 +290,9 @@ on_each_database_tiered!(
             |b| b,
         )
         .await;
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.until_acked().await;
         ledger.harmed_nobody_but(&[10]).await;
-        let booked = Db::texts(
-            &ledger.sandbox.pool,
-            "SELECT msg_id FROM ledger ORDER BY id",
-        )
-        .await;
+        let booked = ledger.sandbox.ledger().await;
         let numbers = booked.iter().map(|id| id[2..].parse::<usize>().unwrap());
         for key in 0..KEYS {
             assert!(
@@ -328,7 +309,7 @@ on_each_database_tiered!(
     async fn is_found(does: Does, reason: &str) {
         let ledger =
             Ledger::<Db>::with(post::handler(), Calls::with("m-40", does), many(), |b| b).await;
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.until_acked().await;
         ledger.harmed_nobody_but(&[40]).await;
         assert_eq!(ledger.sandbox.dead_letters().await, [reason]);
         let calls = ledger.calls.all();
@@ -366,7 +347,7 @@ on_each_database_tiered!(
             let calls = Calls::with("m-40", Does::RollBack);
             let ledger =
                 Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
-            all_acked(&ledger.broker).await;
+            ledger.sandbox.until_acked().await;
             ledger.harmed_nobody_but(&[]).await;
             ledger.running.stop().await;
         } else {
@@ -382,7 +363,7 @@ on_each_database_tiered!(
                 let calls = Calls::with("m-40", Does::Commit);
                 let ledger =
                     Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
-                all_acked(&ledger.broker).await;
+                ledger.sandbox.until_acked().await;
                 ledger.harmed_nobody_but(&[]).await;
                 ledger.running.stop().await;
             }
@@ -390,15 +371,15 @@ on_each_database_tiered!(
                 let calls = Calls::with("m-40", Does::Commit);
                 let ledger =
                     Ledger::<Db>::with(post::handler(), calls, many(), |builder| builder).await;
-                all_acked(&ledger.broker).await;
+                ledger.sandbox.until_acked().await;
                 let told =
                     "SELECT message_id FROM inbox_dead_letters WHERE reason = 'handler_committed'";
-                let told = Db::texts(&ledger.sandbox.pool, told).await;
+                let told = ledger.sandbox.texts(told).await;
                 assert!(told.contains(&id(40)), "{told:?}");
                 for number in 0..MANY {
                     let id = id(number);
                     assert_eq!(ledger.sandbox.ledger_rows(&id).await, 1, "{id}");
-                    assert_eq!(ledger.acks(&id), 1, "{id}");
+                    assert_eq!(ledger.sandbox.acks(&id), 1, "{id}");
                 }
                 ledger.running.stop().await;
             }
@@ -409,17 +390,16 @@ on_each_database_tiered!(
     async fn a_batch_that_lingers_fills_up_and_one_that_is_full_does_not_wait() {
         let ledger = Ledger::<Db>::with(post_slowly::handler(), Calls::default(), [], |b| b).await;
         for number in 0..8 {
-            ledger.broker.publish("orders", order(&id(number)));
+            ledger.sandbox.publish(order(&id(number)));
             eventually("it is taken", || async {
-                ledger.broker.queue_state("orders").ready == 0
+                ledger.sandbox.broker.queue_state("orders").ready == 0
             })
             .await;
         }
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.until_acked().await;
         assert_eq!(ledger.calls.all(), [(0..8).map(id).collect::<Vec<_>>()]);
         // A partial batch runs when its linger time is over.
-        ledger.broker.publish("orders", order("last"));
-        all_acked(&ledger.broker).await;
+        ledger.sandbox.deliver(order("last")).await;
         assert_eq!(ledger.calls.all().last().unwrap(), &["last"]);
         ledger.running.stop().await;
     }
@@ -434,7 +414,7 @@ on_each_database_tiered!(
         )
         .await;
         eventually("it is taken", || async {
-            ledger.broker.queue_state("orders").outstanding == 1
+            ledger.sandbox.broker.queue_state("orders").outstanding == 1
         })
         .await;
         let stopped = ledger.running.stop().await;
@@ -522,9 +502,8 @@ where
     let sandbox = H::Db::fresh(8).await;
     for account in 0..10 {
         let account = format!("INSERT INTO accounts (id, balance) VALUES ('a-{account}', 0)");
-        H::Db::run(&sandbox.pool, &account).await;
+        sandbox.run(&account).await;
     }
-    let broker = MemoryBroker::new();
     let message = |number: usize| {
         Envelope::new(format!(r#"{{"account":"a-{}","amount":1}}"#, number % 10))
             .id(id(number))
@@ -532,17 +511,17 @@ where
     };
     for number in 0..3000 {
         let copies = if number % 3 == 0 { 2 } else { 1 };
-        broker.publish_copies("orders", message(number), copies);
+        sandbox
+            .broker
+            .publish_copies("orders", message(number), copies);
     }
-    let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
+    let running = sandbox
+        .inbox()
         .register(handler)
         .concurrency(workers::<H::Db>(4))
-        .build()
-        .await
-        .unwrap();
-    let running = Running::start(inbox);
-    all_acked(&broker).await;
+        .start()
+        .await;
+    sandbox.until_acked().await;
     assert_eq!(sandbox.ledger_total().await, 3000);
     assert_eq!(sandbox.claims_total().await, 3000);
     for account in 0..10 {

@@ -2,20 +2,18 @@
 //! never processed automatically, and the original stays processed.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use inbox_guarantees::dispatch::{InBatches, Shared};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
-    on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, on_each_database_tiered,
+    order,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::admin::{Admin, Filter, ReplayOutcome};
+use inbox_runtime::admin::{Filter, ReplayOutcome};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, State, Tables, Tx,
-    inbox_handler,
+    Envelope, HandlerError, InboxBuilder, InboxDatabase, MessageId, State, Tx, inbox_handler,
 };
 
 /// Returns a different message with the id of an order.
@@ -59,10 +57,11 @@ async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
     for message in messages {
         broker.publish("orders", message);
     }
-    let builder = Inbox::builder(sandbox.pool.clone())
+    let builder = sandbox
+        .builder()
         .source("orders", broker.queue("orders"))
         .concurrency(1)
-        .poll_interval(Duration::from_millis(20))
+        .fast_polls()
         .prefetch(32);
     let builder = if keep {
         builder.dead_letter_collisions()
@@ -70,12 +69,9 @@ async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
         builder
     };
     let builder = dispatch.register(builder, handler);
-    let running = Running::start(builder.build().await.unwrap());
+    let running = builder.start().await;
     all_acked(&broker).await;
-    eventually("nothing waits in the database", || async {
-        Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await == 0
-    })
-    .await;
+    sandbox.until_count(0, "inbox_messages").await;
     running.stop().await;
     let settled = broker.settled();
     assert!(
@@ -99,10 +95,7 @@ on_each_database_tiered!(
 
     /// Returns `id:amount` for each dead-lettered collision.
     async fn kept(sandbox: &Sandbox<Db>) -> Vec<String> {
-        let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap()
-            .dead_letters();
+        let letters = sandbox.admin().await.dead_letters();
         let mut kept = Vec::new();
         for entry in letters.list(&Filter::new()).await.unwrap().entries {
             assert_eq!(
@@ -208,14 +201,11 @@ on_each_database_tiered!(
             } else {
                 "x'0201'"
             };
-            Db::run(
-                &sandbox.pool,
-                &format!(
-                    "UPDATE inbox_processed_messages SET payload_hash = NULL WHERE message_id = 'm-1'; \
+            let sql = format!(
+                "UPDATE inbox_processed_messages SET payload_hash = NULL WHERE message_id = 'm-1'; \
                      UPDATE inbox_processed_messages SET payload_hash = {later} WHERE message_id = 'm-2'"
-                ),
-            )
-            .await;
+            );
+            sandbox.run(&sql).await;
             deliver(
                 &sandbox,
                 register(),
@@ -239,10 +229,7 @@ on_each_database_tiered!(
             [other("m-1", 7), other("m-1", 8)],
         )
         .await;
-        let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap()
-            .dead_letters();
+        let letters = sandbox.admin().await.dead_letters();
         let entry = letters
             .list(&Filter::new())
             .await
@@ -299,19 +286,15 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn another_payload_that_was_processed_while_this_one_failed_is_a_collision() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox()
             .register(fail_before_another::handler())
             .state(Arc::new(Elsewhere(sandbox.another_pool(2).await)))
             .concurrency(1)
             .dead_letter_collisions()
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+            .start()
+            .await;
+        sandbox.deliver(order("m-1")).await;
         running.stop().await;
         assert_eq!(kept(&sandbox).await, ["m-1:100"]);
         assert_eq!(

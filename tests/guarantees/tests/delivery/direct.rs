@@ -9,9 +9,8 @@ use futures_util::future::join_all;
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, Step, run};
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, ProcessError,
@@ -84,7 +83,10 @@ on_each_database!(
             )
         });
         let expired = Vec::from_iter(expired).join(", ");
-        Db::run(&sandbox.pool, &format!("INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) VALUES {expired}")).await;
+        let sql = format!(
+            "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) VALUES {expired}"
+        );
+        sandbox.run(&sql).await;
         let purge = PurgePolicy::default()
             .rows(4)
             .pause(Duration::from_millis(10))
@@ -117,11 +119,9 @@ on_each_database!(
         eventually("the purge has finished", || async {
             let from = sent.replace(sent.get() + 4);
             assert_eq!(join_all((from..sent.get()).map(&deliver)).await, [1; 4]);
-            Db::number(
-                &sandbox.pool,
-                "SELECT count(*) FROM inbox_processed_messages WHERE message_id LIKE 'old-%'",
-            )
-            .await
+            sandbox
+                .count("inbox_processed_messages WHERE message_id LIKE 'old-%'")
+                .await
                 == 0
         })
         .await;
@@ -167,10 +167,7 @@ on_each_database!(
             sandbox.dead_letters().await,
             ["attempts_exhausted", "unknown_type", "invalid_id"]
         );
-        assert_eq!(
-            Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await,
-            0
-        );
+        assert_eq!(sandbox.count("inbox_messages").await, 0);
         assert_eq!(
             sandbox.ledger_total().await + sandbox.claims_total().await,
             0
@@ -239,18 +236,14 @@ async fn a_handlers_own_commit_is_reported_even_if_its_dead_letter_fails_at_firs
         .build()
         .await
         .unwrap();
-    Postgres::run(
-        &sandbox.pool,
-        "ALTER TABLE inbox_dead_letters ADD CONSTRAINT never CHECK (false)",
-    )
-    .await;
+    sandbox
+        .run("ALTER TABLE inbox_dead_letters ADD CONSTRAINT never CHECK (false)")
+        .await;
     let outcome = inbox.process(order("m-1")).await;
     assert!(matches!(outcome, Ok(Outcome::Retry(_))), "{outcome:?}");
-    Postgres::run(
-        &sandbox.pool,
-        "ALTER TABLE inbox_dead_letters DROP CONSTRAINT never",
-    )
-    .await;
+    sandbox
+        .run("ALTER TABLE inbox_dead_letters DROP CONSTRAINT never")
+        .await;
     assert_eq!(inbox.process(order("m-1")).await, Ok(Outcome::DeadLettered));
     assert_eq!(sandbox.dead_letters().await, ["handler_committed"]);
 }
@@ -332,15 +325,15 @@ async fn a_redelivery_that_has_crashed_its_process_too_often_is_dead_lettered() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_share_ids_with_a_running_source_and_their_dead_letters_can_be_replayed() {
-    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+    let sandbox = Sqlite::fresh(4).await;
     let fails = || vec![Step::Fail("no")];
     let script = Script::default().first("shop/m-2", [fails(), fails(), Vec::new()]);
     let builder = sqlite::builder(&sandbox.pool, script)
         .source(
             "orders",
-            SourceConfig::new(broker.queue("orders")).id_scope("shop"),
+            SourceConfig::new(sandbox.broker.queue("orders")).id_scope("shop"),
         )
-        .poll_interval(Duration::from_millis(20));
+        .fast_polls();
     let inbox = builder.build().await.unwrap();
     let (processor, admin, running) = (inbox.processor(), inbox.admin(), Running::start(inbox));
     let from = |source, id| processor.process(ProcessRequest::new(order(id)).source(source));
@@ -353,17 +346,13 @@ async fn calls_share_ids_with_a_running_source_and_their_dead_letters_can_be_rep
     let unknown = from("order", "m-1").await.unwrap_err().to_string();
     assert!(unknown.ends_with("are `orders`"), "{unknown}");
 
-    broker.publish("orders", order("m-1"));
-    all_acked(&broker).await;
+    sandbox.deliver(order("m-1")).await;
     assert_eq!(from("orders", "m-1").await, Ok(Outcome::Duplicate));
 
     assert!(matches!(from("orders", "m-2").await, Ok(Outcome::Retry(_))));
     assert_eq!(from("orders", "m-2").await, Ok(Outcome::DeadLettered));
     admin.dead_letters().replay(1, "ada").await.unwrap();
-    eventually("it is replayed", || async {
-        sandbox.ledger_total().await == 2
-    })
-    .await;
+    sandbox.until_count(2, "ledger").await;
     running.stop().await;
 
     assert!(matches!(from("orders", "m-3").await, Ok(Outcome::Retry(_))));
@@ -379,8 +368,7 @@ async fn calls_keep_their_ids_when_a_source_with_another_rule_is_added() {
     let before = builder().build().await.unwrap();
     assert_eq!(before.process(order("m-1")).await, Ok(Outcome::Processed));
 
-    let orders =
-        SourceConfig::new(MemoryBroker::new().queue("orders")).id(Place::payload("/account"));
+    let orders = SourceConfig::new(sandbox.broker.queue("orders")).id(Place::payload("/account"));
     let added = || builder().source("orders", orders.clone());
     let refused = added().build().await.unwrap_err().to_string();
     assert!(refused.contains("without_broker()"), "{refused}");
@@ -399,12 +387,12 @@ async fn calls_keep_their_ids_when_a_source_with_another_rule_is_added() {
 
 #[tokio::test]
 async fn a_call_must_name_its_source_if_the_sources_read_ids_differently() {
-    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+    let sandbox = Sqlite::fresh(4).await;
     let builder = sqlite::builder(&sandbox.pool, Script::default())
-        .source("old", broker.queue("old"))
+        .source("old", sandbox.broker.queue("old"))
         .source(
             "new",
-            SourceConfig::new(broker.queue("new")).id([Place::header("x-id")]),
+            SourceConfig::new(sandbox.broker.queue("new")).id([Place::header("x-id")]),
         )
         .shared_id_space(["old", "new"]);
     let inbox = builder.build().await.unwrap();
@@ -440,7 +428,7 @@ async fn a_message_for_a_stored_handler_is_rejected_before_any_handler_runs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_names_a_source_reads_the_id_only_where_that_source_does() {
     let sandbox = Sqlite::fresh(4).await;
-    let source = MemoryBroker::new().queue("orders");
+    let source = sandbox.broker.queue("orders");
     let builder = sqlite::builder(&sandbox.pool, Script::default()).source(
         "orders",
         SourceConfig::new(source).id([Place::header("x-id")]),

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, on_each_database, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::storage::max_concurrency;
-use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 
 #[derive(Clone, Default)]
 struct Entered(Arc<AtomicU32>);
@@ -35,20 +34,16 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_sequential_duplicate_is_acked_without_running_the_handler() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox()
             .serve(charge::handler())
             .state(entered.clone())
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         for times in 1..=3 {
-            broker.publish("orders", order("m-1"));
-            all_acked(&broker).await;
-            assert_eq!(broker.settled().len(), times);
+            sandbox.deliver(order("m-1")).await;
+            assert_eq!(sandbox.broker.settled().len(), times);
         }
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.0.load(Ordering::SeqCst), 1);
@@ -58,15 +53,14 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn one_of_eight_concurrent_copies_is_processed_and_all_are_acked() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
         let workers = if max_concurrency::<Db>().is_some() {
             1
         } else {
             8
         };
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(charge::handler())
             .state(entered.clone())
             .concurrency(workers)
@@ -74,12 +68,12 @@ on_each_database!(
             .build()
             .await
             .unwrap();
-        broker.publish_copies("orders", order("m-1"), 8);
+        sandbox.broker.publish_copies("orders", order("m-1"), 8);
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.0.load(Ordering::SeqCst), 1);
-        assert_eq!(broker.settled().len(), 8);
+        assert_eq!(sandbox.broker.settled().len(), 8);
         running.stop().await;
     }
 );

@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, eventually, on_each_database_tiered,
+    order,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler,
-};
+use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::Sqlite;
 
 /// Which handler got which message, in order.
@@ -133,11 +131,11 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn consumers_of_one_message_are_independent() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let seen = Seen::default();
         let build = |queue: &str| {
-            Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue(queue))
+            sandbox
+                .builder()
+                .source("orders", sandbox.broker.queue(queue))
                 .state(seen.clone())
         };
         // Two applications on one set of tables, each with a queue of its own.
@@ -152,10 +150,10 @@ on_each_database_tiered!(
             .await
             .unwrap();
         for queue in ["billing", "notifications", "billing", "notifications"] {
-            broker.publish(queue, order("m-1"));
+            sandbox.broker.publish(queue, order("m-1"));
         }
         let running = [Running::start(billing), Running::start(notifications)];
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         for inbox in running {
             inbox.stop().await;
         }
@@ -163,61 +161,68 @@ on_each_database_tiered!(
         assert_eq!(seen.by("notify"), ["m-1"]);
         assert_eq!(sandbox.claims("m-1").await, 2);
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
-        assert_eq!(broker.settled().len(), 4);
+        assert_eq!(sandbox.broker.settled().len(), 4);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn one_delivery_reaches_each_of_its_consumers_once_and_is_acked_once() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let seen = Seen::default();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(charge::handler())
             .serve(notify::handler())
             .state(seen.clone())
             .build()
             .await
             .unwrap();
-        broker.publish_repeated("orders", order("m-1"), 3);
+        sandbox.broker.publish_repeated("orders", order("m-1"), 3);
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(seen.by("charge"), ["m-1"]);
         assert_eq!(seen.by("notify"), ["m-1"]);
         assert_eq!(sandbox.claims("m-1").await, 2);
-        assert_eq!(broker.settled().len(), 3);
+        assert_eq!(sandbox.broker.settled().len(), 3);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn on_and_from_decide_which_handler_gets_a_message() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let seen = Seen::default();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("eu", broker.queue("eu"))
-            .source("us", broker.queue("us"))
-            .source("asia", broker.queue("asia"))
+        let running = sandbox
+            .builder()
+            .source("eu", sandbox.broker.queue("eu"))
+            .source("us", sandbox.broker.queue("us"))
+            .source("asia", sandbox.broker.queue("asia"))
             .shared_id_space(["eu", "us", "asia"])
             .serve(charge_eu::handler())
             .serve(charge_others::handler())
             .serve(archive::handler())
             .state(seen.clone())
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         let of_type = |id: &str, name: &str| order(id).message_type(name);
-        broker.publish("eu", of_type("eu-placed", "OrderPlaced"));
-        broker.publish("eu", of_type("eu-changed", "OrderChanged"));
-        broker.publish("us", of_type("us-placed", "OrderPlaced"));
-        broker.publish("asia", of_type("asia-changed", "OrderChanged"));
-        broker.publish("asia", of_type("asia-case", "orderchanged"));
+        sandbox
+            .broker
+            .publish("eu", of_type("eu-placed", "OrderPlaced"));
+        sandbox
+            .broker
+            .publish("eu", of_type("eu-changed", "OrderChanged"));
+        sandbox
+            .broker
+            .publish("us", of_type("us-placed", "OrderPlaced"));
+        sandbox
+            .broker
+            .publish("asia", of_type("asia-changed", "OrderChanged"));
+        sandbox
+            .broker
+            .publish("asia", of_type("asia-case", "orderchanged"));
         // Without a type property, the CloudEvents attribute is used.
         let mut event = order("us-event").header("ce-type", "OrderChanged");
         event.message_type = None;
-        broker.publish("us", event);
-        all_acked(&broker).await;
+        sandbox.broker.publish("us", event);
+        sandbox.until_acked().await;
         running.stop().await;
         let sorted = |mut ids: Vec<String>| {
             ids.sort();
@@ -235,10 +240,10 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn ignored_types_are_acked_and_leave_no_rows() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let seen = Seen::default();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("eu", broker.queue("eu"))
+        let inbox = sandbox
+            .builder()
+            .source("eu", sandbox.broker.queue("eu"))
             .serve(charge_eu::handler())
             .ignore(["OrderViewed"])
             .state(seen.clone())
@@ -246,19 +251,19 @@ on_each_database_tiered!(
             .await
             .unwrap();
         for number in 0..1000 {
-            broker.publish(
+            sandbox.broker.publish(
                 "eu",
                 order(&format!("v-{number}")).message_type("OrderViewed"),
             );
         }
-        broker.publish("eu", order("m-1"));
+        sandbox.broker.publish("eu", order("m-1"));
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(seen.by("charge_eu"), ["m-1"]);
         assert_eq!(sandbox.claims_total().await, 1);
         assert!(sandbox.dead_letters().await.is_empty());
-        let settled = broker.settled();
+        let settled = sandbox.broker.settled();
         assert_eq!(settled.len(), 1001);
         assert!(settled.iter().all(|s| s.disposition == Disposition::Ack));
     }
@@ -266,10 +271,9 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn one_consumer_is_retried_without_a_nack_when_the_other_has_dead_lettered() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let (healed, rejections) = (Healed::default(), Rejections::default());
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(reject::handler())
             .serve(heal::handler())
             .state(healed.clone())
@@ -278,17 +282,21 @@ on_each_database_tiered!(
             .build()
             .await
             .unwrap();
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let running = Running::start(inbox);
         eventually("three failures", || async {
             sandbox.attempts("m-1").await >= 3
         })
         .await;
-        assert!(broker.settled().is_empty(), "{:?}", broker.settled());
+        assert!(
+            sandbox.broker.settled().is_empty(),
+            "{:?}",
+            sandbox.broker.settled()
+        );
         healed.0.store(true, Ordering::SeqCst);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
-        let settled = broker.settled();
+        let settled = sandbox.broker.settled();
         assert_eq!(settled.len(), 1, "{settled:?}");
         assert_eq!(settled[0].disposition, Disposition::Ack);
         assert_eq!(rejections.0.load(Ordering::SeqCst), 1);
@@ -299,10 +307,9 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_finds_the_dead_letter_and_does_not_run_its_handler_again() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let (healed, rejections) = (Healed::default(), Rejections::default());
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(reject::handler())
             .serve(heal::handler())
             .state(healed.clone())
@@ -311,7 +318,7 @@ on_each_database_tiered!(
             .build()
             .await
             .unwrap();
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let running = Running::start(inbox);
         for _ in 0..3 {
             let failures = sandbox.attempts("m-1").await;
@@ -320,22 +327,20 @@ on_each_database_tiered!(
             })
             .await;
             // Revokes the delivery, so the broker sends a new one.
-            broker.disconnect("orders");
+            sandbox.broker.disconnect("orders");
         }
         healed.0.store(true, Ordering::SeqCst);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         // One more redelivery, after all consumers have finished.
-        broker.publish_redelivered("orders", order("m-1"));
-        all_acked(&broker).await;
+        sandbox.broker.publish_redelivered("orders", order("m-1"));
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(rejections.0.load(Ordering::SeqCst), 1);
         assert_eq!(sandbox.dead_letters().await, ["rejected"]);
         assert_eq!(
-            Db::texts(
-                &sandbox.pool,
-                "SELECT consumer_name FROM inbox_processed_messages"
-            )
-            .await,
+            sandbox
+                .texts("SELECT consumer_name FROM inbox_processed_messages")
+                .await,
             ["healing"],
             "the dead letter has no claim"
         );
@@ -345,32 +350,28 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_without_an_id_is_dead_lettered_only_for_the_consumer_that_needs_one() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let seen = Seen::default();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(notify::handler())
             .serve(by_payload::handler())
             .state(seen.clone())
             .build()
             .await
             .unwrap();
-        broker.publish(
-            "orders",
-            Envelope::new(r#"{"account":"acc-1","amount":100,"id":"o-1"}"#),
-        );
+        sandbox.publish(Envelope::new(
+            r#"{"account":"acc-1","amount":100,"id":"o-1"}"#,
+        ));
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(seen.by("by_payload"), ["o-1"]);
         assert!(seen.by("notify").is_empty());
         assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
         assert_eq!(
-            Db::texts(
-                &sandbox.pool,
-                "SELECT consumer_name FROM inbox_dead_letters"
-            )
-            .await,
+            sandbox
+                .texts("SELECT consumer_name FROM inbox_dead_letters")
+                .await,
             ["notifications"]
         );
     }
@@ -396,10 +397,9 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn one_connection_is_still_enough_after_a_pipeline_panic() {
         let sandbox = Db::fresh(2).await;
-        let broker = MemoryBroker::new();
         let panics = AtomicBool::new(true);
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox()
             .register(notify::handler())
             .register(change::handler())
             .state(Seen::default())
@@ -408,23 +408,21 @@ on_each_database_tiered!(
                 let it_is = point == FailPoint::AfterHandler && id == "m-2";
                 assert!(!it_is || !panics.swap(false, Ordering::SeqCst), "told to");
             })
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         let another_user = sandbox.pool.acquire().await.unwrap();
         for number in 0..4 {
-            broker.publish("orders", order(&format!("m-{number}")));
+            sandbox.publish(order(&format!("m-{number}")));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         for number in 4..40 {
             let for_two = order(&format!("m-{number}")).message_type("OrderChanged");
-            broker.publish("orders", for_two);
+            sandbox.publish(for_two);
         }
         for number in 40..80 {
-            broker.publish("orders", order(&format!("m-{number}")));
+            sandbox.publish(order(&format!("m-{number}")));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         drop(another_user);
         assert_eq!(sandbox.claims_total().await, 80 + 36);
         running.stop().await;
@@ -448,21 +446,22 @@ async fn unlocked(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_of_rare_and_similar_types_starts_and_keeps_no_other_payloads() {
-    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
-    let builder = Inbox::builder(sandbox.pool.clone())
-        .source("eu", broker.queue("eu"))
+    let sandbox = Sqlite::fresh(4).await;
+    let builder = sandbox
+        .builder()
+        .source("eu", sandbox.broker.queue("eu"))
         .register(placed::handler())
         .register(locked::handler())
         .register(unlocked::handler());
-    let running = Running::start(builder.build().await.unwrap());
+    let running = builder.start().await;
     for number in 0..20 {
-        broker.publish("eu", order(&format!("m-{number}")));
+        sandbox.broker.publish("eu", order(&format!("m-{number}")));
     }
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     running.stop().await;
 
     assert_eq!(sandbox.claims_total().await, 20);
     let stored = "SELECT count(*) FROM inbox_messages";
-    assert_eq!(Sqlite::number(&sandbox.pool, stored).await, 0);
+    assert_eq!(sandbox.number(stored).await, 0);
     assert!(sandbox.dead_letters().await.is_empty());
 }

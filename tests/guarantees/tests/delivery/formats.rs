@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
+    on_each_database,
 };
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::{self, TestInbox};
 use inbox_runtime::{
-    CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, Outcome,
-    Place, SourceConfig, Tx, inbox_handler,
+    CircuitBreaker, Envelope, HandlerError, InboxBuilder, MessageId, Monitor, Outcome, Place,
+    SourceConfig, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 
@@ -66,25 +66,20 @@ impl Vault {
     }
 }
 
-fn builder<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
-    Inbox::builder(sandbox.pool.clone()).poll_interval(Duration::from_millis(20))
-}
-
-/// Returns a broker with these messages, and a builder that reads them.
+/// Publishes these messages, and returns a builder that reads them.
 fn receiving<Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     configure: impl FnOnce(SourceConfig) -> SourceConfig,
     ids: &[&str],
-) -> (MemoryBroker, InboxBuilder<Db>) {
-    let broker = MemoryBroker::new();
-    let builder = builder(sandbox).source(
+) -> InboxBuilder<Db> {
+    let builder = sandbox.builder().fast_polls().source(
         "orders",
-        configure(SourceConfig::new(broker.queue("orders"))),
+        configure(SourceConfig::new(sandbox.broker.queue("orders"))),
     );
     for id in ids {
-        broker.publish("orders", sealed(id));
+        sandbox.publish(sealed(id));
     }
-    (broker, builder)
+    builder
 }
 
 async fn alerted(monitor: &Monitor, text: &str) {
@@ -93,13 +88,6 @@ async fn alerted(monitor: &Monitor, text: &str) {
             .health()
             .fault
             .is_some_and(|fault| fault.contains(text))
-    })
-    .await;
-}
-
-async fn ledger_of<Db: TestDatabase>(sandbox: &Sandbox<Db>, rows: i64) {
-    eventually("the orders are billed", || async {
-        sandbox.ledger_total().await == rows
     })
     .await;
 }
@@ -140,10 +128,10 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_original_is_stored_and_only_a_worker_with_the_transform_runs_it() {
         let (sandbox, vault) = (Db::fresh(10).await, Vault::default());
-        let (broker, receiver) = receiving(&sandbox, |it| vault.reading(it), &["m-1", "m-1"]);
-        let running = Running::start(receiver.register(stored::handler()).build().await.unwrap());
-        all_acked(&broker).await;
-        ledger_of(&sandbox, 1).await;
+        let receiver = receiving(&sandbox, |it| vault.reading(it), &["m-1", "m-1"]);
+        let running = receiver.register(stored::handler()).start().await;
+        sandbox.until_acked().await;
+        sandbox.until_count(1, "ledger").await;
         running.stop().await;
         let rows = "SELECT payload FROM inbox_messages WHERE message_type = 'OrderPlaced' AND ordering_key = 'acc-1'";
         assert_eq!(
@@ -152,7 +140,9 @@ on_each_database!(
         );
 
         let worker = |source| {
-            builder(&sandbox)
+            sandbox
+                .builder()
+                .fast_polls()
                 .source("orders", source)
                 .register(stored::handler())
         };
@@ -186,7 +176,7 @@ on_each_database!(
             .await
             .unwrap();
         let running = Running::start(with);
-        ledger_of(&sandbox, 2).await;
+        sandbox.until_count(2, "ledger").await;
         running.stop().await;
         assert!(sandbox.dead_letters().await.is_empty());
     }
@@ -201,14 +191,14 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
             .transform_timeout(Duration::from_millis(20))
     };
     let ids = ["never", "panics", "later", "hangs", "m-1", "unwanted"];
-    let (broker, builder) = receiving(&sandbox, format, &ids);
+    let builder = receiving(&sandbox, format, &ids);
     let inbox = builder
         .register(inline::handler().max_attempts(1))
         .build()
         .await
         .unwrap();
     let (admin, monitor, running) = (inbox.admin(), inbox.monitor(), Running::start(inbox));
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     alerted(&monitor, "the transform of source `orders`").await;
     assert_eq!(sandbox.ledger_total().await, 1);
     assert_eq!(sandbox.dead_letters().await, ["rejected"; 3]);
@@ -230,7 +220,7 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
         .replay_all(&all, "ada", |_| {})
         .await
         .unwrap();
-    ledger_of(&sandbox, 5).await;
+    sandbox.until_count(5, "ledger").await;
     running.stop().await;
     for id in &ids[..5] {
         sandbox.assert_stored_once(id).await;
@@ -240,14 +230,14 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
     let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
-    let (_broker, builder) = receiving(
+    let builder = receiving(
         &sandbox,
         |it| vault.reading(it),
         &["later-1", "later-2", "later-3"],
     );
     let builder = builder.circuit_breaker(CircuitBreaker::default().failure_threshold(2));
-    let inbox = builder.register(inline::handler()).build().await.unwrap();
-    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+    let running = builder.register(inline::handler()).start().await;
+    let monitor = running.monitor();
     let is_open = || {
         monitor
             .health()
@@ -257,7 +247,7 @@ async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
     };
     eventually("the breaker opens", || async { is_open() }).await;
     vault.fix();
-    ledger_of(&sandbox, 3).await;
+    sandbox.until_count(3, "ledger").await;
     assert!(!is_open());
     running.stop().await;
 }
@@ -266,17 +256,14 @@ async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
 async fn stored_messages_keep_their_order_while_a_transform_waits() {
     let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
     let ids = ["later-1", "m-2", "later-3", "m-4"];
-    let (_broker, builder) = receiving(&sandbox, |it| vault.reading(it), &ids);
-    let inbox = builder.register(ordered::handler()).build().await.unwrap();
-    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+    let builder = receiving(&sandbox, |it| vault.reading(it), &ids);
+    let running = builder.register(ordered::handler()).start().await;
+    let monitor = running.monitor();
     alerted(&monitor, "the vault is down").await;
     vault.fix();
-    ledger_of(&sandbox, 4).await;
+    sandbox.until_count(4, "ledger").await;
     running.stop().await;
-    assert_eq!(
-        Sqlite::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await,
-        ids
-    );
+    assert_eq!(sandbox.ledger().await, ids);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -288,20 +275,20 @@ async fn neither_the_source_nor_the_shutdown_waits_forever_for_a_transform() {
             .max_hold(Duration::from_millis(20))
             .transform_timeout(Duration::MAX)
     };
-    let (broker, builder) = receiving(&sandbox, format, &["later", "m-1", "hangs"]);
-    let running = Running::start(builder.register(ordered::handler()).build().await.unwrap());
-    ledger_of(&sandbox, 1).await;
+    let builder = receiving(&sandbox, format, &["later", "m-1", "hangs"]);
+    let running = builder.register(ordered::handler()).start().await;
+    sandbox.until_count(1, "ledger").await;
     running.stop().await;
     assert!(sandbox.dead_letter_texts().await[0].contains("max_hold"));
 
     let vault = Vault::default();
     vault.fix();
-    let next = self::builder(&sandbox).source(
+    let next = sandbox.builder().fast_polls().source(
         "orders",
-        vault.reading(SourceConfig::new(broker.queue("orders"))),
+        vault.reading(SourceConfig::new(sandbox.broker.queue("orders"))),
     );
-    let running = Running::start(next.register(ordered::handler()).build().await.unwrap());
-    ledger_of(&sandbox, 2).await;
+    let running = next.register(ordered::handler()).start().await;
+    sandbox.until_count(2, "ledger").await;
     running.stop().await;
     sandbox.assert_stored_once("hangs").await;
 }
@@ -323,9 +310,9 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
             .reading(it)
             .transform_timeout(Duration::from_millis(20))
     };
-    let (broker, first) = receiving(&sandbox, format, &["hangs", "later"]);
-    let running = Running::start(first.register(charge::handler()).build().await.unwrap());
-    all_acked(&broker).await;
+    let first = receiving(&sandbox, format, &["hangs", "later"]);
+    let running = first.register(charge::handler()).start().await;
+    sandbox.until_acked().await;
     running.stop().await;
 
     vault.fix();
@@ -344,7 +331,6 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
             })
     };
     let inbox = receiving(&sandbox, format, &[])
-        .1
         .register(charge::handler())
         .build()
         .await
@@ -356,7 +342,7 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
         .await
         .unwrap();
     let running = Running::start(inbox);
-    ledger_of(&sandbox, 1).await;
+    sandbox.until_count(1, "ledger").await;
     running.stop().await;
 }
 
@@ -367,7 +353,9 @@ async fn process_applies_the_format_and_its_id_rule_is_recorded() {
         Vault::default().reading(SourceConfig::without_broker()),
     );
     let with = |source: SourceConfig| {
-        builder(&sandbox)
+        sandbox
+            .builder()
+            .fast_polls()
             .register(inline::handler())
             .source("direct", source.id_scope("eu"))
     };

@@ -5,16 +5,14 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order, unique,
+    BuilderExt as _, EventLog, OrderPlaced, Running, TestDatabase, bill, on_each_database, order,
+    unique,
 };
-use inbox_runtime::adapter::IntoSourceConfig;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, HandlerError, IdempotencyKey, Inbox, InboxBuilder, InboxDatabase, MessageId, Place,
-    RetryPolicy, SourceConfig, State, Tx, inbox_handler,
+    Envelope, HandlerError, IdempotencyKey, MessageId, Place, RetryPolicy, SourceConfig, State, Tx,
+    inbox_handler,
 };
-use sqlx::Pool;
 
 /// The documented maximum length of an id.
 const N: usize = 255;
@@ -37,17 +35,6 @@ impl Calls {
             .map(|(_, key)| key.clone())
             .collect()
     }
-}
-
-fn inbox_of<H: Handler<Db: InboxDatabase>>(
-    pool: &Pool<H::Db>,
-    source: impl IntoSourceConfig,
-    handler: H,
-) -> InboxBuilder<H::Db> {
-    Inbox::builder(pool.clone())
-        .source("orders", source)
-        .serve(handler)
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
 }
 
 on_each_database!(
@@ -121,28 +108,29 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_id_of_maximum_length_is_processed_and_longer_ones_are_rejected_not_truncated() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox.inbox().serve(charge::handler()).fast_retries();
+        let running = inbox.start().await;
         let long = |last: &str| format!("{}{last}", "a".repeat(N + 44));
-        broker.publish("orders", order(&long("1")));
-        broker.publish("orders", order(&long("2")));
+        sandbox.publish(order(&long("1")));
+        sandbox.publish(order(&long("2")));
         // The limit is in bytes, so 128 two-byte characters exceed it by one.
-        broker.publish("orders", order(&"é".repeat(N / 2 + 1)));
+        sandbox.publish(order(&"é".repeat(N / 2 + 1)));
         let longest = "a".repeat(N);
         let wide = format!("{}b", "é".repeat(N / 2));
-        broker.publish("orders", order(&longest));
-        broker.publish("orders", order(&longest));
-        broker.publish("orders", order(&wide));
-        all_acked(&broker).await;
+        sandbox.publish(order(&longest));
+        sandbox.publish(order(&longest));
+        sandbox.publish(order(&wide));
+        sandbox.until_acked().await;
         running.stop().await;
 
-        assert_eq!(broker.settled().len(), 6);
+        assert_eq!(sandbox.broker.settled().len(), 6);
         assert_eq!(sandbox.dead_letters().await, ["invalid_id"; 3]);
         for text in sandbox.dead_letter_texts().await {
             assert!(text.contains("bytes, at most 255"), "{text}");
         }
-        let kept = Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await;
+        let kept = sandbox
+            .texts("SELECT message_id FROM inbox_dead_letters")
+            .await;
         assert!(
             kept.contains(&long("1")) && kept.contains(&long("2")),
             "{kept:?}"
@@ -150,11 +138,9 @@ on_each_database!(
         assert_eq!(sandbox.ledger_total().await, 2);
         sandbox.assert_stored_once(&longest).await;
         sandbox.assert_stored_once(&wide).await;
-        let claimed = Db::texts(
-            &sandbox.pool,
-            "SELECT message_id FROM inbox_processed_messages",
-        )
-        .await;
+        let claimed = sandbox
+            .texts("SELECT message_id FROM inbox_processed_messages")
+            .await;
         assert!(claimed.iter().all(|id| id.len() == N), "{claimed:?}");
     }
 
@@ -185,9 +171,8 @@ on_each_database!(
             "a'::bytea",
         ];
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(charge::handler())
             .concurrency(1)
             .build()
@@ -199,22 +184,20 @@ on_each_database!(
                 let order = order(id)
                     .message_type(format!("OrderPlaced{id}"))
                     .correlation_id(id);
-                broker.publish("orders", order);
+                sandbox.publish(order);
             }
         }
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
-        let mut stored = Db::texts(
-            &sandbox.pool,
-            "SELECT message_id FROM inbox_processed_messages",
-        )
-        .await;
-        let mut effects = Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger").await;
+        let mut stored = sandbox
+            .texts("SELECT message_id FROM inbox_processed_messages")
+            .await;
+        let mut effects = sandbox.texts("SELECT msg_id FROM ledger").await;
         let correlated = "SELECT count(*) FROM inbox_processed_messages WHERE correlation_id = message_id \
                           AND message_type = 'OrderPlaced' || message_id";
         assert_eq!(
-            Db::number(&sandbox.pool, correlated).await,
+            sandbox.number(correlated).await,
             i64::try_from(odd.len()).unwrap()
         );
         let mut expected = odd.map(str::to_owned);
@@ -228,9 +211,8 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn ids_are_compared_byte_for_byte() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox.inbox().serve(charge::handler()).fast_retries();
+        let running = inbox.start().await;
         // Ids that differ in case, whitespace or Unicode normalization are different messages.
         let ids = [
             "m-1",
@@ -242,9 +224,9 @@ on_each_database!(
             "m-1\n",
         ];
         for id in ids.iter().chain(&ids) {
-            broker.publish("orders", order(id));
+            sandbox.publish(order(id));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         for id in ids {
             sandbox.assert_stored_once(id).await;
@@ -255,11 +237,14 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn missing_empty_blank_and_null_ids_are_kept_as_dead_letters_and_nothing_is_retried() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let source = SourceConfig::new(broker.queue("orders"))
+        let source = SourceConfig::new(sandbox.broker.queue("orders"))
             .id([Place::IdProperty, Place::header("order-id")]);
-        let inbox = inbox_of(&sandbox.pool, source, charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .builder()
+            .source("orders", source)
+            .serve(charge::handler())
+            .fast_retries();
+        let running = inbox.start().await;
         let without_id = |note: &str| {
             Envelope::new(format!(
                 r#"{{"account":"acc-1","amount":100,"note":"{note}"}}"#
@@ -274,13 +259,12 @@ on_each_database!(
             without_id("null").header("order-id", ""),
         ];
         for envelope in bad {
-            broker.publish("orders", envelope);
+            sandbox.publish(envelope);
         }
-        broker.publish("orders", order("m-2"));
-        all_acked(&broker).await;
+        sandbox.deliver(order("m-2")).await;
         running.stop().await;
 
-        let settled = broker.settled();
+        let settled = sandbox.broker.settled();
         assert_eq!(settled.len(), 5, "{settled:?}");
         assert!(settled.iter().all(|s| s.delivery == 1), "{settled:?}");
         assert_eq!(sandbox.dead_letters().await, ["invalid_id"; 4]);
@@ -319,23 +303,18 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_from_a_header_decides_instead_of_the_message_id() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = inbox_of(
-            &sandbox.pool,
-            broker.queue("orders"),
-            charge_by_header::handler(),
-        );
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .inbox()
+            .serve(charge_by_header::handler())
+            .fast_retries();
+        let running = inbox.start().await;
         // The producer sends the order again under another message id.
-        broker.publish("orders", order("a").header("x-order", "o-1"));
-        broker.publish("orders", order("b").header("x-order", "o-1"));
-        broker.publish("orders", order("b").header("x-order", "o-2"));
-        broker.publish("orders", order("c"));
-        broker.publish(
-            "orders",
-            order("d").header("x-order", "o-3").header("x-order", "o-4"),
-        );
-        all_acked(&broker).await;
+        sandbox.publish(order("a").header("x-order", "o-1"));
+        sandbox.publish(order("b").header("x-order", "o-1"));
+        sandbox.publish(order("b").header("x-order", "o-2"));
+        sandbox.publish(order("c"));
+        sandbox.publish(order("d").header("x-order", "o-3").header("x-order", "o-4"));
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("o-1").await;
         sandbox.assert_stored_once("o-2").await;
@@ -351,28 +330,25 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_from_the_payload_decides_instead_of_the_message_id() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = inbox_of(
-            &sandbox.pool,
-            broker.queue("orders"),
-            charge_by_payload::handler(),
-        );
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .inbox()
+            .serve(charge_by_payload::handler())
+            .fast_retries();
+        let running = inbox.start().await;
         let with = |id: &str, meta: &str| {
             Envelope::new(format!(
                 r#"{{"account":"acc-1","amount":100,"meta":{{"id":{meta}}}}}"#
             ))
             .id(id)
         };
-        broker.publish("orders", with("a", r#""o-1""#));
-        broker.publish("orders", with("b", r#""o-1""#));
-        broker.publish("orders", with("c", "17"));
-        broker.publish("orders", with("c", "17"));
+        sandbox.publish(with("a", r#""o-1""#));
+        sandbox.publish(with("b", r#""o-1""#));
+        sandbox.publish(with("c", "17"));
+        sandbox.publish(with("c", "17"));
         for unusable in ["null", "1.5", "[1]", "true", r#""""#] {
-            broker.publish("orders", with("c", unusable));
+            sandbox.publish(with("c", unusable));
         }
-        broker.publish("orders", Envelope::new("no JSON").id("d"));
-        all_acked(&broker).await;
+        sandbox.deliver(Envelope::new("no JSON").id("d")).await;
         running.stop().await;
         sandbox.assert_stored_once("o-1").await;
         sandbox.assert_stored_once("17").await;
@@ -383,13 +359,11 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn cloud_events_are_told_apart_by_source_and_id_in_both_modes() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = inbox_of(
-            &sandbox.pool,
-            broker.queue("orders"),
-            charge_by_event::handler(),
-        );
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .inbox()
+            .serve(charge_by_event::handler())
+            .fast_retries();
+        let running = inbox.start().await;
         let binary = |source: &str, id: &str| {
             order("ignored")
                 .header("ce-source", source.to_owned())
@@ -401,14 +375,14 @@ on_each_database!(
             ))
             .content_type("application/cloudevents+json; charset=utf-8")
         };
-        broker.publish("orders", binary("/eu", "1"));
-        broker.publish("orders", structured("/eu", "1"));
-        broker.publish("orders", binary("/us", "1"));
+        sandbox.publish(binary("/eu", "1"));
+        sandbox.publish(structured("/eu", "1"));
+        sandbox.publish(binary("/us", "1"));
         // Without length prefixes, these two would have the same key.
-        broker.publish("orders", structured("a:b", "c"));
-        broker.publish("orders", structured("a", "b:c"));
-        broker.publish("orders", order("no-attributes"));
-        all_acked(&broker).await;
+        sandbox.publish(structured("a:b", "c"));
+        sandbox.publish(structured("a", "b:c"));
+        sandbox.publish(order("no-attributes"));
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(sandbox.ledger_total().await, 4);
         assert_eq!(sandbox.balance("acc-1").await, 400);
@@ -419,19 +393,23 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn sources_with_an_id_scope_have_ids_of_their_own() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("eu", SourceConfig::new(broker.queue("eu")).id_scope("eu"))
-            .source("us", SourceConfig::new(broker.queue("us")).id_scope("us"))
+        let running = sandbox
+            .builder()
+            .source(
+                "eu",
+                SourceConfig::new(sandbox.broker.queue("eu")).id_scope("eu"),
+            )
+            .source(
+                "us",
+                SourceConfig::new(sandbox.broker.queue("us")).id_scope("us"),
+            )
             .serve(charge::handler())
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         for queue in ["eu", "us", "eu", "us"] {
-            broker.publish(queue, order("m-1"));
+            sandbox.broker.publish(queue, order("m-1"));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("eu/m-1").await;
         sandbox.assert_stored_once("us/m-1").await;
@@ -441,20 +419,18 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn sources_with_a_shared_id_space_deliver_one_message_between_them() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("old", broker.queue("old"))
-            .source("new", broker.queue("new"))
+        let running = sandbox
+            .builder()
+            .source("old", sandbox.broker.queue("old"))
+            .source("new", sandbox.broker.queue("new"))
             .shared_id_space(["old", "new"])
             .serve(charge::handler())
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         for queue in ["old", "new", "old", "new"] {
-            broker.publish(queue, order("m-1"));
+            sandbox.broker.publish(queue, order("m-1"));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.ledger_total().await, 1);
@@ -463,26 +439,24 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn external_calls_keep_one_key_per_consumer_across_attempts_and_restarts() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let calls = Calls::default();
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         // Each attempt runs in a new inbox, as after a restart.
         for attempt in 1..=3 {
-            let inbox = inbox_of(
-                &sandbox.pool,
-                broker.queue("orders"),
-                call_and_charge::handler(),
-            )
-            .serve(call_and_notify::handler())
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(500)))
-            .state(calls.clone());
-            let running = Running::start(inbox.build().await.unwrap());
+            let inbox = sandbox
+                .inbox()
+                .serve(call_and_charge::handler())
+                .fast_retries()
+                .serve(call_and_notify::handler())
+                .retry(RetryPolicy::default().first_delay(Duration::from_millis(500)))
+                .state(calls.clone());
+            let running = inbox.start().await;
             inbox_guarantees::eventually("the attempt", || async {
                 calls.of("billing").len() >= attempt
             })
             .await;
             if attempt == 3 {
-                all_acked(&broker).await;
+                sandbox.until_acked().await;
             }
             running.stop().await;
         }
@@ -500,9 +474,8 @@ on_each_database!(
     async fn another_payload_under_a_known_id_is_a_duplicate_and_reported_as_an_error() {
         let (log, _guard) = EventLog::of_thread();
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox.inbox().serve(charge::handler()).fast_retries();
+        let running = inbox.start().await;
         let id = unique("collision");
         let told = || {
             log.text()
@@ -514,33 +487,27 @@ on_each_database!(
                 })
                 .count()
         };
-        broker.publish("orders", order(&id));
-        broker.publish("orders", order(&id));
-        all_acked(&broker).await;
+        sandbox.publish(order(&id));
+        sandbox.publish(order(&id));
+        sandbox.until_acked().await;
         assert_eq!(told(), 0, "the same payload is no collision");
-        broker.publish(
-            "orders",
-            Envelope::new(r#"{"account":"acc-1","amount":999}"#).id(&id),
-        );
-        all_acked(&broker).await;
+        sandbox
+            .deliver(Envelope::new(r#"{"account":"acc-1","amount":999}"#).id(&id))
+            .await;
         // A claim without a hash cannot be compared with the payload.
-        Db::run(
-            &sandbox.pool,
-            "UPDATE inbox_processed_messages SET payload_hash = NULL",
-        )
-        .await;
-        broker.publish(
-            "orders",
-            Envelope::new(r#"{"account":"acc-1","amount":998}"#).id(&id),
-        );
-        all_acked(&broker).await;
+        sandbox
+            .run("UPDATE inbox_processed_messages SET payload_hash = NULL")
+            .await;
+        sandbox
+            .deliver(Envelope::new(r#"{"account":"acc-1","amount":998}"#).id(&id))
+            .await;
         running.stop().await;
 
         assert_eq!(told(), 1, "{}", log.text());
         sandbox.assert_stored_once(&id).await;
         assert_eq!(sandbox.balance("acc-1").await, 100);
         assert!(sandbox.dead_letters().await.is_empty());
-        assert_eq!(broker.settled().len(), 4);
+        assert_eq!(sandbox.broker.settled().len(), 4);
     }
 );
 
@@ -573,13 +540,11 @@ mod slow {
     where
         H::Db: TestDatabase,
     {
-        let broker = MemoryBroker::new();
-        let inbox = inbox_of(&sandbox.pool, broker.queue("orders"), handler);
-        let running = Running::start(inbox.build().await.unwrap());
-        H::Db::run(&sandbox.pool, speak).await;
+        let inbox = sandbox.inbox().serve(handler).fast_retries();
+        let running = inbox.start().await;
+        sandbox.run(speak).await;
         for id in ["m-1", "m-1", "m-2"] {
-            broker.publish("orders", order(id));
-            all_acked(&broker).await;
+            sandbox.deliver(order(id)).await;
         }
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, on_each_database_tiered, order,
     with_placeholders, workers,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
 #[derive(Clone, Default)]
 struct Entered(Arc<AtomicU32>);
@@ -67,10 +66,9 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn when_the_first_copy_fails_it_is_nacked_and_exactly_one_other_is_processed() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(fail_first::handler())
             .state(entered.clone())
             .retry(retry())
@@ -79,9 +77,9 @@ on_each_database_tiered!(
             .build()
             .await
             .unwrap();
-        broker.publish_copies("orders", order("m-1"), 8);
+        sandbox.broker.publish_copies("orders", order("m-1"), 8);
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
 
         sandbox.assert_stored_once("m-1").await;
@@ -90,7 +88,7 @@ on_each_database_tiered!(
             2,
             "the failed one and one other"
         );
-        let settled = broker.settled();
+        let settled = sandbox.broker.settled();
         let handed_back: Vec<_> = settled
             .iter()
             .filter(|s| s.disposition != Disposition::Ack)
@@ -118,10 +116,9 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn crossed_copies_for_two_consumers_never_wait_for_each_other() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .source("again", broker.queue("again"))
+        let inbox = sandbox
+            .inbox()
+            .source("again", sandbox.broker.queue("again"))
             .shared_id_space(["orders", "again"])
             .serve(charge::handler())
             .serve(notify::handler())
@@ -137,26 +134,25 @@ on_each_database_tiered!(
                 ("orders", "b"),
                 ("again", "a"),
             ] {
-                broker.publish(queue, order(id));
+                sandbox.broker.publish(queue, order(id));
             }
         }
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         for id in ["a", "b"] {
             assert_eq!(sandbox.ledger_rows(id).await, 2, "one per consumer");
             assert_eq!(sandbox.claims(id).await, 2);
         }
         assert_eq!(sandbox.balance("acc-1").await, 200);
-        assert_eq!(broker.settled().len(), 200);
+        assert_eq!(sandbox.broker.settled().len(), 200);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn hundreds_of_copies_of_a_few_messages_are_all_settled_once() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(charge::handler())
             .concurrency(workers::<Db>(4))
             .prefetch(500)
@@ -164,16 +160,16 @@ on_each_database_tiered!(
             .await
             .unwrap();
         for id in ["m-1", "m-2", "m-3"] {
-            broker.publish_copies("orders", order(id), 150);
+            sandbox.broker.publish_copies("orders", order(id), 150);
         }
-        broker.shuffle("orders", 7);
+        sandbox.broker.shuffle("orders", 7);
         let running = Running::start(inbox);
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         for id in ["m-1", "m-2", "m-3"] {
             sandbox.assert_stored_once(id).await;
         }
-        let settled = broker.settled();
+        let settled = sandbox.broker.settled();
         assert_eq!(settled.len(), 450);
         assert!(
             settled
@@ -186,22 +182,20 @@ on_each_database_tiered!(
     async fn copies_in_flight_in_two_inboxes_are_processed_once() {
         // Like two processes, two inboxes do not know each other's messages in flight. Only the claim deduplicates.
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         for number in 0..30 {
-            broker.publish_copies("orders", order(&format!("m-{number}")), 4);
+            sandbox
+                .broker
+                .publish_copies("orders", order(&format!("m-{number}")), 4);
         }
         let mut running = Vec::new();
         for _ in 0..2 {
-            let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
+            let inbox = sandbox
+                .inbox()
                 .serve(charge::handler())
-                .concurrency(workers::<Db>(4))
-                .build()
-                .await
-                .unwrap();
-            running.push(Running::start(inbox));
+                .concurrency(workers::<Db>(4));
+            running.push(inbox.start().await);
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         for inbox in running {
             inbox.stop().await;
         }

@@ -8,12 +8,9 @@ use std::time::Duration;
 use inbox_guarantees::dispatch::InBatches;
 use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
-};
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 use tokio::sync::Semaphore;
 
 /// Blocks slow messages until it is opened.
@@ -68,7 +65,6 @@ fn quick_ids(count: usize) -> Vec<String> {
 
 struct Scene<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
-    broker: MemoryBroker,
     record: Record,
     valve: Valve,
     running: Running,
@@ -81,25 +77,23 @@ impl<Db: TestDatabase> Scene<Db> {
         configure: impl FnOnce(InboxBuilder<Db>) -> InboxBuilder<Db>,
     ) -> Self {
         let sandbox = Db::fresh(8).await;
-        let broker = MemoryBroker::new();
         for message in messages {
-            broker.publish("orders", message);
+            sandbox.publish(message);
         }
         let valve = Valve::closed();
-        let (source, record) = Recorded::new(broker.queue("orders"));
-        let builder = Inbox::builder(sandbox.pool.clone())
+        let (source, record) = Recorded::new(sandbox.broker.queue("orders"));
+        let builder = sandbox
+            .builder()
             .source("orders", source)
             .state(valve.clone())
             .state(Runs::default())
             .concurrency(2)
             .prefetch(32)
             .claim_timeout(Duration::from_millis(500))
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)));
-        let inbox = configure(builder).build().await.expect("the inbox");
+            .fast_retries();
         Self {
-            running: Running::start(inbox),
+            running: configure(builder).start().await,
             sandbox,
-            broker,
             record,
             valve,
         }
@@ -120,7 +114,7 @@ impl<Db: TestDatabase> Scene<Db> {
 
     async fn end(self) -> Sandbox<Db> {
         self.valve.open();
-        all_acked(&self.broker).await;
+        self.sandbox.until_acked().await;
         self.running.stop().await;
         self.sandbox
     }
@@ -236,8 +230,7 @@ inbox_guarantees::on_each_server_tiered!(
         })
         .await;
         scene.are_done(&ids).await;
-        let in_order =
-            Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
+        let in_order = scene.sandbox.ledger().await;
         assert_eq!(in_order, ids);
         scene.end().await.assert_stored_once("slow").await;
     }
@@ -294,10 +287,10 @@ inbox_guarantees::on_each_server_tiered!(
         })
         .await;
         // Occupies the other worker.
-        scene.broker.publish("orders", slow("slow"));
+        scene.sandbox.publish(slow("slow"));
         scene.valve.is_reached().await;
         let ids = quick_ids(1);
-        scene.broker.publish("orders", order(&ids[0]));
+        scene.sandbox.publish(order(&ids[0]));
         eventually("all are delivered", || async {
             scene.record.deliveries(&ids[0]) == 1
         })
@@ -328,8 +321,8 @@ inbox_guarantees::on_each_server_tiered!(
         let elsewhere = in_work_elsewhere(&scene.sandbox, "'m-1'").await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                      VALUES ('m-1', 'billing', 0, 1, '')";
-        Db::run(&scene.sandbox.pool, start).await;
-        scene.broker.publish("orders", order("m-1"));
+        scene.sandbox.run(start).await;
+        scene.sandbox.publish(order("m-1"));
         // Each redelivery means that a claim found the row locked.
         eventually("some redeliveries", || async {
             scene.record.deliveries("m-1") >= 4
@@ -337,7 +330,7 @@ inbox_guarantees::on_each_server_tiered!(
         .await;
         let ids = quick_ids(4);
         for id in &ids {
-            scene.broker.publish("orders", order(id));
+            scene.sandbox.publish(order(id));
         }
         scene.are_done(&ids).await;
         elsewhere.rollback().await.unwrap();
@@ -345,7 +338,7 @@ inbox_guarantees::on_each_server_tiered!(
         for id in ["slow", "m-1"] {
             sandbox.assert_stored_once(id).await;
         }
-        let counted = Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await;
+        let counted = sandbox.count("inbox_attempts").await;
         assert_eq!(counted, 0);
     }
 
@@ -362,7 +355,7 @@ inbox_guarantees::on_each_server_tiered!(
         let elsewhere = in_work_elsewhere(&scene.sandbox, "'quick-0', 'quick-1'").await;
         let ids = quick_ids(2);
         for id in &ids {
-            scene.broker.publish("orders", order(id));
+            scene.sandbox.publish(order(id));
         }
         eventually("each comes twice", || async {
             ids.iter().all(|id| scene.record.deliveries(id) >= 2)
@@ -372,7 +365,7 @@ inbox_guarantees::on_each_server_tiered!(
         scene.are_done(&ids).await;
         let sandbox = scene.end().await;
         assert_eq!(sandbox.ledger_total().await, 3);
-        let counted = Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await;
+        let counted = sandbox.count("inbox_attempts").await;
         assert_eq!(counted, 0);
     }
 
@@ -388,30 +381,29 @@ inbox_guarantees::on_each_server_tiered!(
         .await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                      VALUES ('killer', 'billing', 0, 1, '')";
-        Db::run(&scene.sandbox.pool, start).await;
+        scene.sandbox.run(start).await;
         let Scene {
             sandbox,
-            broker,
             record,
             valve,
             running,
         } = scene;
         let elsewhere = in_work_elsewhere(&sandbox, "'killer'").await;
-        broker.publish("orders", slow("killer"));
+        sandbox.publish(slow("killer"));
         eventually("a redelivery", || async {
             record.deliveries("killer") == 2
         })
         .await;
         elsewhere.rollback().await.unwrap();
         valve.is_reached().await;
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         eventually("it is delivered", || async {
             record.deliveries("m-1") == 1
         })
         .await;
         let stopping = tokio::spawn(running.stop());
         eventually("it is nacked", || async {
-            broker.queue_state("orders").ready == 1
+            sandbox.broker.queue_state("orders").ready == 1
         })
         .await;
         assert_eq!(

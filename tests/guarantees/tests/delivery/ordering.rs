@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::{Serve as _, in_one_transaction, is_shared, runs};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered, workers,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    Envelope, HandlerError, Headers, Inbox, InboxBuilder, MessageId, Monitor, RetryPolicy, State,
-    Tx, inbox_handler,
+    Envelope, HandlerError, Headers, InboxBuilder, MessageId, Monitor, RetryPolicy, State, Tx,
+    inbox_handler,
 };
 use sqlx::{MySql, Postgres, Sqlite};
 
@@ -88,7 +87,6 @@ fn id(key: &str, number: usize) -> String {
 /// An inbox with four workers, or one on SQLite.
 struct Shop<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
-    broker: MemoryBroker,
     witness: Witness,
     monitor: Monitor,
     running: Running,
@@ -103,23 +101,21 @@ impl<Db: TestDatabase> Shop<Db> {
         let sandbox = Db::fresh(8).await;
         for key in keys {
             let account = format!("INSERT INTO accounts (id, balance) VALUES ('{key}', 0)");
-            Db::run(&sandbox.pool, &account).await;
+            sandbox.run(&account).await;
         }
-        let broker = MemoryBroker::new();
         let witness = Witness::default();
-        let builder = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let builder = sandbox
+            .inbox()
             .serve(handler)
             .state(witness.clone())
             .concurrency(workers::<Db>(4))
             .prefetch(200)
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(300)));
-        let inbox = configure(builder).build().await.unwrap();
+        let running = configure(builder).start().await;
         Self {
-            monitor: inbox.monitor(),
-            running: Running::start(inbox),
+            monitor: running.monitor(),
+            running,
             sandbox,
-            broker,
             witness,
         }
     }
@@ -128,7 +124,7 @@ impl<Db: TestDatabase> Shop<Db> {
     fn publish(&self, keys: &[&str], each: usize) {
         for number in 0..each {
             for key in keys {
-                self.broker.publish("orders", keyed(key, number));
+                self.sandbox.publish(keyed(key, number));
             }
         }
     }
@@ -192,7 +188,7 @@ on_each_database_tiered!(
         for key in KEYS {
             shop.publish(&[key], 40);
         }
-        all_acked(&shop.broker).await;
+        shop.sandbox.until_acked().await;
         shop.every_effect_is_there_once(&KEYS, 40).await;
         shop.witness.seen(|seen| {
             assert_eq!(seen.overlapping, HashSet::new());
@@ -217,12 +213,12 @@ on_each_database_tiered!(
         )
         .await;
         shop.publish(&KEYS, 60);
-        all_acked(&shop.broker).await;
+        shop.sandbox.until_acked().await;
         shop.every_effect_is_there_once(&KEYS, 60).await;
         // On PostgreSQL, any short lock wait makes a transaction give way, so a handler may run again.
         if let Some(deadlocks) = Db::DEADLOCKS {
             // The server's statistics lag, and it takes a second to detect a deadlock.
-            assert_eq!(Db::number(&shop.sandbox.pool, deadlocks).await, 0);
+            assert_eq!(shop.sandbox.number(deadlocks).await, 0);
         } else {
             // A second run would mean that a transaction failed.
             shop.witness
@@ -248,7 +244,7 @@ on_each_database_tiered!(
         shop.witness
             .seen(|seen| seen.failing.insert(id("a", 1), failures));
         shop.publish(&KEYS, 10);
-        all_acked(&shop.broker).await;
+        shop.sandbox.until_acked().await;
         shop.every_effect_is_there_once(&KEYS, 10).await;
         shop.witness.seen(|seen| {
             assert_eq!(seen.overlapping, HashSet::new());
@@ -264,11 +260,11 @@ on_each_database_tiered!(
         let shop = Shop::<Db>::with(charge::handler(), &keys, |builder| builder).await;
         shop.witness.hold(Some(id("slow", 0)));
         for number in 0..20 {
-            shop.broker.publish("orders", keyed("slow", number));
+            shop.sandbox.publish(keyed("slow", number));
         }
         shop.publish(&["b", "c"], 30);
         eventually("all are taken", || async {
-            shop.broker.queue_state("orders").ready == 0
+            shop.sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
         // Messages that share a transaction with a slow one wait for it.
@@ -280,7 +276,7 @@ on_each_database_tiered!(
         })
         .await;
         shop.witness.hold(None);
-        all_acked(&shop.broker).await;
+        shop.sandbox.until_acked().await;
         assert_eq!(shop.sandbox.balance("slow").await, 20);
         shop.running.stop().await;
     }
@@ -290,11 +286,11 @@ on_each_database_tiered!(
         let shop = Shop::<Db>::with(charge::handler(), &["slow"], |builder| builder).await;
         shop.witness.hold(Some(id("slow", 0)));
         for number in 0..30 {
-            shop.broker.publish("orders", keyed("slow", number));
+            shop.sandbox.publish(keyed("slow", number));
         }
         eventually("the first one runs", || async {
             shop.witness.seen(|seen| seen.begun.contains_key("slow"))
-                && shop.broker.queue_state("orders").ready == 0
+                && shop.sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
         let begun_before = shop.witness.seen(|seen| seen.begun["slow"].len());

@@ -4,15 +4,12 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, order,
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, order,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, Filter};
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::admin::Filter;
 use inbox_runtime::handler::Handler;
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, RetryPolicy, Tables, Tx, inbox_handler,
-};
+use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const ORDER: &str = r#"{"account":"acc-1","amount":100}"#;
@@ -48,34 +45,25 @@ fn event(id: &str, members: &str) -> Envelope {
 }
 
 /// Starts an inbox that parks failed messages.
-async fn start(
-    sandbox: &Sandbox<Postgres>,
-    broker: &MemoryBroker,
-    handler: impl Handler<Db = Postgres>,
-) -> Running {
-    let inbox = Inbox::builder(sandbox.pool.clone())
-        .source(
-            "orders",
-            broker
-                .queue("orders")
-                .with_capabilities(Capabilities::new()),
-        )
+async fn start(sandbox: &Sandbox<Postgres>, handler: impl Handler<Db = Postgres>) -> Running {
+    let inbox = sandbox
+        .inbox_with(Capabilities::new())
         .serve(handler)
         .retry(
             RetryPolicy::default()
                 .max_delay_in_memory(Duration::from_millis(1))
                 .first_delay(Duration::from_millis(20)),
         );
-    Running::start(inbox.build().await.unwrap())
+    inbox.start().await
 }
 
 async fn charged(messages: impl IntoIterator<Item = Envelope>) -> Sandbox<Postgres> {
-    let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
+    let sandbox = Postgres::fresh(10).await;
     for message in messages {
-        broker.publish("orders", message);
+        sandbox.publish(message);
     }
-    let running = start(&sandbox, &broker, charge::handler()).await;
-    all_acked(&broker).await;
+    let running = start(&sandbox, charge::handler()).await;
+    sandbox.until_acked().await;
     running.stop().await;
     sandbox
 }
@@ -153,13 +141,13 @@ async fn an_event_whose_type_cannot_be_read_is_kept_with_the_cause() {
 
 #[tokio::test]
 async fn a_message_is_the_same_after_park_dead_letter_and_replay() {
-    let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
+    let sandbox = Postgres::fresh(10).await;
     let mut message = placed(ORDER_IN_GZIP)
         .id("m-1")
         .header("Content-Encoding", "gzip");
     message.headers.push_null("tenant");
-    broker.publish("orders", message.clone());
-    let running = start(&sandbox, &broker, fail::handler()).await;
+    sandbox.publish(message.clone());
+    let running = start(&sandbox, fail::handler()).await;
     eventually("it is dead-lettered", || async {
         !sandbox.dead_letters().await.is_empty()
     })
@@ -167,14 +155,11 @@ async fn a_message_is_the_same_after_park_dead_letter_and_replay() {
     running.stop().await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
 
-    let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
-        .await
-        .unwrap()
-        .dead_letters();
+    let letters = sandbox.admin().await.dead_letters();
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     assert_eq!(letters.get(id).await.unwrap().envelope().unwrap(), message);
     letters.replay(id, "ada").await.unwrap();
-    let running = start(&sandbox, &broker, charge::handler()).await;
+    let running = start(&sandbox, charge::handler()).await;
     eventually("it is processed", || async {
         sandbox.balance("acc-1").await == 100
     })
@@ -190,10 +175,7 @@ async fn logs_errors_and_debug_output_do_not_show_message_contents() {
         .key("hush@example.com")
         .header("authorization", "hush");
     let sandbox = charged([message.clone()]).await;
-    let letters = Admin::open(sandbox.pool.clone(), &Tables::default())
-        .await
-        .unwrap()
-        .dead_letters();
+    let letters = sandbox.admin().await.dead_letters();
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     let letter = letters.get(id).await.unwrap();
     for shown in [log.text(), format!("{letter:?}"), format!("{message:?}")] {

@@ -8,14 +8,13 @@ use inbox_guarantees::http::{Client, Response as HttpResponse};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::ScriptDatabase as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
+    on_each_database_tiered,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    HandlerError, Headers, Inbox, InboxDatabase, MessageId, Monitor, Response, State, Tx,
-    inbox_handler,
+    HandlerError, Headers, Inbox, InboxDatabase, MessageId, Response, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres, Sqlite};
 use tokio::net::TcpListener;
@@ -28,8 +27,7 @@ struct Api {
     url: String,
     /// A handler that is told to `wait` waits at this barrier twice.
     meeting: Arc<Barrier>,
-    monitor: Monitor,
-    _running: Running,
+    running: Running,
 }
 
 fn endpoint() -> Webhook {
@@ -59,17 +57,12 @@ impl Api {
             // Neither shared transactions nor the claim timeout may apply to a client's request.
             .skip_slow_start()
             .claim_timeout(Duration::from_secs(120));
-        let inbox = inbox.build().await.unwrap();
-        let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
-        eventually("the source is open", || async {
-            monitor.health().is_ready()
-        })
-        .await;
+        let running = inbox.start().await;
+        running.until_ready().await;
         Self {
             url,
             meeting,
-            monitor,
-            _running,
+            running,
         }
     }
 
@@ -107,7 +100,9 @@ fn whole(response: &HttpResponse) -> (u16, Option<&str>, &[u8]) {
 async fn rows<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
     let tables = ["processed_messages", "messages", "attempts", "dead_letters"];
     let counts = tables.map(|table| format!("(SELECT count(*) FROM inbox_{table})"));
-    Db::number(&sandbox.pool, &format!("SELECT {}", counts.join(" + "))).await
+    sandbox
+        .number(&format!("SELECT {}", counts.join(" + ")))
+        .await
 }
 
 on_each_database_tiered!(
@@ -289,9 +284,9 @@ async fn a_request_rejected_during_an_outage_does_not_run_afterward() {
 async fn a_missing_table_shows_in_the_health() {
     let sandbox = Postgres::fresh(10).await;
     let api = Api::start(&sandbox.pool, postgres::pay::handler()).await;
-    Postgres::run(&sandbox.pool, "DROP TABLE ledger").await;
+    sandbox.run("DROP TABLE ledger").await;
     assert_eq!(api.post("k", "", ORDER).await.status, 503);
-    assert!(api.monitor.health().fault.is_some());
+    assert!(api.running.monitor().health().fault.is_some());
     assert_eq!(rows(&sandbox).await, 0);
 }
 
@@ -317,9 +312,10 @@ async fn audit(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerE
 #[tokio::test(flavor = "multi_thread")]
 async fn handlers_that_do_not_fit_their_peers_are_rejected_at_the_start() {
     let sandbox = Sqlite::fresh(10).await;
-    let inbox = Inbox::builder(sandbox.pool.clone())
+    let inbox = sandbox
+        .builder()
         .source("api", endpoint())
-        .source("orders", MemoryBroker::new().queue("orders"))
+        .source("orders", sandbox.broker.queue("orders"))
         .register(sqlite::pay::handler())
         .register(audit::handler());
     let problems = inbox.build().await.unwrap_err().to_string();

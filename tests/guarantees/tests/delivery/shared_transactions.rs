@@ -7,8 +7,8 @@ use std::time::Duration;
 use inbox_guarantees::dispatch::Shared;
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
-    order, unique,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order, unique,
 };
 use inbox_runtime::handler::{Handler, HandlerFn};
 use inbox_runtime::testing::FailPoint;
@@ -119,7 +119,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         let stored = (0..MANY).map(id).filter(is_stored);
         self.sandbox.assert_stored_exactly(stored).await;
         let counted = "SELECT message_id FROM inbox_attempts WHERE attempts > 0";
-        let counted = Db::texts(&self.sandbox.pool, counted).await;
+        let counted = self.sandbox.texts(counted).await;
         assert!(!counted.iter().any(is_stored), "{counted:?}");
         for id in (0..MANY).map(id) {
             assert_eq!(self.stage.acks(&id), 1, "{id}");
@@ -137,11 +137,10 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
             dead.iter().all(|reason| reason == "handler_committed"),
             "{dead:?}"
         );
-        let told = Db::texts(
-            &self.sandbox.pool,
-            "SELECT message_id FROM inbox_dead_letters",
-        )
-        .await;
+        let told = self
+            .sandbox
+            .texts("SELECT message_id FROM inbox_dead_letters")
+            .await;
         assert!(told.contains(&id(60)), "{told:?}");
         for number in 0..MANY {
             let id = id(number);
@@ -383,7 +382,7 @@ where
     let sandbox = H::Db::fresh(2).await;
     let child =
         "CREATE TABLE child (account TEXT REFERENCES accounts (id) DEFERRABLE INITIALLY DEFERRED)";
-    H::Db::run(&sandbox.pool, child).await;
+    sandbox.run(child).await;
     let orphan = run("INSERT INTO child VALUES ('nobody')");
     let script = Script::default().always("m-60", [orphan]);
     let crowd = Crowd::on(sandbox, handler, script, |builder| {
@@ -461,12 +460,9 @@ mod on_postgres {
                 (0..60).all(|number| crowd.stage.acks(&id(number)) == 1)
             })
             .await;
-            let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory' \
+            let waiting = "pg_stat_activity WHERE wait_event = 'advisory' \
                            AND datname = current_database()";
-            eventually("m-60 waits alone", || async {
-                Postgres::number(&crowd.sandbox.pool, waiting).await == 1
-            })
-            .await;
+            crowd.sandbox.until_count(1, waiting).await;
             assert_eq!(crowd.stage.acks("m-60"), 0);
             holder.rollback().await.unwrap();
             all_acked(&crowd.stage.broker).await;
@@ -496,7 +492,7 @@ mod on_postgres {
         crowd.deliver(1).await;
         crowd.harmed_nobody(&[]).await;
         let said = "SELECT count(*) FROM inbox_processed_messages WHERE correlation_id IS NOT NULL";
-        assert_eq!(Postgres::number(&crowd.sandbox.pool, said).await, 0);
+        assert_eq!(crowd.sandbox.number(said).await, 0);
         crowd.stage.stop().await;
     }
 
@@ -579,14 +575,11 @@ mod on_postgres {
              IF nextval('tries') <= {many} THEN RAISE disk_full; END IF; RETURN new; END $$; \
              CREATE TRIGGER refuse BEFORE INSERT ON inbox_dead_letters FOR EACH ROW EXECUTE FUNCTION refuse()"
         );
-        sqlx::Postgres::run(&sandbox.pool, &refuse).await;
+        sandbox.run(&refuse).await;
     }
 }
 
 mod by_default {
-    use inbox_guarantees::Running;
-    use inbox_runtime::Inbox;
-    use inbox_runtime::brokers::MemoryBroker;
     use sqlx::Postgres;
 
     use super::*;
@@ -604,17 +597,17 @@ mod by_default {
 
     #[tokio::test]
     async fn each_message_has_its_own_transaction_and_the_lock_timeout_of_the_pool() {
-        let (sandbox, broker) = (Postgres::fresh(5).await, MemoryBroker::new());
+        let sandbox = Postgres::fresh(5).await;
         let pool = &sandbox.pool;
         Postgres::run(pool, "CREATE TABLE seen (xid BIGINT, lock_timeout TEXT)").await;
-        (0..8).for_each(|number| broker.publish("orders", order(&id(number))));
-        let inbox = Inbox::builder(pool.clone())
-            .source("orders", broker.queue("orders"))
+        (0..8).for_each(|number| sandbox.publish(order(&id(number))));
+        let inbox = sandbox
+            .inbox_on(pool.clone())
             .register(inline::handler())
             .register(stored::handler())
             .concurrency(1)
             .skip_slow_start();
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         eventually("both consumers are done", || async {
             Postgres::number(pool, "SELECT count(*) FROM seen").await == 16
         })

@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 
-use inbox_guarantees::{OrderPlaced, Running, TestDatabase, all_acked, order};
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, order};
 use inbox_runtime::{
     BoxError, Envelope, Handled, HandlerCall, HandlerError, Inbox, MessageId, Outcome, Place,
     Processor, ShutdownReport, Tenant, Tx, inbox_handler,
@@ -81,29 +80,29 @@ fn messages() -> [Envelope; 5] {
 
 #[tokio::test]
 async fn each_tenant_writes_once_to_its_own_schema() {
-    let (sandbox, broker) = (Postgres::fresh(5).await, MemoryBroker::new());
+    let sandbox = Postgres::fresh(5).await;
     let schemas = [("tenant_a", "1 2"), (r#""tenant_B"", public""#, "1")];
     for (schema, _) in schemas {
         let create = format!(
             "CREATE SCHEMA {schema}; CREATE TABLE {schema}.ledger (LIKE ledger INCLUDING ALL)"
         );
-        Postgres::run(&sandbox.pool, &create).await;
+        sandbox.run(&create).await;
     }
     for message in messages() {
-        broker.publish("orders", message);
+        sandbox.publish(message);
     }
-    let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
+    let inbox = sandbox
+        .inbox()
         .tenant(Place::header("x-tenant"))
         .middleware(in_schema)
         .register(charge::handler())
         .concurrency(1);
-    let running = Running::start(inbox.build().await.unwrap());
-    all_acked(&broker).await;
+    let running = inbox.start().await;
+    sandbox.until_acked().await;
     running.stop().await;
     for (schema, ids) in schemas {
         let select = format!("SELECT msg_id FROM {schema}.ledger ORDER BY 1");
-        assert_eq!(Postgres::texts(&sandbox.pool, &select).await.join(" "), ids);
+        assert_eq!(sandbox.texts(&select).await.join(" "), ids);
     }
     assert_eq!(sandbox.ledger_total().await, 0);
     assert_eq!(sandbox.dead_letters().await, ["rejected"]);

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, all_acked, eventually,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, eventually,
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::testing::{self, TestInbox};
 use inbox_runtime::{
-    Attempt, Batch, Envelope, FailedMessage, HandlerError, Inbox, InboxBuilder, MessageId, Outcome,
-    Place, ProcessError, Response, SourceConfig, Steps, Tenant, Tx, inbox_handler,
+    Attempt, Batch, Envelope, FailedMessage, HandlerError, InboxBuilder, MessageId, Outcome, Place,
+    ProcessError, Response, SourceConfig, Steps, Tenant, Tx, inbox_handler,
 };
 use sqlx::{Postgres, Sqlite};
 use tokio::net::TcpListener;
@@ -28,7 +27,7 @@ fn with_tenants<Db: TestDatabase>(builder: InboxBuilder<Db>) -> InboxBuilder<Db>
 }
 
 fn builder<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
-    with_tenants(Inbox::builder(sandbox.pool.clone()))
+    with_tenants(sandbox.builder())
 }
 
 async fn write<Db: TestDatabase>(tx: &mut Tx<Db>, entry: String) -> sqlx::Result<()> {
@@ -37,7 +36,9 @@ async fn write<Db: TestDatabase>(tx: &mut Tx<Db>, entry: String) -> sqlx::Result
 }
 
 async fn ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
-    Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY msg_id").await
+    sandbox
+        .texts("SELECT msg_id FROM ledger ORDER BY msg_id")
+        .await
 }
 
 on_each_database_tiered!(
@@ -133,17 +134,17 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
         (shared::handler(), "orders", "global"),
         (batched::handler(), "global", "orders"),
     ] {
-        let (sandbox, broker) = (Postgres::fresh(5).await, MemoryBroker::new());
-        broker.publish("global", order("1"));
+        let sandbox = Postgres::fresh(5).await;
+        sandbox.broker.publish("global", order("1"));
         for id in ["1", "2", "3"] {
-            broker.publish("orders", of("a", id));
-            broker.publish("orders", of("b", id));
+            sandbox.publish(of("a", id));
+            sandbox.publish(of("b", id));
         }
         let source = |name| match name {
-            "global" => SourceConfig::new(broker.queue(name))
+            "global" => SourceConfig::new(sandbox.broker.queue(name))
                 .tenant(None)
                 .id_scope("g"),
-            _ => SourceConfig::new(broker.queue(name)),
+            _ => SourceConfig::new(sandbox.broker.queue(name)),
         };
         let inbox = builder(&sandbox)
             .source(first, source(first))
@@ -151,10 +152,10 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
             .register(handler)
             .concurrency(1)
             .skip_slow_start();
-        let _running = Running::start(inbox.build().await.unwrap());
-        all_acked(&broker).await;
+        let _running = inbox.start().await;
+        sandbox.until_acked().await;
         let transactions = "SELECT string_agg(msg_id, ' ' ORDER BY id) FROM ledger GROUP BY amount";
-        let mut transactions = Postgres::texts(&sandbox.pool, transactions).await;
+        let mut transactions = sandbox.texts(transactions).await;
         transactions.sort();
         assert_eq!(transactions[..2], [":g/1", "a:1 a:2 a:3"]);
         // If the first transaction was slow, the later groups are smaller.
@@ -271,7 +272,7 @@ async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
     let letters =
         "SELECT coalesce(tenant, '') || ':' || reason FROM inbox_dead_letters ORDER BY id";
     assert_eq!(
-        Sqlite::texts(&sandbox.pool, letters).await,
+        sandbox.texts(letters).await,
         [
             ":invalid_tenant",
             "c:invalid_id",
@@ -293,14 +294,14 @@ async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
     let letters = fixed.admin().dead_letters();
     letters.replay_all(&of_b, "ada", drop).await.unwrap();
     let _running = Running::start(fixed);
-    eventually("the replay", || async { sandbox.ledger_total().await == 3 }).await;
+    sandbox.until_count(3, "ledger").await;
     assert_eq!(ledger(&sandbox).await, ["a:failed", "b:1", "b:failed"]);
 }
 
 #[tokio::test]
 async fn adding_tenants_is_a_change_of_the_id_rules() {
     let sandbox = Sqlite::fresh(5).await;
-    let plain = || Inbox::builder(sandbox.pool.clone()).register(reject::handler());
+    let plain = || sandbox.builder().register(reject::handler());
     let admin = plain().build().await.unwrap().admin();
     assert!(
         with_tenants(plain())
@@ -314,7 +315,7 @@ async fn adding_tenants_is_a_change_of_the_id_rules() {
 #[tokio::test]
 async fn a_tenant_is_never_assumed() {
     let sandbox = Sqlite::fresh(5).await;
-    let plain = || Inbox::builder(sandbox.pool.clone()).register(sqlite::charge::handler());
+    let plain = || sandbox.builder().register(sqlite::charge::handler());
     let with_exception =
         with_tenants(plain()).source("global", SourceConfig::without_broker().tenant(None));
     for (builder, says) in [(plain(), "`.tenant(place)`"), (with_exception, "`global`")] {
@@ -352,8 +353,8 @@ async fn a_repeated_request_gets_the_response_of_its_own_tenant() {
     let url = format!("http://{}/", listener.local_addr().unwrap());
     tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
     let inbox = builder(&sandbox).source("api", endpoint);
-    let inbox = inbox.register(respond::handler()).build().await.unwrap();
-    let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
+    let running = inbox.register(respond::handler()).start().await;
+    let monitor = running.monitor();
     eventually("readiness", || async { monitor.health().is_ready() }).await;
     for (tenant, status) in [("a", 201), ("b", 202), ("a", 201), ("b", 202), ("", 400)] {
         let headers = [("idempotency-key", "1"), ("x-tenant", tenant)];

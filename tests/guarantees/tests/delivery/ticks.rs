@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database_tiered, order,
 };
-use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
+use inbox_runtime::brokers::{Cron, Tick};
 use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
 
 fn second(time: SystemTime) -> i64 {
@@ -60,23 +60,22 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn two_instances_process_each_tick_once_in_either_mode() {
-        let db = Db::fresh(2).await;
-        let broker = MemoryBroker::new();
+        let sandbox = Db::fresh(2).await;
         let mut instances = Vec::new();
         for _ in 0..2 {
-            let inbox = Inbox::builder(db.another_pool(8).await)
+            let inbox = Inbox::builder(sandbox.another_pool(8).await)
                 .source(
                     "clock",
                     Cron::new("settle", "* * * * * *").catch_up(Duration::from_secs(30)),
                 )
-                .source("orders", broker.queue("orders"))
+                .source("orders", sandbox.broker.queue("orders"))
                 .register(inline::handler())
                 .register(stored::handler())
                 .register(charge::handler())
                 .dead_letter_collisions();
-            instances.push(Running::start(inbox.build().await.unwrap()));
+            instances.push(inbox.start().await);
         }
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
 
         // Eight past ticks to catch up on, and two future ticks.
         let now = second(SystemTime::now());
@@ -88,29 +87,30 @@ on_each_database_tiered!(
         let distinct =
             format!("SELECT count(*) FROM (SELECT DISTINCT account, amount {bookings}) AS ticks");
         eventually("both consumers have booked ten ticks", || async {
-            Db::number(&db.pool, &distinct).await == 20
+            sandbox.number(&distinct).await == 20
         })
         .await;
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         for instance in instances {
             instance.stop().await;
         }
 
         assert_eq!(
-            Db::number(&db.pool, &format!("SELECT count(*) {bookings}")).await,
+            sandbox.number(&format!("SELECT count(*) {bookings}")).await,
             20
         );
-        assert_eq!(db.ledger_rows("m-1").await, 1);
-        assert_eq!(db.dead_letters().await, [""; 0]);
+        assert_eq!(sandbox.ledger_rows("m-1").await, 1);
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
 
     #[tokio::test]
     async fn a_catch_up_beyond_the_retention_is_rejected_with_the_other_mistakes() {
-        let db = Db::fresh(8).await;
+        let sandbox = Db::fresh(8).await;
         let cron = Cron::new("settle", "nightly")
             .time_zone("Berlin")
             .catch_up(Duration::from_hours(30 * 24));
-        let built = Inbox::builder(db.pool.clone())
+        let built = sandbox
+            .builder()
             .source("clock", cron)
             .register(inline::handler())
             .build()

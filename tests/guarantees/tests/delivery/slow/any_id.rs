@@ -2,11 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
-};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, bill, on_each_database, order};
+use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
 
 /// The documented maximum length of an id.
 const LONGEST: usize = 255;
@@ -126,27 +123,26 @@ on_each_database!(
             let seed = fastrand::u64(..);
             let ids = ids(seed);
             let sandbox = Db::fresh(3).await;
-            let broker = MemoryBroker::new();
             for _ in 0..2 {
                 for id in &ids {
-                    broker.publish("orders", order(id).message_type(id).correlation_id(id));
+                    sandbox.publish(order(id).message_type(id).correlation_id(id));
                 }
-                broker.shuffle("orders", seed);
+                sandbox.broker.shuffle("orders", seed);
             }
-            let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
+            let inbox = sandbox
+                .inbox()
                 .register(charge::handler().messages_per_transaction(together))
                 .concurrency(1)
                 .prefetch(64);
-            let running = Running::start(inbox.build().await.unwrap());
-            all_acked(&broker).await;
+            let running = inbox.start().await;
+            sandbox.until_acked().await;
             running.stop().await;
 
             for (rows, sql) in [
                 ("claims", "SELECT message_id FROM inbox_processed_messages"),
                 ("ledger rows", "SELECT msg_id FROM ledger"),
             ] {
-                let stored = Db::texts(&sandbox.pool, sql).await;
+                let stored = sandbox.texts(sql).await;
                 assert_eq!(
                     stored.len(),
                     ids.len(),
@@ -162,7 +158,7 @@ on_each_database!(
             }
             assert_eq!(sandbox.dead_letters().await, [""; 0]);
             assert_eq!(
-                broker.settled().len(),
+                sandbox.broker.settled().len(),
                 2 * ids.len(),
                 "each delivery is settled once"
             );
