@@ -33,7 +33,7 @@ async fn assert_classes<Db: TestDatabase + ScriptDatabase>(
     // With a second connection, a statement could run before the previous transaction has rolled back.
     let sandbox = Db::fresh(1).await;
     let positive = "CREATE TABLE positive (n INTEGER CHECK (n > 0))";
-    Db::run(&sandbox.pool, &format!("{tables} {positive}")).await;
+    sandbox.run(&format!("{tables} {positive}")).await;
     for (sql, class) in everywhere.iter().chain(own) {
         let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
         let error = Db::ask(&mut tx, sql).await.expect_err(sql);
@@ -111,11 +111,13 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_persistent_fault_for_one_message_is_reported_and_retried_with_backoff() {
         let sandbox = Db::fresh(4).await;
-        Db::run(&sandbox.pool, &format!(
+        let sql = format!(
             r#"INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, stored_at)
                VALUES ('billing', 'm-1', 'orders', '{}', '{{"account":"acc-1","amount":1}}', {})"#,
-            order("m-1").to_document(), Db::in_seconds(-3600),
-        )).await;
+            order("m-1").to_document(),
+            Db::in_seconds(-3600),
+        );
+        sandbox.run(&sql).await;
         let script = Script::default().always("m-1", [run("SELECT * FROM nowhere")]);
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
             builder.circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(1))
@@ -126,7 +128,7 @@ on_each_database_tiered!(
             Db::in_seconds(15)
         );
         eventually("a long delay", || async {
-            Db::number(&sandbox.pool, &late).await == 1
+            sandbox.number(&late).await == 1
         })
         .await;
         let health = stage.monitor.health();
@@ -170,11 +172,11 @@ on_each_database_tiered!(
         .await;
         stage.deliver("m-0").await;
         for id in ["returns", "unwraps", "hides", "rejects"] {
-            Db::run(
-                &sandbox.pool,
-                &format!("ALTER TABLE accounts ADD COLUMN note_{id} TEXT /*! FIRST */"),
-            )
-            .await;
+            sandbox
+                .run(&format!(
+                    "ALTER TABLE accounts ADD COLUMN note_{id} TEXT /*! FIRST */"
+                ))
+                .await;
             stage.deliver(id).await;
             assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
             sandbox.assert_stored_once(id).await;
@@ -210,10 +212,7 @@ async fn a_network_that_flaps_costs_no_attempt_on_postgres() {
     stage.publish("long");
     stage.deliver("short").await;
     // The long message is parked after it loses its fourth connection.
-    eventually("both are booked", || async {
-        sandbox.ledger_total().await == 2
-    })
-    .await;
+    sandbox.until_count(2, "ledger").await;
     assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
     sandbox
         .assert_stored_exactly(["long", "short"].map(String::from))
@@ -333,7 +332,7 @@ async fn a_dead_letter_that_cannot_be_stored_and_a_collision_are_errors_and_coun
     )
     .await;
     let refuse = "CREATE TRIGGER refuse BEFORE INSERT ON inbox_dead_letters BEGIN SELECT RAISE(ABORT, 'not now'); END";
-    Sqlite::run(&sandbox.pool, refuse).await;
+    sandbox.run(refuse).await;
     stage.broker.publish("orders", Envelope::new("{").id("bad"));
     eventually("it is counted", || async {
         stage.monitor.total().not_stored > 0
@@ -341,7 +340,7 @@ async fn a_dead_letter_that_cannot_be_stored_and_a_collision_are_errors_and_coun
     .await;
     assert!(stage.monitor.health().fault.unwrap().contains("not now"));
     assert_eq!(stage.acks("bad"), 0);
-    Sqlite::run(&sandbox.pool, "DROP TRIGGER refuse").await;
+    sandbox.run("DROP TRIGGER refuse").await;
     stage.deliver("m-1").await;
     stage.broker.publish("orders", order("m-1"));
     stage

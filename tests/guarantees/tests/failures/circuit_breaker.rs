@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, all_acked, bill, eventually, order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, bill, eventually, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
-use inbox_runtime::admin::Admin;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::{
-    CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, Tables, Tx,
-    inbox_handler,
+    CircuitBreaker, Envelope, HandlerError, InboxBuilder, MessageId, Monitor, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 
@@ -53,56 +50,43 @@ async fn rejects(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError>
 
 struct Shop {
     sandbox: Sandbox<Sqlite>,
-    broker: MemoryBroker,
     capabilities: Capabilities,
     probe_interval: Duration,
 }
 
 impl Shop {
     async fn with_orders(orders: usize) -> Self {
-        let broker = MemoryBroker::new();
-        (0..orders).for_each(|n| broker.publish("orders", order(&format!("m-{n}"))));
+        let sandbox = Sqlite::fresh(4).await;
+        (0..orders).for_each(|n| sandbox.publish(order(&format!("m-{n}"))));
         Self {
-            sandbox: Sqlite::fresh(4).await,
-            broker,
+            sandbox,
             capabilities: Capabilities::new(),
             probe_interval: Duration::from_millis(20),
         }
     }
 
     fn builder(&self, handler: impl Handler<Db = Sqlite>) -> InboxBuilder<Sqlite> {
-        let queue = self.broker.queue("orders");
-        Inbox::builder(self.sandbox.pool.clone())
-            .source("orders", queue.with_capabilities(self.capabilities.clone()))
+        self.sandbox
+            .inbox_with(self.capabilities.clone())
             .register(handler)
             .prefetch(PREFETCH)
             .circuit_breaker(CircuitBreaker::default().probe_interval(self.probe_interval))
-            .poll_interval(Duration::from_millis(20))
-    }
-
-    async fn deploy(&self, handler: impl Handler<Db = Sqlite>) -> (Monitor, Running) {
-        let inbox = self.builder(handler).build().await.unwrap();
-        (inbox.monitor(), Running::start(inbox))
+            .fast_polls()
     }
 
     /// Lets `charge` start, even if the bad deploy had another id rule.
     async fn accept_the_fix(&self) {
         if let Err(refused) = self.builder(charge::handler()).build().await {
-            let tables = Tables::default();
-            let admin = Admin::open(self.sandbox.pool.clone(), &tables).await;
-            accept_ids(&admin.unwrap(), &refused).await;
+            accept_ids(&self.sandbox.admin().await, &refused).await;
         }
     }
 
     async fn until_booked(&self, orders: usize) {
-        eventually("the orders are booked", || async {
-            self.sandbox.ledger_total().await == orders as i64
-        })
-        .await;
+        self.sandbox.until_count(orders as i64, "ledger").await;
     }
 
     async fn parked(&self) -> i64 {
-        Sqlite::number(&self.sandbox.pool, "SELECT count(*) FROM inbox_messages").await
+        self.sandbox.count("inbox_messages").await
     }
 }
 
@@ -126,30 +110,31 @@ async fn until_open(monitor: &Monitor) {
 async fn survives<H: Handler<Db = Sqlite>>(mistake: fn() -> H, reason: &str, name: &str) {
     let mut shop = Shop::with_orders(ALL).await;
     let quick = std::mem::replace(&mut shop.probe_interval, HOUR);
-    let (monitor, running) = shop.deploy(mistake()).await;
+    let running = shop.builder(mistake()).start().await;
+    let monitor = running.monitor();
     until_open(&monitor).await;
     eventually("the prefetch is full", || async {
-        shop.broker.queue_state("orders").ready == ALL - THRESHOLD - PREFETCH
+        shop.sandbox.broker.queue_state("orders").ready == ALL - THRESHOLD - PREFETCH
     })
     .await;
     let health = monitor.health();
     assert!(health.needs_attention() && health.is_ready(), "{health:?}");
     assert_eq!(open_breakers(&monitor), [name]);
     assert_eq!(
-        shop.broker.settled().len(),
+        shop.sandbox.broker.settled().len(),
         THRESHOLD,
         "the rest is neither acked nor nacked"
     );
     running.stop().await;
 
     shop.probe_interval = quick;
-    let (_, running) = shop.deploy(mistake()).await;
-    all_acked(&shop.broker).await;
+    let running = shop.builder(mistake()).start().await;
+    shop.sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(shop.parked().await, (ALL - 2 * THRESHOLD) as i64);
 
     shop.accept_the_fix().await;
-    let (_, running) = shop.deploy(charge::handler()).await;
+    let running = shop.builder(charge::handler()).start().await;
     shop.until_booked(ALL - 2 * THRESHOLD).await;
     running.stop().await;
     assert_eq!(shop.sandbox.dead_letters().await, [reason; 2 * THRESHOLD]);
@@ -166,8 +151,9 @@ async fn a_bad_deploy_dead_letters_only_a_few_messages_and_the_fix_processes_the
 async fn rejections_never_open_it() {
     let mut shop = Shop::with_orders(ALL).await;
     shop.probe_interval = HOUR;
-    let (monitor, running) = shop.deploy(rejects::handler()).await;
-    all_acked(&shop.broker).await;
+    let running = shop.builder(rejects::handler()).start().await;
+    let monitor = running.monitor();
+    shop.sandbox.until_acked().await;
     assert_eq!(open_breakers(&monitor), [""; 0]);
     running.stop().await;
     assert_eq!(shop.sandbox.dead_letters().await, ["rejected"; ALL]);
@@ -176,12 +162,12 @@ async fn rejections_never_open_it() {
 #[tokio::test]
 async fn parked_probes_of_a_type_that_is_now_ignored_are_dropped() {
     let shop = Shop::with_orders(THRESHOLD + 2).await;
-    let (_, running) = shop.deploy(typo::handler()).await;
-    all_acked(&shop.broker).await;
+    let running = shop.builder(typo::handler()).start().await;
+    shop.sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(shop.parked().await, 2);
     let builder = shop.builder(typo::handler()).ignore(["OrderPlaced"]);
-    let running = Running::start(builder.build().await.unwrap());
+    let running = builder.start().await;
     eventually("they are dropped", || async { shop.parked().await == 0 }).await;
     running.stop().await;
     assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);
@@ -195,12 +181,9 @@ async fn ship(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<
 #[tokio::test]
 async fn messages_rejected_by_a_wrong_id_rule_are_replayed_only_for_their_consumer() {
     let shop = Shop::with_orders(2).await;
-    let (_, running) = shop.deploy(other_id::handler()).await;
-    all_acked(&shop.broker).await;
-    let letters = Admin::open(shop.sandbox.pool.clone(), &Tables::default())
-        .await
-        .unwrap()
-        .dead_letters();
+    let running = shop.builder(other_id::handler()).start().await;
+    shop.sandbox.until_acked().await;
+    let letters = shop.sandbox.admin().await.dead_letters();
     letters.replay(1, "ada").await.unwrap();
     eventually("it is rejected again", || async {
         shop.sandbox.dead_letters().await.len() == 3
@@ -210,12 +193,12 @@ async fn messages_rejected_by_a_wrong_id_rule_are_replayed_only_for_their_consum
 
     shop.accept_the_fix().await;
     let corrected = shop.builder(charge::handler()).register(ship::handler());
-    let running = Running::start(corrected.build().await.unwrap());
+    let running = corrected.start().await;
     letters.force_replay(1, "ada").await.unwrap();
     for number in [2, 3] {
         letters.replay(number, "ada").await.unwrap();
     }
-    let waiting = || Sqlite::number(&shop.sandbox.pool, "SELECT count(*) FROM inbox_messages");
+    let waiting = || shop.sandbox.count("inbox_messages");
     eventually("all are done", || async { waiting().await == 0 }).await;
     running.stop().await;
     shop.sandbox
@@ -226,10 +209,11 @@ async fn messages_rejected_by_a_wrong_id_rule_are_replayed_only_for_their_consum
 #[tokio::test]
 async fn a_forgotten_migration_opens_it_until_it_is_run() {
     let shop = Shop::with_orders(ALL).await;
-    Sqlite::run(&shop.sandbox.pool, "ALTER TABLE ledger RENAME TO old").await;
-    let (monitor, running) = shop.deploy(charge::handler()).await;
+    shop.sandbox.run("ALTER TABLE ledger RENAME TO old").await;
+    let running = shop.builder(charge::handler()).start().await;
+    let monitor = running.monitor();
     until_open(&monitor).await;
-    Sqlite::run(&shop.sandbox.pool, "ALTER TABLE old RENAME TO ledger").await;
+    shop.sandbox.run("ALTER TABLE old RENAME TO ledger").await;
     eventually("all are booked", || async {
         shop.sandbox.ledger_total().await == ALL as i64
     })
@@ -242,15 +226,14 @@ async fn a_forgotten_migration_opens_it_until_it_is_run() {
 #[tokio::test]
 async fn it_gets_past_more_bad_messages_than_the_prefetch_and_dead_letters_them_after_a_success() {
     let shop = Shop::with_orders(0).await;
-    let (monitor, running) = shop.deploy(charge::handler()).await;
+    let running = shop.builder(charge::handler()).start().await;
+    let monitor = running.monitor();
     for (round, bad) in [4, 4, 4, THRESHOLD + 2 * PREFETCH].into_iter().enumerate() {
         for n in 0..bad {
             let envelope = Envelope::new("{").id(format!("bad-{round}-{n}"));
-            shop.broker
-                .publish("orders", envelope.message_type("OrderPlaced"));
+            shop.sandbox.publish(envelope.message_type("OrderPlaced"));
         }
-        shop.broker.publish("orders", order(&format!("m-{round}")));
-        all_acked(&shop.broker).await;
+        shop.sandbox.deliver(order(&format!("m-{round}"))).await;
     }
     eventually("nothing is parked", || async { shop.parked().await == 0 }).await;
     assert_eq!(
@@ -276,10 +259,10 @@ async fn probes_spend_no_attempt_and_a_parked_one_can_close_it() {
     let shop = Shop::with_orders(ALL).await;
     let refuse =
         "CREATE TRIGGER refuse BEFORE INSERT ON ledger BEGIN SELECT RAISE(ABORT, 'no'); END";
-    Sqlite::run(&shop.sandbox.pool, refuse).await;
-    let (_, running) = shop.deploy(charge_once::handler()).await;
-    all_acked(&shop.broker).await;
-    Sqlite::run(&shop.sandbox.pool, "DROP TRIGGER refuse").await;
+    shop.sandbox.run(refuse).await;
+    let running = shop.builder(charge_once::handler()).start().await;
+    shop.sandbox.until_acked().await;
+    shop.sandbox.run("DROP TRIGGER refuse").await;
     eventually("the rest is booked", || async {
         shop.sandbox.ledger_total().await == (ALL - THRESHOLD) as i64
     })
@@ -297,12 +280,13 @@ async fn an_open_breaker_does_not_use_up_the_deliveries_that_a_broker_allows() {
     let mut shop = Shop::with_orders(THRESHOLD + 1).await;
     shop.capabilities = Capabilities::new().settle_window(Duration::from_secs(2));
     shop.probe_interval = HOUR;
-    shop.broker.limit_deliveries("orders", 8);
-    let (_, running) = shop.deploy(quick_typo::handler()).await;
-    all_acked(&shop.broker).await;
+    shop.sandbox.broker.limit_deliveries("orders", 8);
+    let running = shop.builder(quick_typo::handler()).start().await;
+    shop.sandbox.until_acked().await;
     running.stop().await;
     assert!(
-        shop.broker
+        shop.sandbox
+            .broker
             .settled()
             .iter()
             .any(|settled| settled.disposition != Disposition::Ack)
@@ -316,14 +300,15 @@ async fn reconnects_do_not_close_it() {
     let mut shop = Shop::with_orders(THRESHOLD + 1).await;
     shop.capabilities = Capabilities::new().settle_window(Duration::from_mins(30));
     shop.probe_interval = HOUR;
-    let (monitor, running) = shop.deploy(typo::handler()).await;
+    let running = shop.builder(typo::handler()).start().await;
+    let monitor = running.monitor();
     until_open(&monitor).await;
     for _ in 0..8 {
         eventually("it is delivered", || async {
-            shop.broker.queue_state("orders").ready == 0
+            shop.sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
-        shop.broker.disconnect("orders");
+        shop.sandbox.broker.disconnect("orders");
     }
     running.stop().await;
     assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);

@@ -3,13 +3,10 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::{ExtractError, FromDelivery, Incoming};
-use inbox_runtime::{
-    Envelope, ErrorAction, HandlerError, Inbox, MessageId, Outcome, Tx, inbox_handler,
-};
+use inbox_runtime::{Envelope, ErrorAction, HandlerError, MessageId, Outcome, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -49,7 +46,8 @@ on_each_database!(
     #[tokio::test]
     async fn a_classifier_decides_unless_the_handler_or_the_database_has() {
         let sandbox = Db::fresh(5).await;
-        let builder = Inbox::builder(sandbox.pool.clone())
+        let builder = sandbox
+            .builder()
             .register(fail::handler())
             .classify(|error| match error {
                 OrderError::Closed | OrderError::Database(_) => ErrorAction::Reject,
@@ -102,22 +100,21 @@ async fn after_opening(
 
 #[tokio::test]
 async fn rejected_and_postponed_messages_do_not_block_their_source() {
-    let (sandbox, broker) = (Postgres::fresh(5).await, MemoryBroker::new());
+    let sandbox = Postgres::fresh(5).await;
     // More than the prefetch, and than the circuit breaker allows.
     for n in 0..12 {
-        broker.publish("orders", order(&format!("no-tenant-{n}")));
+        sandbox.publish(order(&format!("no-tenant-{n}")));
     }
     let ids = ["m-1", "m-2", "m-3", "opening"];
-    let builder = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
+    let builder = sandbox
+        .inbox()
         .register(after_opening::handler())
         .concurrency(2)
         .circuit_breaker(inbox_runtime::CircuitBreaker::default())
         .prefetch(2);
-    let running = Running::start(builder.build().await.unwrap());
+    let running = builder.start().await;
     for id in ids {
-        broker.publish("orders", order(id).header("x-tenant", "acme"));
-        all_acked(&broker).await;
+        sandbox.deliver(order(id).header("x-tenant", "acme")).await;
     }
     eventually("all are processed", || async {
         sandbox.claims_total().await == 4

@@ -2,20 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, bill, on_each_database_tiered, order,
     with_placeholders,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, RetryPolicy, State, Tx,
-    inbox_handler,
-};
-use sqlx::Pool;
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 
 #[derive(Clone, Default)]
 struct Entered(Arc<AtomicU32>);
@@ -34,17 +28,6 @@ struct Note {
 /// Returns a failure text that exceeds the stored length, and contains a NUL and four-byte characters.
 fn long_text() -> String {
     format!("a\0b{}", "😀".repeat(20_000))
-}
-
-fn build<Db: InboxDatabase>(
-    pool: &Pool<Db>,
-    broker: &MemoryBroker,
-    entered: &Entered,
-) -> InboxBuilder<Db> {
-    Inbox::builder(pool.clone())
-        .source("orders", broker.queue("orders"))
-        .state(entered.clone())
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
 }
 
 on_each_database_tiered!(
@@ -104,30 +87,39 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unknown_type_is_kept_with_its_name_and_the_next_message_is_processed() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = build(&sandbox.pool, &broker, &entered).serve(charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-1").message_type("OrderPlaced.v2"));
-        broker.publish("orders", order("m-2"));
-        all_acked(&broker).await;
+        let inbox = sandbox
+            .inbox()
+            .state(entered.clone())
+            .fast_retries()
+            .serve(charge::handler());
+        let running = inbox.start().await;
+        sandbox.publish(order("m-1").message_type("OrderPlaced.v2"));
+        sandbox.publish(order("m-2"));
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
         assert!(sandbox.dead_letter_texts().await[0].contains("OrderPlaced.v2"));
         assert_eq!(
-            Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await,
+            sandbox
+                .texts("SELECT message_id FROM inbox_dead_letters")
+                .await,
             ["m-1"]
         );
         assert_eq!(sandbox.claims("m-1").await, 0);
         sandbox.assert_stored_once("m-2").await;
 
         // The dead letter has no consumer, so a handler that is registered later can process the message.
-        let inbox = build(&sandbox.pool, &broker, &entered)
+        let inbox = sandbox
+            .inbox()
+            .state(entered.clone())
+            .fast_retries()
             .serve(charge::handler())
             .serve(charge_v2::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-1").message_type("OrderPlaced.v2"));
-        all_acked(&broker).await;
+        let running = inbox.start().await;
+        sandbox
+            .deliver(order("m-1").message_type("OrderPlaced.v2"))
+            .await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
     }
@@ -135,7 +127,6 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn every_early_exit_settles_its_delivery_permanently() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
         let bad = [
             Envelope::new(vec![0xff, 0xfe, b'{'])
@@ -147,15 +138,19 @@ on_each_database_tiered!(
             Envelope::new(r#"{"account":"acc-1","amount":100}"#).id("no-type"),
         ];
         for envelope in bad {
-            broker.publish("orders", envelope);
+            sandbox.publish(envelope);
         }
-        broker.publish("orders", order("m-2"));
+        sandbox.publish(order("m-2"));
         for _ in 0..2 {
-            let inbox = build(&sandbox.pool, &broker, &entered).serve(charge::handler());
-            let running = Running::start(inbox.build().await.unwrap());
-            all_acked(&broker).await;
+            let inbox = sandbox
+                .inbox()
+                .state(entered.clone())
+                .fast_retries()
+                .serve(charge::handler());
+            let running = inbox.start().await;
+            sandbox.until_acked().await;
             running.stop().await;
-            let settled = broker.settled();
+            let settled = sandbox.broker.settled();
             assert_eq!(settled.len(), 4, "{settled:?}");
             assert!(
                 settled.iter().all(|s| s.disposition == Disposition::Ack),
@@ -177,15 +172,17 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_of_a_dead_message_adds_no_entry_and_does_not_run_the_handler() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = build(&sandbox.pool, &broker, &entered).serve(fail::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let inbox = sandbox
+            .inbox()
+            .state(entered.clone())
+            .fast_retries()
+            .serve(fail::handler());
+        let running = inbox.start().await;
+        sandbox.deliver(order("m-1")).await;
         for _ in 0..2 {
-            broker.publish_redelivered("orders", order("m-1"));
-            all_acked(&broker).await;
+            sandbox.broker.publish_redelivered("orders", order("m-1"));
+            sandbox.until_acked().await;
         }
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
@@ -201,41 +198,39 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn another_copy_of_a_closed_dead_letter_reopens_it() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = build(&sandbox.pool, &broker, &entered).serve(fail::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let inbox = sandbox
+            .inbox()
+            .state(entered.clone())
+            .fast_retries()
+            .serve(fail::handler());
+        let running = inbox.start().await;
+        sandbox.deliver(order("m-1")).await;
         // Simulates a replay, which also deletes the counted failures.
-        Db::run(
-            &sandbox.pool,
-            "UPDATE inbox_dead_letters SET replayed_at = first_failed_at, attempts = 1, failure = 'old';
-             DELETE FROM inbox_attempts",
-        )
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let sql = "UPDATE inbox_dead_letters SET replayed_at = first_failed_at, attempts = 1, failure = 'old';
+             DELETE FROM inbox_attempts";
+        sandbox.run(sql).await;
+        sandbox.deliver(order("m-1")).await;
         running.stop().await;
         assert_eq!(entered.count(), 4, "a closed entry holds nothing back");
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         let open = "SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL AND attempts = 2 AND failure <> 'old'";
-        assert_eq!(Db::number(&sandbox.pool, open).await, 1);
+        assert_eq!(sandbox.number(open).await, 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_different_payload_with_the_same_id_gets_its_own_entry() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .inbox()
+            .state(Entered::default())
+            .fast_retries()
+            .serve(charge::handler());
+        let running = inbox.start().await;
         for body in ["one", "two", "one"] {
-            broker.publish(
-                "orders",
-                Envelope::new(body).id("m-1").message_type("Other"),
-            );
+            sandbox.publish(Envelope::new(body).id("m-1").message_type("Other"));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         let mut kept = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await;
         kept.sort();
@@ -246,20 +241,23 @@ on_each_database_tiered!(
     async fn a_different_redelivery_with_the_id_of_an_open_dead_letter_is_stored_separately_and_not_run()
      {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = build(&sandbox.pool, &broker, &entered).serve(charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish(
-            "orders",
-            Envelope::new("no order")
-                .id("m-1")
-                .message_type("OrderPlaced"),
-        );
-        all_acked(&broker).await;
+        let inbox = sandbox
+            .inbox()
+            .state(entered.clone())
+            .fast_retries()
+            .serve(charge::handler());
+        let running = inbox.start().await;
+        sandbox
+            .deliver(
+                Envelope::new("no order")
+                    .id("m-1")
+                    .message_type("OrderPlaced"),
+            )
+            .await;
         for _ in 0..2 {
-            broker.publish_redelivered("orders", order("m-1"));
-            all_acked(&broker).await;
+            sandbox.broker.publish_redelivered("orders", order("m-1"));
+            sandbox.until_acked().await;
         }
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["undecodable", "blocked"]);
@@ -271,58 +269,68 @@ on_each_database_tiered!(
         assert_eq!(kept, [&b"no order"[..], &order("m-1").payload[..]]);
         assert_eq!(entered.count(), 0);
         assert_eq!(sandbox.claims("m-1").await, 0);
-        assert_eq!(broker.settled().len(), 3);
+        assert_eq!(sandbox.broker.settled().len(), 3);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_duplicate_check_takes_precedence_over_the_attempt_limit() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = build(&sandbox.pool, &broker, &entered).serve(charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let inbox = sandbox
+            .inbox()
+            .state(entered.clone())
+            .fast_retries()
+            .serve(charge::handler());
+        let running = inbox.start().await;
+        sandbox.deliver(order("m-1")).await;
         // Simulates another process that recorded many failures after this one succeeded.
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-1', 'billing', 99, 'x')";
-        Db::run(&sandbox.pool, sql).await;
-        broker.publish_redelivered("orders", order("m-1"));
-        all_acked(&broker).await;
+        sandbox.run(sql).await;
+        sandbox.broker.publish_redelivered("orders", order("m-1"));
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
         assert!(sandbox.dead_letters().await.is_empty());
         assert_eq!(entered.count(), 1);
-        assert_eq!(broker.settled().len(), 2);
+        assert_eq!(sandbox.broker.settled().len(), 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn after_a_crash_between_last_failure_and_dead_letter_the_handler_does_not_run_again() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let entered = Entered::default();
-        let inbox = build(&sandbox.pool, &broker, &entered).serve(charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .inbox()
+            .state(entered.clone())
+            .fast_retries()
+            .serve(charge::handler());
+        let running = inbox.start().await;
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-1', 'billing', 2, 'x')";
-        Db::run(&sandbox.pool, sql).await;
-        broker.publish_redelivered("orders", order("m-1"));
-        all_acked(&broker).await;
+        sandbox.run(sql).await;
+        sandbox.broker.publish_redelivered("orders", order("m-1"));
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(entered.count(), 0);
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         assert_eq!(
-            Db::number(&sandbox.pool, "SELECT attempts FROM inbox_dead_letters").await,
+            sandbox
+                .number("SELECT attempts FROM inbox_dead_letters")
+                .await,
             2
         );
         assert_eq!(sandbox.claims("m-1").await, 0, "a dead letter has no claim");
-        assert_eq!(broker.settled().len(), 1);
+        assert_eq!(sandbox.broker.settled().len(), 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn payload_headers_and_id_are_kept_exactly() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .inbox()
+            .state(Entered::default())
+            .fast_retries()
+            .serve(charge::handler());
+        let running = inbox.start().await;
         let bytes = vec![0xff, 0xfe, 0x00, b'a', 0x00, 0x00, b'\'', b'\\', 0x80];
         let envelope = Envelope::new(bytes.clone())
             .id("m-1")
@@ -335,13 +343,11 @@ on_each_database_tiered!(
             .header("twice", "1")
             .header("twice", "2")
             .header("grüße\0", "😀");
-        broker.publish("orders", envelope);
+        sandbox.publish(envelope);
         // An empty payload is preserved too.
-        broker.publish(
-            "orders",
-            Envelope::new("").id("m-2").message_type("OrderPlaced"),
-        );
-        all_acked(&broker).await;
+        sandbox
+            .deliver(Envelope::new("").id("m-2").message_type("OrderPlaced"))
+            .await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["undecodable"; 2]);
         let payload = |id: &'static str| {
@@ -354,12 +360,10 @@ on_each_database_tiered!(
         };
         assert_eq!(payload("m-1").await, [bytes]);
         assert_eq!(payload("m-2").await, [b""]);
-        let document = Db::texts(
-            &sandbox.pool,
-            "SELECT headers FROM inbox_dead_letters WHERE message_id = 'm-1'",
-        )
-        .await
-        .remove(0);
+        let document = sandbox
+            .texts("SELECT headers FROM inbox_dead_letters WHERE message_id = 'm-1'")
+            .await
+            .remove(0);
         let document: serde_json::Value = serde_json::from_str(&document).unwrap();
         assert_eq!(
             document,
@@ -382,13 +386,15 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_long_failure_text_is_cut_on_a_character_and_marked() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(fail::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox
+            .inbox()
+            .state(Entered::default())
+            .fast_retries()
+            .serve(fail::handler());
+        let running = inbox.start().await;
         let envelope = order("m-1");
         let body = envelope.payload.clone();
-        broker.publish("orders", envelope);
-        all_acked(&broker).await;
+        sandbox.deliver(envelope).await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
         let text = sandbox.dead_letter_texts().await.remove(0);
@@ -402,7 +408,9 @@ on_each_database_tiered!(
             "{mark}"
         );
         assert_eq!(
-            Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await,
+            sandbox
+                .texts("SELECT message_id FROM inbox_dead_letters")
+                .await,
             ["m-1"]
         );
         assert_eq!(
@@ -410,7 +418,7 @@ on_each_database_tiered!(
             [body.to_vec()]
         );
         assert_eq!(
-            broker.settled().last().unwrap().disposition,
+            sandbox.broker.settled().last().unwrap().disposition,
             Disposition::Ack
         );
         assert_eq!(sandbox.ledger_total().await, 0);
@@ -424,29 +432,27 @@ on_each_database_tiered!(
         } else {
             "BLOB"
         };
-        Db::run(
-            &sandbox.pool,
-            &format!("CREATE TABLE bodies (id TEXT, body {blob}, note {blob})"),
-        )
-        .await;
-        let broker = MemoryBroker::new();
-        let inbox =
-            build(&sandbox.pool, &broker, &Entered::default()).serve(store_bytes::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        sandbox
+            .run(&format!(
+                "CREATE TABLE bodies (id TEXT, body {blob}, note {blob})"
+            ))
+            .await;
+        let inbox = sandbox
+            .inbox()
+            .state(Entered::default())
+            .fast_retries()
+            .serve(store_bytes::handler());
+        let running = inbox.start().await;
         let body = r#"{"note":"a\u0000b"}"#;
-        broker.publish(
-            "orders",
+        sandbox.publish(
             Envelope::new(body)
                 .id("m-1")
                 .header("x", b"\0".to_vec())
                 .message_type("A\0B")
                 .correlation_id("\0"),
         );
-        broker.publish(
-            "orders",
-            Envelope::new(body).id("m-\0-2").message_type("A\0B"),
-        );
-        all_acked(&broker).await;
+        sandbox.publish(Envelope::new(body).id("m-\0-2").message_type("A\0B"));
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(
             Db::bytes(&sandbox.pool, "SELECT body FROM bodies").await,
@@ -458,10 +464,12 @@ on_each_database_tiered!(
         );
         assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
         assert_eq!(
-            Db::texts(&sandbox.pool, "SELECT message_id FROM inbox_dead_letters").await,
+            sandbox
+                .texts("SELECT message_id FROM inbox_dead_letters")
+                .await,
             ["m-\\0-2"]
         );
-        assert_eq!(broker.settled().len(), 2, "nothing is retried");
+        assert_eq!(sandbox.broker.settled().len(), 2, "nothing is retried");
         assert_eq!(sandbox.claims_total().await, 1);
     }
 
@@ -474,20 +482,20 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failed_message_that_another_process_processed_is_not_dead_lettered() {
         let sandbox = Db::fresh(10).await;
-        Db::run(
-            &sandbox.pool,
-            &<Db as Copying>::with_the_count_of_a_failure(),
-        )
-        .await;
-        let broker = MemoryBroker::new();
-        let inbox = build(&sandbox.pool, &broker, &Entered::default()).serve(fail_once::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        sandbox
+            .run(&<Db as Copying>::with_the_count_of_a_failure())
+            .await;
+        let inbox = sandbox
+            .inbox()
+            .state(Entered::default())
+            .fast_retries()
+            .serve(fail_once::handler());
+        let running = inbox.start().await;
+        sandbox.deliver(order("m-1")).await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(broker.settled().len(), 1);
+        assert_eq!(sandbox.broker.settled().len(), 1);
     }
 );
 

@@ -6,13 +6,10 @@ use std::time::Duration;
 
 use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
-};
+use inbox_runtime::{HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::{Postgres, Sqlite};
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -69,10 +66,11 @@ on_each_database_tiered!(
         for (id, hours) in [("young", 23), ("old", 25)] {
             script = script.always(id, [AWAY]);
             let first = Db::in_seconds(-hours * 3600);
-            Db::run(&sandbox.pool, &format!(
+            let sql = format!(
                 "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, first_failed_at, last_failure) \
                  VALUES ('{id}', 'billing', 300, {first}, '')"
-            )).await;
+            );
+            sandbox.run(&sql).await;
         }
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| builder).await;
         stage.deliver("young").await;
@@ -80,25 +78,14 @@ on_each_database_tiered!(
         stage.stop().await;
         for (table, id) in [("inbox_messages", "young"), ("inbox_dead_letters", "old")] {
             assert_eq!(
-                Db::texts(&sandbox.pool, &format!("SELECT message_id FROM {table}")).await,
+                sandbox
+                    .texts(&format!("SELECT message_id FROM {table}"))
+                    .await,
                 [id]
             );
         }
     }
 );
-
-fn on<Db: TestDatabase>(
-    pool: &sqlx::Pool<Db>,
-    broker: &MemoryBroker,
-    capabilities: Capabilities,
-) -> InboxBuilder<Db> {
-    Inbox::builder(pool.clone())
-        .source(
-            "orders",
-            broker.queue("orders").with_capabilities(capabilities),
-        )
-        .poll_interval(Duration::from_millis(20))
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn by_default_only_permanent_errors_are_dead_lettered_after_five_attempts() {
@@ -110,19 +97,21 @@ async fn by_default_only_permanent_errors_are_dead_lettered_after_five_attempts(
         .always("constraint", [run(violation)])
         .always("hidden", [Step::RunHidden(violation.into())])
         .always("panic", [Step::Panic("boom")]);
-    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+    let sandbox = Sqlite::fresh(4).await;
     // Like JetStream with `max_deliver`.
-    broker.limit_deliveries("orders", 5);
-    let builder = on(&sandbox.pool, &broker, Capabilities::new().max_delay(HOUR))
+    sandbox.broker.limit_deliveries("orders", 5);
+    let builder = sandbox
+        .inbox_with(Capabilities::new().max_delay(HOUR))
+        .fast_polls()
         .register(sqlite::charge::handler())
         .state(script.clone())
         .retry(every(Duration::from_millis(5)));
-    let running = Running::start(builder.build().await.unwrap());
+    let running = builder.start().await;
     let ids = ["away", "expected", "constraint", "hidden", "panic"];
     for id in ids {
-        broker.publish("orders", order(id));
+        sandbox.publish(order(id));
     }
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(ids.map(|id| script.runs(id)), [13, 13, 5, 5, 5]);
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"; 3]);
@@ -154,9 +143,11 @@ async fn invoice(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_waiting_for_a_dependency_does_not_block_other_consumers() {
     for (limit, workers) in [(None, 3), (Some(1), 1)] {
-        let (sandbox, broker) = (Postgres::fresh(8).await, MemoryBroker::new());
+        let sandbox = Postgres::fresh(8).await;
         let partner = Arc::new(Partner::default());
-        let mut builder = on(&sandbox.pool, &broker, Capabilities::new())
+        let mut builder = sandbox
+            .inbox_with(Capabilities::new())
+            .fast_polls()
             .register(invoice::handler())
             .register(postgres::charge::handler())
             .state(Script::default())
@@ -164,20 +155,20 @@ async fn a_consumer_waiting_for_a_dependency_does_not_block_other_consumers() {
         if let Some(limit) = limit {
             builder = builder.consumer_concurrency("invoices", limit);
         }
-        let inbox = builder.build().await.unwrap();
-        let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+        let running = builder.start().await;
+        let monitor = running.monitor();
         for n in 1..=10 {
-            broker.publish("orders", order(&format!("m-{n}")));
-            eventually("it is booked", || async {
-                sandbox.ledger_total().await == n
-            })
-            .await;
+            sandbox.publish(order(&format!("m-{n}")));
+            sandbox.until_count(n, "ledger").await;
         }
         eventually("its workers wait", || async {
             partner.calls.load(SeqCst) == workers
         })
         .await;
-        assert!(broker.settled().is_empty(), "acked before both had it");
+        assert!(
+            sandbox.broker.settled().is_empty(),
+            "acked before both had it"
+        );
         assert!(monitor.health().is_ready());
 
         let stopping = tokio::spawn(running.stop());
@@ -188,7 +179,8 @@ async fn a_consumer_waiting_for_a_dependency_does_not_block_other_consumers() {
         assert!(!monitor.health().is_ready() && !monitor.health().needs_attention());
         partner.answers.store(true, SeqCst);
         stopping.await.unwrap();
-        let acks = broker
+        let acks = sandbox
+            .broker
             .settled()
             .into_iter()
             .filter(|one| one.disposition == Disposition::Ack);
@@ -198,16 +190,18 @@ async fn a_consumer_waiting_for_a_dependency_does_not_block_other_consumers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delivery_nacked_by_one_consumer_is_not_acked_by_the_other() {
-    let (sandbox, broker) = (Postgres::fresh(8).await, MemoryBroker::new());
+    let sandbox = Postgres::fresh(8).await;
     let partner = Arc::new(Partner::default());
-    let builder = on(&sandbox.pool, &broker, Capabilities::new())
+    let builder = sandbox
+        .inbox_with(Capabilities::new())
+        .fast_polls()
         .register(invoice::handler())
         .register(postgres::charge::handler())
         .state(Script::default().always("m-1", [AWAY]))
         .state(Arc::clone(&partner))
         .retry(every(HOUR).max_delay_in_memory(HOUR));
-    let running = Running::start(builder.build().await.unwrap());
-    broker.publish("orders", order("m-1"));
+    let running = builder.start().await;
+    sandbox.publish(order("m-1"));
     eventually("one has failed and one runs", || async {
         sandbox.attempts("m-1").await == 1 && partner.calls.load(SeqCst) == 1
     })
@@ -218,14 +212,21 @@ async fn a_delivery_nacked_by_one_consumer_is_not_acked_by_the_other() {
         partner.answers.store(true, SeqCst);
     });
     assert_eq!(sandbox.claims("m-1").await, 1);
-    let verdicts: Vec<_> = broker.settled().iter().map(|one| one.disposition).collect();
+    let verdicts: Vec<_> = sandbox
+        .broker
+        .settled()
+        .iter()
+        .map(|one| one.disposition)
+        .collect();
     assert_eq!(verdicts, [Disposition::Nack { delay: None }]);
 }
 
 #[tokio::test]
 async fn an_invalid_consumer_limit_is_rejected() {
     let sandbox = Sqlite::fresh(2).await;
-    let builder = on(&sandbox.pool, &MemoryBroker::new(), Capabilities::new())
+    let builder = sandbox
+        .inbox_with(Capabilities::new())
+        .fast_polls()
         .register(sqlite::charge::handler())
         .state(Script::default())
         .consumer_concurrency("biling", 1)

@@ -8,8 +8,8 @@ use std::time::Duration;
 use inbox_guarantees::dispatch::{assert_runs, runs};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
-    order, wait_for,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order, wait_for,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::handler::Handler;
@@ -118,19 +118,15 @@ on_each_database_tiered!(
     async fn a_missing_claim_table_costs_no_attempt_and_processing_resumes_once_it_exists() {
         let (sandbox, stage) = stage(Script::default()).await;
         stage.deliver("m-0").await;
-        Db::run(
-            &sandbox.pool,
-            "ALTER TABLE inbox_processed_messages RENAME TO gone",
-        )
-        .await;
+        sandbox
+            .run("ALTER TABLE inbox_processed_messages RENAME TO gone")
+            .await;
         stage.publish("m-1");
         eventually("two tries", || async { stage.verdicts("m-1").len() >= 2 }).await;
         let handed_back = stage.acks("m-1") == 0;
-        Db::run(
-            &sandbox.pool,
-            "ALTER TABLE gone RENAME TO inbox_processed_messages",
-        )
-        .await;
+        sandbox
+            .run("ALTER TABLE gone RENAME TO inbox_processed_messages")
+            .await;
         all_acked(&stage.broker).await;
         assert!(handed_back, "acked without a claim");
         assert_eq!(
@@ -214,7 +210,7 @@ on_each_database_tiered!(
             assert_eq!(stage.acks("m-1"), 0);
             let update = "UPDATE accounts SET balance = balance WHERE id = 'acc-1'";
             TimeLimit::new(Duration::from_mins(1))
-                .wait_for(Db::run(&sandbox.pool, update))
+                .wait_for(sandbox.run(update))
                 .await
                 .expect("the account stayed locked");
             assert_eq!(
@@ -320,12 +316,10 @@ mod deferred_constraints {
         let sandbox = Db::fresh(4).await;
         let table = "CREATE TABLE refunds (ledger_id BIGINT NOT NULL REFERENCES accounts_of_refunds (id) \
                      DEFERRABLE INITIALLY DEFERRED)";
-        Db::run(
-            &sandbox.pool,
-            "CREATE TABLE accounts_of_refunds (id BIGINT PRIMARY KEY)",
-        )
-        .await;
-        Db::run(&sandbox.pool, table).await;
+        sandbox
+            .run("CREATE TABLE accounts_of_refunds (id BIGINT PRIMARY KEY)")
+            .await;
+        sandbox.run(table).await;
         let insert = run("INSERT INTO refunds (ledger_id) VALUES (7)");
         let script = Script::default().always("m-1", [insert]);
         let stage = Stage::start(&sandbox.pool, script, handler, |builder| builder).await;
@@ -369,14 +363,14 @@ mod privileges {
             let name = unique("u");
             let user = format!("{name}@'%'");
             let database = "SELECT DATABASE()";
-            let database = Self::texts(&sandbox.pool, database).await.remove(0);
+            let database = sandbox.texts(database).await.remove(0);
             let mut sql = format!(
                 "CREATE USER {user} IDENTIFIED BY 'u'; GRANT CREATE TEMPORARY TABLES ON {database}.* TO {user}"
             );
-            for table in Self::texts(&sandbox.pool, "SHOW TABLES").await {
+            for table in sandbox.texts("SHOW TABLES").await {
                 sql.push_str(&format!("; GRANT ALL ON {table} TO {user}"));
             }
-            Self::run(&sandbox.pool, &sql).await;
+            sandbox.run(&sql).await;
             let options = MySqlConnectOptions::clone(&sandbox.pool.connect_options());
             let options = options.username(&name).password("u");
             (inbox_guarantees::mysql_pool(options, 4).await, user)
@@ -398,7 +392,7 @@ mod privileges {
             if !behind_a_failure {
                 stage.deliver("m-0").await;
             }
-            Db::run(&sandbox.pool, &format!("REVOKE {right} FROM {user}")).await;
+            sandbox.run(&format!("REVOKE {right} FROM {user}")).await;
             // Only a redelivery reads the dead letters.
             stage.broker.publish_redelivered("orders", order("m-1"));
             // If the count of attempts cannot be deleted, the message is retried in memory instead of being nacked.
@@ -408,8 +402,8 @@ mod privileges {
             .await;
             let acked = stage.acks("m-1");
             let counted = "SELECT sum(attempts) FROM inbox_attempts";
-            let counted = Db::number(&sandbox.pool, counted).await;
-            Db::run(&sandbox.pool, &format!("GRANT {right} TO {user}")).await;
+            let counted = sandbox.number(counted).await;
+            sandbox.run(&format!("GRANT {right} TO {user}")).await;
             all_acked(&stage.broker).await;
             assert_eq!(acked, 0, "{right}");
             assert_eq!(
@@ -528,7 +522,7 @@ mod on_postgres {
             sandbox.assert_stored_once(&id).await;
         }
         let ever = "SELECT n_tup_ins FROM pg_stat_user_tables WHERE relname = 'inbox_attempts'";
-        assert_eq!(Postgres::number(&sandbox.pool, ever).await, 0);
+        assert_eq!(sandbox.number(ever).await, 0);
         stage.stop().await;
     }
 
@@ -613,8 +607,6 @@ mod on_postgres {
 mod on_mysql {
     use super::mysql::{charge, stage};
     use super::*;
-    use inbox_guarantees::Running;
-    use inbox_runtime::Inbox;
     use inbox_runtime::brokers::MemoryBroker;
     use sqlx::{Executor as _, MySql};
 
@@ -742,20 +734,21 @@ mod on_mysql {
         let mut waiting = Vec::new();
         for _ in 0..3 {
             let broker = MemoryBroker::new();
-            let inbox = Inbox::builder(sandbox.pool.clone())
+            let inbox = sandbox
+                .builder()
                 .source("orders", broker.queue("orders"))
                 .register(charge::handler())
                 .state(script.clone())
                 .concurrency(1)
                 .claim_timeout(Duration::from_secs(20));
-            let running = Running::start(inbox.build().await.unwrap());
+            let running = inbox.start().await;
             broker.publish("orders", order("m-1"));
             waiting.push((broker, running));
         }
         let claims = "SELECT COUNT(*) FROM information_schema.PROCESSLIST \
                       WHERE DB = DATABASE() AND INFO LIKE 'INSERT INTO%inbox_processed_messages%'";
         eventually("three claims that wait", || async {
-            MySql::number(&sandbox.pool, claims).await == 3
+            sandbox.number(claims).await == 3
         })
         .await;
         holder.rollback().await.unwrap();
@@ -776,11 +769,9 @@ mod on_mysql {
         stage.deliver("m-1").await;
         stage.deliver("m-1").await;
         assert_eq!(stage.acks("m-1"), 2);
-        MySql::run(
-            &sandbox.pool,
-            "SELECT * FROM inbox_processed_messages FOR UPDATE NOWAIT",
-        )
-        .await;
+        sandbox
+            .run("SELECT * FROM inbox_processed_messages FOR UPDATE NOWAIT")
+            .await;
         stage.stop().await;
     }
 }

@@ -10,18 +10,18 @@ use inbox_guarantees::outage::{Hosted, OwnDatabase};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually,
     on_each_database_tiered, order, workers,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, DeadLetters, Filter};
+use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::{LostAck, MemoryBroker};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, RetryPolicy, State, Tables,
-    Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tables, Tx,
+    inbox_handler,
 };
 
 fn other(id: &str, amount: u32) -> Envelope {
@@ -30,38 +30,24 @@ fn other(id: &str, amount: u32) -> Envelope {
         .message_type("OrderPlaced")
 }
 
-async fn start<H>(
-    sandbox: &Sandbox<H::Db>,
-    broker: &MemoryBroker,
+/// Returns an inbox on a broker without delays, so failed messages are parked immediately.
+fn parking<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
     script: &Script,
-    handler: H,
-    configure: impl FnOnce(InboxBuilder<H::Db>) -> InboxBuilder<H::Db>,
-) -> Running
-where
-    H: Handler,
-    H::Db: TestDatabase,
-{
-    let source = broker
-        .queue("orders")
-        .with_capabilities(Capabilities::new());
-    let builder = Inbox::builder(sandbox.pool.clone())
-        .source("orders", source)
+    handler: impl Handler<Db = Db>,
+) -> InboxBuilder<Db> {
+    sandbox
+        .inbox_with(Capabilities::new())
         .serve(handler)
         .state(script.clone())
-        .concurrency(workers::<H::Db>(2))
+        .concurrency(workers::<Db>(2))
         .prefetch(16)
-        .poll_interval(Duration::from_millis(20))
+        .fast_polls()
         .retry(
             parks_at_once()
                 .first_delay(Duration::from_millis(50))
                 .max_delay(Duration::from_millis(100)),
-        );
-    watched(configure(builder)).await.1
-}
-
-async fn watched<Db: TestDatabase>(builder: InboxBuilder<Db>) -> (Monitor, Running) {
-    let inbox = builder.build().await.expect("the inbox");
-    (inbox.monitor(), Running::start(inbox))
+        )
 }
 
 /// State shared by two processes that handle the same message.
@@ -72,17 +58,6 @@ struct Copies<Db: TestDatabase> {
 }
 
 const COUNTED: &str = "SELECT concat(message_id, ' ', attempts, '+', starts) FROM inbox_attempts";
-
-async fn letters<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> DeadLetters<Db> {
-    Admin::open(sandbox.pool.clone(), &Tables::default())
-        .await
-        .unwrap()
-        .dead_letters()
-}
-
-async fn parked<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
-    Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await
-}
 
 on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "5s", max_attempts = 3)]
@@ -112,26 +87,28 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_collision_with_a_parked_message_is_dead_lettered_if_configured() {
         let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.dead_letter_collisions().retry(
+        let running = parking(&sandbox, &script, charge::handler())
+            .dead_letter_collisions()
+            .retry(
                 parks_at_once()
                     .first_delay(Duration::from_secs(2))
                     .max_delay(Duration::from_secs(2)),
             )
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        eventually("parked", || async { parked(&sandbox).await == 1 }).await;
-        all_acked(&broker).await;
-        broker.publish_redelivered("orders", other("m-1", 7));
-        all_acked(&broker).await;
+            .start()
+            .await;
+        sandbox.publish(order("m-1"));
+        sandbox.until_count(1, "inbox_messages").await;
+        sandbox.until_acked().await;
+        sandbox
+            .broker
+            .publish_redelivered("orders", other("m-1", 7));
+        sandbox.until_acked().await;
         eventually("the second try", || async {
             sandbox.ledger_rows("m-1").await == 1
         })
         .await;
-        eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         assert_eq!(sandbox.balance("acc-1").await, 100);
         assert_eq!(
@@ -194,11 +171,8 @@ on_each_database_tiered!(
                     if step == FailPoint::BeforeClaim {
                         seen.fetch_add(1, Ordering::SeqCst);
                     }
-                })
-                .build()
-                .await
-                .unwrap();
-            running.push(Running::start(inbox));
+                });
+            running.push(inbox.start().await);
         }
         brokers[0].publish("orders", order("m-1"));
         eventually("the first run", || async {
@@ -220,7 +194,7 @@ on_each_database_tiered!(
         }
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(
-            Db::texts(&sandbox.pool, COUNTED).await,
+            sandbox.texts(COUNTED).await,
             [""; 0],
             "counted against a message that was processed"
         );
@@ -233,7 +207,7 @@ on_each_database_tiered!(
     {
         let sandbox = Db::fresh(6).await;
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let letters = letters(&sandbox).await;
+        let letters = sandbox.admin().await.dead_letters();
         let discarded = Arc::new(AtomicBool::new(false));
         let done = Arc::clone(&discarded);
         let pool = sandbox.pool.clone();
@@ -297,24 +271,16 @@ on_each_database_tiered!(
     async fn messages_held_by_an_open_breaker_are_retried_once_the_handler_is_fixed() {
         const ALL: usize = 12;
         let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
         let downstream = Arc::new(AtomicBool::new(false));
-        let running = start(
-            &sandbox,
-            &broker,
-            &Script::default(),
-            relies::handler(),
-            |builder| {
-                builder
-                    .state(Arc::clone(&downstream))
-                    .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
-            },
-        )
-        .await;
+        let running = parking(&sandbox, &Script::default(), relies::handler())
+            .state(Arc::clone(&downstream))
+            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
+            .start()
+            .await;
         for number in 0..ALL {
-            broker.publish("orders", order(&format!("m-{number}")));
+            sandbox.publish(order(&format!("m-{number}")));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         // Leaves time for the remaining messages to be tried at least three times.
         eventually("two are dead", || async {
             sandbox.dead_letters().await.len() >= 2
@@ -322,7 +288,7 @@ on_each_database_tiered!(
         .await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         downstream.store(true, Ordering::SeqCst);
-        eventually("nothing waits", || async { parked(&sandbox).await == 0 }).await;
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         let dead = sandbox.dead_letters().await.len();
         // Each of the two workers may add one more dead letter.
@@ -358,27 +324,25 @@ on_each_database_tiered!(
     async fn a_delay_that_overflows_still_delays_the_message() {
         let waits = async |id: &str, is_parked: bool| {
             let sandbox = Db::fresh(6).await;
-            let broker = MemoryBroker::new();
             let script = Script::default();
-            let source = broker.queue("orders");
+            let source = sandbox.broker.queue("orders");
             let source = if is_parked {
                 source.with_capabilities(Capabilities::new())
             } else {
                 source.with_capabilities(Capabilities::new().max_delay(Duration::MAX))
             };
-            let inbox = Inbox::builder(sandbox.pool.clone())
+            let running = sandbox
+                .builder()
                 .source("orders", source)
                 .serve(asks_for_ever::handler())
                 .state(script.clone())
                 .concurrency(1)
                 .retry(parks_at_once())
-                .poll_interval(Duration::from_millis(20))
-                .build()
-                .await
-                .unwrap();
-            let running = Running::start(inbox);
-            broker.publish("orders", order(id));
-            broker.publish("orders", order("m-2"));
+                .fast_polls()
+                .start()
+                .await;
+            sandbox.publish(order(id));
+            sandbox.publish(order("m-2"));
             eventually("the neighbor", || async {
                 sandbox.ledger_rows("m-2").await == 1
             })
@@ -417,16 +381,15 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn messages_that_need_an_unavailable_second_database_do_not_block_others() {
         let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
         let script = Script::default();
-        let running = start(&sandbox, &broker, &script, depends::handler(), |builder| {
-            builder.prefetch(4)
-        })
-        .await;
+        let running = parking(&sandbox, &script, depends::handler())
+            .prefetch(4)
+            .start()
+            .await;
         for number in 0..6 {
-            broker.publish("orders", order(&format!("bad-{number}")));
+            sandbox.publish(order(&format!("bad-{number}")));
         }
-        broker.publish("orders", order("good"));
+        sandbox.publish(order("good"));
         eventually("it is processed", || async {
             sandbox.ledger_rows("good").await > 0
         })
@@ -471,39 +434,29 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_message_is_not_dropped_by_an_instance_that_ignores_its_type() {
         let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
         // The service that lacks the handler.
-        let builder = || {
-            Inbox::builder(sandbox.pool.clone())
-                .poll_interval(Duration::from_millis(20))
-                .concurrency(1)
-        };
-        let inbox = builder()
-            .source("orders", broker.queue("orders"))
+        let builder = || sandbox.builder().fast_polls().concurrency(1);
+        let running = builder()
+            .source("orders", sandbox.broker.queue("orders"))
             .serve(ship::handler())
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+            .start()
+            .await;
+        sandbox.deliver(order("m-1")).await;
         running.stop().await;
         assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
         // Another service on the same tables, which ignores this type on its own source.
-        let inbox = builder()
-            .source("shipments", broker.queue("shipments"))
+        let running = builder()
+            .source("shipments", sandbox.broker.queue("shipments"))
             .serve(ship::handler())
             .ignore(["OrderPlaced"])
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        let letters = letters(&sandbox).await;
+            .start()
+            .await;
+        let letters = sandbox.admin().await.dead_letters();
         let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
         letters.replay(id, "ada").await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
         let open = letters.count(&Filter::new()).await.unwrap();
-        let waits = parked(&sandbox).await;
+        let waits = sandbox.count("inbox_messages").await;
         running.stop().await;
         assert!(
             open == 1 || waits == 1,
@@ -546,31 +499,26 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failure_to_park_a_message_does_not_use_up_its_attempts() {
         let sandbox = Db::fresh(6).await;
-        Db::run(&sandbox.pool, Db::REFUSE_PARKING).await;
-        let broker = MemoryBroker::new();
+        sandbox.run(Db::REFUSE_PARKING).await;
         let script = Script::default().always("m-1", [Step::Fail("come back in an hour")]);
         let hour = Duration::from_secs(3600);
-        let builder = Inbox::builder(sandbox.pool.clone())
-            .source(
-                "orders",
-                broker
-                    .queue("orders")
-                    .with_capabilities(Capabilities::new()),
-            )
+        let builder = sandbox
+            .inbox_with(Capabilities::new())
             .serve(charge::handler())
             .state(script.clone())
             .concurrency(1)
             .retry(parks_at_once().first_delay(hour).max_delay(hour));
-        let (monitor, running) = watched(builder).await;
-        broker.publish("orders", order("m-1"));
+        let running = builder.start().await;
+        let monitor = running.monitor();
+        sandbox.publish(order("m-1"));
         eventually("parking fails more often than max_attempts", || async {
             monitor.total().infrastructure > 3
         })
         .await;
-        Db::run(&sandbox.pool, Db::ALLOW_PARKING).await;
-        all_acked(&broker).await;
+        sandbox.run(Db::ALLOW_PARKING).await;
+        sandbox.until_acked().await;
         let (waits, dead, runs) = (
-            parked(&sandbox).await,
+            sandbox.count("inbox_messages").await,
             sandbox.dead_letters().await,
             script.runs("m-1"),
         );
@@ -605,7 +553,7 @@ on_each_database_tiered!(
                 vec![Step::Until(Arc::clone(&released))],
             ],
         );
-        let inbox = Inbox::builder(database.pool(4))
+        let running = Inbox::builder(database.pool(4))
             .source(
                 "orders",
                 broker
@@ -616,14 +564,12 @@ on_each_database_tiered!(
             .state(script.clone())
             .concurrency(1)
             .prefetch(*in_one_transaction().end())
-            .poll_interval(Duration::from_millis(20))
+            .fast_polls()
             .lease(Duration::from_mins(10))
             .retry(parks_at_once().first_delay(Duration::from_millis(50)))
-            .build()
-            .await
-            .unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
+            .start()
+            .await;
+        let monitor = running.monitor();
         broker.publish("orders", order("m-1"));
         eventually("the parked run", || async { script.runs("m-1") == 2 }).await;
         database.stop_at_once();
@@ -654,7 +600,6 @@ on_each_database_tiered!(
         async fn a_message_is_never_both_dead_lettered_and_processed_under_random_faults() {
             const MANY: usize = 60;
             let sandbox = Db::fresh(12).await;
-            let broker = MemoryBroker::new();
             let calm = Arc::new(AtomicBool::new(false));
             let mut inboxes = Vec::new();
             for number in 0..2 {
@@ -662,7 +607,8 @@ on_each_database_tiered!(
                 let inbox = Inbox::builder(pool)
                     .source(
                         "orders",
-                        broker
+                        sandbox
+                            .broker
                             .queue("orders")
                             .with_capabilities(Capabilities::new()),
                     )
@@ -676,16 +622,13 @@ on_each_database_tiered!(
                     .prefetch(16)
                     .claim_timeout(Duration::from_millis(300))
                     .lease(Duration::from_secs(1))
-                    .poll_interval(Duration::from_millis(20))
+                    .fast_polls()
                     .retry(
                         parks_at_once()
                             .first_delay(Duration::from_millis(30))
                             .max_delay(Duration::from_millis(120)),
-                    )
-                    .build()
-                    .await
-                    .unwrap();
-                inboxes.push(Running::start(inbox));
+                    );
+                inboxes.push(inbox.start().await);
             }
             let operators: Vec<_> = (0..2)
                 .map(|number| {
@@ -728,16 +671,18 @@ on_each_database_tiered!(
                     // A producer's copy could be processed while the original is a dead letter.
                     let message = order(&format!("m-{number}"));
                     if number % 3 == 0 {
-                        broker.publish_redelivered("orders", message.clone());
+                        sandbox
+                            .broker
+                            .publish_redelivered("orders", message.clone());
                     } else if round == 0 {
-                        broker.publish("orders", message);
+                        sandbox.publish(message);
                         continue;
                     }
-                    broker.publish_redelivered("orders", message);
+                    sandbox.broker.publish_redelivered("orders", message);
                 }
                 tokio::time::sleep(Duration::from_secs(4)).await;
                 if round == 1 {
-                    broker.disconnect("orders");
+                    sandbox.broker.disconnect("orders");
                 }
             }
             calm.store(true, Ordering::SeqCst);
@@ -745,13 +690,14 @@ on_each_database_tiered!(
             for operator in operators {
                 operator.await.unwrap();
             }
-            all_acked(&broker).await;
-            let letters = letters(&sandbox).await;
+            sandbox.until_acked().await;
+            let letters = sandbox.admin().await.dead_letters();
             eventually("nothing waits or is dead", || async {
                 let _ = letters
                     .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
                     .await;
-                parked(&sandbox).await == 0 && letters.count(&Filter::new()).await.unwrap() == 0
+                sandbox.count("inbox_messages").await == 0
+                    && letters.count(&Filter::new()).await.unwrap() == 0
             })
             .await;
             for running in inboxes {
@@ -770,26 +716,24 @@ on_each_database_tiered!(
         async fn many_parked_messages_that_are_due_do_not_wait_for_a_poll_each() {
             const MANY: usize = 160;
             let sandbox = Db::fresh(6).await;
-            let broker = MemoryBroker::new();
             let script = (0..MANY).fold(Script::default(), |script, number| {
                 script.once(&format!("m-{number}"), [Step::Fail("not today")])
             });
             // At one prefetch per poll, they would take 120 seconds, which is twice the test's timeout.
-            let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-                builder
-                    .prefetch(4)
-                    .poll_interval(Duration::from_secs(3))
-                    .retry(
-                        parks_at_once()
-                            .first_delay(Duration::from_secs(1))
-                            .max_delay(Duration::from_secs(1)),
-                    )
-            })
-            .await;
+            let running = parking(&sandbox, &script, charge::handler())
+                .prefetch(4)
+                .poll_interval(Duration::from_secs(3))
+                .retry(
+                    parks_at_once()
+                        .first_delay(Duration::from_secs(1))
+                        .max_delay(Duration::from_secs(1)),
+                )
+                .start()
+                .await;
             for number in 0..MANY {
-                broker.publish("orders", order(&format!("m-{number}")));
+                sandbox.publish(order(&format!("m-{number}")));
             }
-            all_acked(&broker).await;
+            sandbox.until_acked().await;
             eventually("all that is due is processed", || async {
                 sandbox.ledger_total().await == MANY as i64
             })
@@ -884,12 +828,13 @@ where
     let sandbox = H::Db::fresh(10).await;
     let elsewhere = H::Db::hold(&sandbox.pool).await;
     // The start that the claim's holder recorded.
-    H::Db::run(&sandbox.pool, "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 0, 1, '')").await;
-    let broker = MemoryBroker::new();
+    let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
+               VALUES ('m-1', 'billing', 0, 1, '')";
+    sandbox.run(sql).await;
     let tries = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&tries);
-    let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
+    let running = sandbox
+        .inbox()
         .serve(handler)
         .state(Script::default())
         .concurrency(4)
@@ -899,20 +844,15 @@ where
                 seen.fetch_add(1, Ordering::SeqCst);
             }
         })
-        .build()
-        .await
-        .unwrap();
-    let running = Running::start(inbox);
+        .start()
+        .await;
     // Only a redelivery runs exclusively.
-    broker.publish_redelivered("orders", order("m-1"));
+    sandbox.broker.publish_redelivered("orders", order("m-1"));
     eventually("its claim", || async { tries.load(Ordering::SeqCst) > 0 }).await;
     for number in 2..6 {
-        broker.publish("orders", order(&format!("m-{number}")));
+        sandbox.publish(order(&format!("m-{number}")));
     }
-    eventually("the other messages", || async {
-        sandbox.ledger_total().await == 4
-    })
-    .await;
+    sandbox.until_count(4, "ledger").await;
     drop(elsewhere);
     running.stop().await;
 }
@@ -966,17 +906,15 @@ where
     let stage = Stage::start(&sandbox.pool, script, handler, |builder| builder).await;
     stage.deliver("m-1").await;
     stage.stop().await;
-    let letters = letters(&sandbox).await;
+    let letters = sandbox.admin().await.dead_letters();
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     // Simulates a replay that was queued and leased.
-    H::Db::run(
-        &sandbox.pool,
-        &format!(
+    sandbox
+        .run(&format!(
             "UPDATE inbox_dead_letters SET replayed_at = {}",
             H::Db::in_seconds(0)
-        ),
-    )
-    .await;
+        ))
+        .await;
     // Reopens the dead letter, as the failed replay would.
     let failing = H::Db::reopen(&sandbox.pool).await;
     let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
@@ -998,7 +936,6 @@ where
 {
     let database = OwnDatabase::<H::Db>::behind_a_proxy(6).await;
     let sandbox = &database.sandbox;
-    let broker = MemoryBroker::new();
     let released = Arc::new(AtomicBool::new(false));
     let script = Script::default().first(
         "m-1",
@@ -1008,10 +945,11 @@ where
             Vec::new(),
         ],
     );
-    let inbox = Inbox::builder(database.pool(4))
+    let running = Inbox::builder(database.pool(4))
         .source(
             "orders",
-            broker
+            sandbox
+                .broker
                 .queue("orders")
                 .with_capabilities(Capabilities::new()),
         )
@@ -1019,14 +957,12 @@ where
         .state(script.clone())
         .concurrency(1)
         .lease(Duration::from_mins(10))
-        .poll_interval(Duration::from_millis(20))
+        .fast_polls()
         .retry(parks_at_once().first_delay(Duration::from_millis(50)))
-        .build()
-        .await
-        .unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
-    broker.publish("orders", order("m-1"));
+        .start()
+        .await;
+    let monitor = running.monitor();
+    sandbox.publish(order("m-1"));
     eventually("the parked run", || async { script.runs("m-1") == 2 }).await;
     database.stop_at_once();
     released.store(true, Ordering::SeqCst);
@@ -1105,23 +1041,20 @@ where
     stage.deliver("m-1").await;
     stage.stop().await;
     // Simulates a purge of the attempts.
-    H::Db::run(&sandbox.pool, "DELETE FROM inbox_attempts").await;
-    let broker = MemoryBroker::new();
-    broker.publish_redelivered("orders", order("m-1"));
+    sandbox.run("DELETE FROM inbox_attempts").await;
+    sandbox.broker.publish_redelivered("orders", order("m-1"));
     for number in 2..6 {
-        broker.publish("orders", order(&format!("m-{number}")));
+        sandbox.publish(order(&format!("m-{number}")));
     }
-    let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
+    let running = sandbox
+        .inbox()
         .register(Shared(again))
         .skip_slow_start()
         .state(Script::default())
         .concurrency(1)
-        .build()
-        .await
-        .unwrap();
-    let running = Running::start(inbox);
-    all_acked(&broker).await;
+        .start()
+        .await;
+    sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(
         sandbox.ledger_rows("m-1").await,
@@ -1201,29 +1134,23 @@ where
     .await;
     stage.deliver("m-1").await;
     // Simulates a start that was recorded while a copy committed.
-    H::Db::run(
-        &sandbox.pool,
-        "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
-         VALUES ('m-1', 'billing', 3, 2, '')",
-    )
-    .await;
+    let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
+         VALUES ('m-1', 'billing', 3, 2, '')";
+    sandbox.run(sql).await;
     stage.deliver("m-1").await;
     stage.stop().await;
-    let broker = MemoryBroker::new();
     for number in 1..6 {
-        broker.publish("orders", order(&format!("m-{number}")));
+        sandbox.publish(order(&format!("m-{number}")));
     }
-    let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
+    let running = sandbox
+        .inbox()
         .register(Shared(handler()))
         .skip_slow_start()
         .state(Script::default())
         .concurrency(1)
-        .build()
-        .await
-        .unwrap();
-    let running = Running::start(inbox);
-    all_acked(&broker).await;
+        .start()
+        .await;
+    sandbox.until_acked().await;
     running.stop().await;
     for number in 1..6 {
         sandbox.assert_stored_once(&format!("m-{number}")).await;
@@ -1256,7 +1183,7 @@ where
     let stage = Stage::start(&sandbox.pool, script, handler, |builder| builder).await;
     stage.deliver("m-1").await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-    let letters = letters(&sandbox).await;
+    let letters = sandbox.admin().await.dead_letters();
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     let keeping = H::Db::keep_beside(&sandbox.pool).await;
     let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });

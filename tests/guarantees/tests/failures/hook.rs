@@ -5,14 +5,13 @@ use std::time::Duration;
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, Step, run, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database, order,
 };
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{
-    Admin, Envelope, FailedMessage, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder,
-    MessageId, Outcome, ProcessRequest, State, Tables, Tx, inbox_handler,
+    Envelope, FailedMessage, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder, MessageId,
+    Outcome, ProcessRequest, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres};
 
@@ -71,28 +70,19 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_hook_commits_once_despite_copies_and_failed_replays() {
         for handler in [charge::handler(), charge_stored::handler()] {
-            let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
+            let sandbox = Db::fresh(8).await;
             let script = Script::default().once("exhausted", [Step::Fail("no")]);
-            let builder =
-                builder(&sandbox.pool, handler, &script).source("orders", broker.queue("orders"));
-            let running = Running::start(
-                builder
-                    .poll_interval(Duration::from_millis(50))
-                    .build()
-                    .await
-                    .unwrap(),
-            );
-            let open = || {
-                Db::number(
-                    &sandbox.pool,
-                    "SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL",
-                )
-            };
+            let builder = builder(&sandbox.pool, handler, &script)
+                .source("orders", sandbox.broker.queue("orders"));
+            let running = builder
+                .poll_interval(Duration::from_millis(50))
+                .start()
+                .await;
+            let open = || sandbox.count("inbox_dead_letters WHERE replayed_at IS NULL");
             // The second copy of `exhausted` is not flagged as a redelivery, and would succeed if it ran.
             for _ in 0..2 {
                 for (id, letters) in [("rejected", 1), ("exhausted", 2)] {
-                    broker.publish("orders", order(id));
-                    all_acked(&broker).await;
+                    sandbox.deliver(order(id)).await;
                     eventually("it is a dead letter", || async { open().await >= letters }).await;
                 }
             }
@@ -101,9 +91,7 @@ on_each_database!(
                 (2, 0)
             );
 
-            let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
-                .await
-                .unwrap();
+            let admin = sandbox.admin().await;
             admin
                 .dead_letters()
                 .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
@@ -114,14 +102,12 @@ on_each_database!(
             })
             .await;
             running.stop().await;
-            let rows = Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
+            let rows = sandbox.ledger().await;
             assert_eq!(rows, ["hook:rejected", "hook:exhausted", "exhausted"]);
             assert_eq!(
-                Db::number(
-                    &sandbox.pool,
-                    "SELECT count(DISTINCT message_id) FROM inbox_outbox"
-                )
-                .await,
+                sandbox
+                    .number("SELECT count(DISTINCT message_id) FROM inbox_outbox")
+                    .await,
                 3
             );
         }
@@ -239,7 +225,7 @@ async fn the_hook_runs_after_crashes_unless_it_keeps_crashing_too() {
     let crashes =
         "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure, starts)
         VALUES ('in-handler', 'billing', 0, '', 1), ('in-hook', 'billing', 0, '', 3)";
-    Postgres::run(&sandbox.pool, crashes).await;
+    sandbox.run(crashes).await;
     let inbox = builder(&sandbox.pool, &Script::default())
         .build()
         .await
@@ -251,7 +237,7 @@ async fn the_hook_runs_after_crashes_unless_it_keeps_crashing_too() {
         assert_eq!(outcome, Ok(Outcome::DeadLettered));
     }
     assert_eq!(
-        Postgres::texts(&sandbox.pool, "SELECT msg_id FROM ledger").await,
+        sandbox.texts("SELECT msg_id FROM ledger").await,
         ["hook:in-handler"]
     );
 }
@@ -305,7 +291,7 @@ async fn a_copy_whose_snapshot_is_older_than_the_hook_is_not_processed() {
     };
     let _ = tokio::join!(first.process(order("m-1")), copy);
     assert_eq!(
-        Postgres::texts(&sandbox.pool, "SELECT msg_id FROM ledger").await,
+        sandbox.texts("SELECT msg_id FROM ledger").await,
         ["hook:m-1"]
     );
 }

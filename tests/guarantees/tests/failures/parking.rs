@@ -9,72 +9,40 @@ use std::time::Duration;
 use inbox_guarantees::dispatch::{Serve as _, assert_runs};
 use inbox_guarantees::script::{Script, Step};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
-    on_each_database_tiered, order, wait_for, workers,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered,
+    order, wait_for, workers,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{
-    HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler,
-};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
 
 fn parks_at_once() -> RetryPolicy {
     RetryPolicy::default().max_delay_in_memory(Duration::from_millis(1))
 }
 
-/// Starts an inbox on a broker without delays, so failed messages are parked immediately.
-async fn start<H>(
-    sandbox: &Sandbox<H::Db>,
-    broker: &MemoryBroker,
+/// Returns an inbox on a broker without delays, so failed messages are parked immediately.
+fn parking<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
     script: &Script,
-    handler: H,
-    configure: impl FnOnce(InboxBuilder<H::Db>) -> InboxBuilder<H::Db>,
-) -> Running
-where
-    H: Handler,
-    H::Db: TestDatabase,
-{
-    let source = broker
-        .queue("orders")
-        .with_capabilities(Capabilities::new());
-    start_on(sandbox, source, script, handler, configure).await
+    handler: impl Handler<Db = Db>,
+) -> InboxBuilder<Db> {
+    configured(sandbox.inbox_with(Capabilities::new()), script, handler)
 }
 
-async fn start_on<H>(
-    sandbox: &Sandbox<H::Db>,
-    source: MemorySource,
+fn configured<Db: TestDatabase>(
+    builder: InboxBuilder<Db>,
     script: &Script,
-    handler: H,
-    configure: impl FnOnce(InboxBuilder<H::Db>) -> InboxBuilder<H::Db>,
-) -> Running
-where
-    H: Handler,
-    H::Db: TestDatabase,
-{
-    let builder = Inbox::builder(sandbox.pool.clone())
-        .source("orders", source)
+    handler: impl Handler<Db = Db>,
+) -> InboxBuilder<Db> {
+    builder
         .serve(handler)
         .state(script.clone())
-        .concurrency(workers::<H::Db>(2))
+        .concurrency(workers::<Db>(2))
         .prefetch(8)
         // The minimum, which is much shorter than the default.
         .poll_interval(Duration::from_millis(10))
-        .retry(parks_at_once().first_delay(Duration::from_millis(200)));
-    Running::start(configure(builder).build().await.expect("the inbox"))
-}
-
-/// Counts the parked messages.
-async fn parked<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
-    Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_messages").await
-}
-
-async fn nothing_waits<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
-    eventually("nothing waits in the database", || async {
-        parked(sandbox).await == 0
-    })
-    .await;
+        .retry(parks_at_once().first_delay(Duration::from_millis(200)))
 }
 
 trait Refusing {
@@ -132,19 +100,14 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_waits_is_acked_and_tried_again_when_it_is_due() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let running = parking(&sandbox, &script, charge::handler()).start().await;
+        sandbox.deliver(order("m-1")).await;
         eventually("the second try", || async {
             sandbox.ledger_rows("m-1").await == 1
         })
         .await;
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-1").await;
         assert_runs(script.runs("m-1"), 2, "one failure, one success");
         let starts = script.starts("m-1");
@@ -165,34 +128,26 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_long_delay_is_never_an_unsettled_delivery() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().always("m-1", [Step::Fail("not today")]);
         let hour = Duration::from_secs(60 * 60);
-        let source = broker
-            .queue("orders")
-            .with_capabilities(Capabilities::new().settle_window(hour / 2));
-        let running = start_on(&sandbox, source, &script, charge::handler(), |builder| {
-            builder.retry(
+        let builder = sandbox.inbox_with(Capabilities::new().settle_window(hour / 2));
+        let running = configured(builder, &script, charge::handler())
+            .retry(
                 RetryPolicy::default()
                     .max_delay_in_memory(hour * 2)
                     .first_delay(hour)
                     .max_delay(hour * 2),
             )
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+            .start()
+            .await;
+        sandbox.deliver(order("m-1")).await;
         let runs = script.runs("m-1");
         assert_runs(runs, 1, "it failed once");
         let due = format!(
             "SELECT count(*) FROM inbox_messages WHERE next_attempt_at > {}",
             Db::in_seconds(59 * 60)
         );
-        assert_eq!(
-            Db::number(&sandbox.pool, &due).await,
-            1,
-            "not before its time"
-        );
+        assert_eq!(sandbox.number(&due).await, 1, "not before its time");
         assert_eq!(
             sandbox.ledger_total().await + sandbox.claims_total().await,
             0
@@ -201,37 +156,41 @@ on_each_database_tiered!(
         tokio::time::sleep(Duration::from_millis(300)).await;
         assert_eq!(script.runs("m-1"), runs);
         running.stop().await;
-        assert_eq!(parked(&sandbox).await, 1, "the shutdown takes nothing away");
+        assert_eq!(
+            sandbox.count("inbox_messages").await,
+            1,
+            "the shutdown takes nothing away"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn failing_messages_back_off_without_blocking_others() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let mut script = Script::default();
         // More than the prefetch, so they would block the good messages if they stayed in memory.
         for number in 0..12 {
             script = script.always(&format!("bad-{number}"), [Step::Fail("never")]);
         }
         let leased = Arc::new(Mutex::new(HashSet::new()));
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            let leased = Arc::clone(&leased);
-            builder
-                .retry(parks_at_once().first_delay(Duration::from_secs(1)))
-                .on_fail_point(move |point, id| {
+        let running = parking(&sandbox, &script, charge::handler())
+            .retry(parks_at_once().first_delay(Duration::from_secs(1)))
+            .on_fail_point({
+                let leased = Arc::clone(&leased);
+                move |point, id| {
                     if point == FailPoint::AfterLease {
                         leased.lock().unwrap().insert(id.to_owned());
                     }
-                })
-        })
-        .await;
+                }
+            })
+            .start()
+            .await;
         for number in 0..12 {
-            broker.publish("orders", order(&format!("bad-{number}")));
+            sandbox.publish(order(&format!("bad-{number}")));
         }
         for number in 0..20 {
-            broker.publish("orders", order(&format!("m-{number}")));
+            sandbox.publish(order(&format!("m-{number}")));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         sandbox
             .assert_stored_exactly((0..20).map(|number| format!("m-{number}")))
             .await;
@@ -239,7 +198,7 @@ on_each_database_tiered!(
             sandbox.dead_letters().await.len() == 12
         })
         .await;
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         for number in 0..12 {
             let id = format!("bad-{number}");
             assert!(leased.lock().unwrap().contains(&id), "{id} was not parked");
@@ -266,28 +225,27 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_producers_copy_of_a_parked_message_has_at_most_one_effect() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let fails = vec![Step::Fail("not today")];
         let script = Script::default().first("m-1", [fails.clone(), fails, Vec::new()]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(parks_at_once().first_delay(LONG).max_delay(LONG))
-        })
-        .await;
+        let running = parking(&sandbox, &script, charge::handler())
+            .retry(parks_at_once().first_delay(LONG).max_delay(LONG))
+            .start()
+            .await;
         for effects in [0, 0, 1, 1] {
-            broker.publish("orders", order("m-1"));
-            all_acked(&broker).await;
+            sandbox.deliver(order("m-1")).await;
             assert_eq!(
-                (sandbox.ledger_rows("m-1").await, parked(&sandbox).await),
+                (
+                    sandbox.ledger_rows("m-1").await,
+                    sandbox.count("inbox_messages").await
+                ),
                 (effects, 1)
             );
         }
         // The parked original is now a duplicate.
-        Db::run(
-            &sandbox.pool,
-            "UPDATE inbox_messages SET next_attempt_at = stored_at",
-        )
-        .await;
-        nothing_waits(&sandbox).await;
+        sandbox
+            .run("UPDATE inbox_messages SET next_attempt_at = stored_at")
+            .await;
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         assert_eq!(script.runs("m-1"), 3);
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -297,23 +255,20 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_of_a_parked_message_does_not_run_and_is_acked() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(parks_at_once().first_delay(Duration::from_secs(2)))
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let running = parking(&sandbox, &script, charge::handler())
+            .retry(parks_at_once().first_delay(Duration::from_secs(2)))
+            .start()
+            .await;
+        sandbox.deliver(order("m-1")).await;
         let runs = script.runs("m-1");
-        broker.publish_redelivered("orders", order("m-1"));
-        all_acked(&broker).await;
+        sandbox.broker.publish_redelivered("orders", order("m-1"));
+        sandbox.until_acked().await;
         assert_eq!(script.runs("m-1"), runs, "the redelivery ran");
-        assert_eq!(parked(&sandbox).await, 1);
-        nothing_waits(&sandbox).await;
+        assert_eq!(sandbox.count("inbox_messages").await, 1);
+        sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-1").await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        sandbox.deliver(order("m-1")).await;
         assert_eq!(script.runs("m-1"), runs + 1, "a duplicate ran");
         sandbox.assert_stored_once("m-1").await;
         running.stop().await;
@@ -322,21 +277,19 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_other_consumers_of_a_parked_message_finish_and_it_is_acked_once() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.serve(notify::handler())
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let running = parking(&sandbox, &script, charge::handler())
+            .serve(notify::handler())
+            .start()
+            .await;
+        sandbox.deliver(order("m-1")).await;
         assert_eq!(
             sandbox.balance("acc-2").await,
             100,
             "the other consumer is done before the ack"
         );
-        nothing_waits(&sandbox).await;
-        assert_eq!(broker.settled().len(), 1);
+        sandbox.until_count(0, "inbox_messages").await;
+        assert_eq!(sandbox.broker.settled().len(), 1);
         assert_eq!(sandbox.balance("acc-1").await, 100);
         assert_eq!(
             sandbox.balance("acc-2").await,
@@ -350,28 +303,19 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_parked_message_outlives_its_process_and_is_retried_by_another() {
         let sandbox = Db::fresh(8).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let running = parking(&sandbox, &script, charge::handler())
+            .retry(parks_at_once().first_delay(Duration::from_secs(1)))
+            .start()
+            .await;
+        sandbox.deliver(order("m-1")).await;
         running.stop().await;
-        assert_eq!(parked(&sandbox).await, 1);
+        assert_eq!(sandbox.count("inbox_messages").await, 1);
         assert_eq!(sandbox.ledger_total().await, 0);
-        // With new brokers, the message can only come from its row. Two processes compete for it.
-        let [first, second] = [MemoryBroker::new(), MemoryBroker::new()];
-        let first = start(&sandbox, &first, &script, charge::handler(), |builder| {
-            builder
-        })
-        .await;
-        let second = start(&sandbox, &second, &script, charge::handler(), |builder| {
-            builder
-        })
-        .await;
-        nothing_waits(&sandbox).await;
+        // The message was acked, so it can only come from its row. Two processes compete for it.
+        let first = parking(&sandbox, &script, charge::handler()).start().await;
+        let second = parking(&sandbox, &script, charge::handler()).start().await;
+        sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-1").await;
         first.stop().await;
         second.stop().await;
@@ -381,56 +325,42 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_whose_worker_died_is_tried_again_when_its_lease_has_run_out() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let running = parking(&sandbox, &script, charge::handler())
+            .retry(parks_at_once().first_delay(Duration::from_secs(1)))
+            .start()
+            .await;
+        sandbox.deliver(order("m-1")).await;
         running.stop().await;
         let taken = "UPDATE inbox_messages SET status = 'processing', claimed_by = 'somebody', claim_token = 'gone', \
                      claimed_at = stored_at";
-        Db::run(&sandbox.pool, taken).await;
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.lease(Duration::from_secs(2))
-        })
-        .await;
-        nothing_waits(&sandbox).await;
+        sandbox.run(taken).await;
+        let running = parking(&sandbox, &script, charge::handler())
+            .lease(Duration::from_secs(2))
+            .start()
+            .await;
+        sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-1").await;
         running.stop().await;
-        let left = Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts").await;
+        let left = sandbox.count("inbox_attempts").await;
         assert_eq!(left, 0, "a finished run is not counted as a crash");
     }
 
     /// Parks a message that has failed once.
     async fn with_one_that_waits() -> (Sandbox<Db>, Script) {
         let sandbox = Db::fresh(8).await;
-        let broker = MemoryBroker::new();
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        all_acked(&broker).await;
+        let running = parking(&sandbox, &script, charge::handler()).start().await;
+        sandbox.deliver(order("m-1")).await;
         running.stop().await;
-        assert_eq!(parked(&sandbox).await, 1);
+        assert_eq!(sandbox.count("inbox_messages").await, 1);
         (sandbox, script)
     }
 
     /// After a graceful shutdown, the next process does not have to wait for a lease to expire.
     async fn is_tried_by_another_process(sandbox: &Sandbox<Db>, script: &Script) {
-        let running = start(
-            sandbox,
-            &MemoryBroker::new(),
-            script,
-            charge::handler(),
-            |builder| builder,
-        )
-        .await;
-        nothing_waits(sandbox).await;
+        let running = parking(sandbox, script, charge::handler()).start().await;
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
         assert_runs(script.runs("m-1"), 2, "one failure, one success");
@@ -439,35 +369,29 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_leased_during_shutdown_is_released_even_if_that_fails_at_first() {
         let (sandbox, script) = with_one_that_waits().await;
-        Db::run(&sandbox.pool, <Db as Refusing>::REFUSE).await;
+        sandbox.run(<Db as Refusing>::REFUSE).await;
         let goes_on = Arc::new(AtomicBool::new(false));
-        let running = start(
-            &sandbox,
-            &MemoryBroker::new(),
-            &script,
-            charge::handler(),
-            |builder| {
+        let running = parking(&sandbox, &script, charge::handler())
+            .lease(LONG)
+            .on_fail_point({
                 let goes_on = Arc::clone(&goes_on);
-                builder.lease(LONG).on_fail_point(move |step, _| {
+                move |step, _| {
                     if step == FailPoint::AfterLease {
                         wait_for(&goes_on);
                     }
-                })
-            },
-        )
-        .await;
-        let leased = "SELECT count(*) FROM inbox_messages WHERE status = 'processing'";
-        eventually("it is leased", || async {
-            Db::number(&sandbox.pool, leased).await == 1
-        })
-        .await;
+                }
+            })
+            .start()
+            .await;
+        let leased = "inbox_messages WHERE status = 'processing'";
+        sandbox.until_count(1, leased).await;
         let monitor = running.monitor();
         let stopping = tokio::spawn(running.stop());
         eventually("the shutdown", || async { monitor.health().is_stopping }).await;
         goes_on.store(true, Ordering::SeqCst);
         // Leaves time for a release to fail, which cannot be observed.
         tokio::time::sleep(Duration::from_millis(300)).await;
-        Db::run(&sandbox.pool, <Db as Refusing>::ALLOW).await;
+        sandbox.run(<Db as Refusing>::ALLOW).await;
         assert_eq!(stopping.await.unwrap().nacked, 1);
         is_tried_by_another_process(&sandbox, &script).await;
     }
@@ -476,23 +400,20 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unreadable_row_is_dead_lettered_without_blocking_others() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let script = Script::default()
             .always("m-1", [Step::Fail("not today")])
             .once("m-2", [Step::Fail("not today")]);
-        let running = start(&sandbox, &broker, &script, charge::handler(), |builder| {
-            builder.retry(parks_at_once().first_delay(Duration::from_secs(1)))
-        })
-        .await;
-        broker.publish("orders", order("m-1"));
-        broker.publish("orders", order("m-2"));
-        all_acked(&broker).await;
-        Db::run(
-            &sandbox.pool,
-            "UPDATE inbox_messages SET headers = '{' WHERE message_id = 'm-1'",
-        )
-        .await;
-        nothing_waits(&sandbox).await;
+        let running = parking(&sandbox, &script, charge::handler())
+            .retry(parks_at_once().first_delay(Duration::from_secs(1)))
+            .start()
+            .await;
+        sandbox.publish(order("m-1"));
+        sandbox.publish(order("m-2"));
+        sandbox.until_acked().await;
+        sandbox
+            .run("UPDATE inbox_messages SET headers = '{' WHERE message_id = 'm-1'")
+            .await;
+        sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-2").await;
         assert_eq!(sandbox.dead_letters().await.len(), 1);
         let texts = sandbox.dead_letter_texts().await;
