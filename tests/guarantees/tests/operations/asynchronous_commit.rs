@@ -1,9 +1,10 @@
 //! A setting that weakens the durability of acked messages is logged once at startup.
 
 use inbox_guarantees::dispatch::Serve as _;
-use inbox_guarantees::{EventLog, OrderPlaced, Running, TestDatabase, all_acked, bill, order};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_guarantees::{
+    BuilderExt as _, EventLog, OrderPlaced, Sandbox, TestDatabase, bill, order,
+};
+use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
 #[inbox_handler(consumer = "billing")]
@@ -27,14 +28,8 @@ async fn starting_with_asynchronous_commit_warns_once_and_names_the_setting() {
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     let mut sandbox = Postgres::fresh(10).await;
-    let broker = MemoryBroker::new();
-    let build = |pool: &sqlx::PgPool| {
-        Inbox::builder(pool.clone())
-            .source("orders", broker.queue("orders"))
-            .serve(charge::handler())
-            .build()
-    };
-    build(&sandbox.pool).await.unwrap();
+    let billing = |sandbox: &Sandbox<Postgres>| sandbox.inbox().serve(charge::handler());
+    billing(&sandbox).build().await.unwrap();
     assert!(
         told().is_empty(),
         "the server's default is no reason to warn: {:?}",
@@ -42,10 +37,9 @@ async fn starting_with_asynchronous_commit_warns_once_and_names_the_setting() {
     );
 
     sandbox.set("synchronous_commit", "off").await;
-    let inbox = build(&sandbox.pool).await.unwrap();
-    let running = Running::start(inbox);
-    broker.publish_copies("orders", order("m-1"), 2);
-    all_acked(&broker).await;
+    let running = billing(&sandbox).start().await;
+    sandbox.broker.publish_copies("orders", order("m-1"), 2);
+    sandbox.until_acked().await;
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;
     let told = told();

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use inbox_guarantees::clock::{self, JUMP, SettableClock};
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    BuilderExt as _, EventLog, OrderPlaced, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Admin, Attempt, HandlerError, Inbox, MessageId, PurgePolicy, Retention, Tables, Tx,
+    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, PurgePolicy, Retention, Tx,
     inbox_handler,
 };
 use sqlx::{MySql, Pool, Postgres, Sqlite};
@@ -20,7 +19,7 @@ const RETENTION: i64 = 15 * 24 * 60 * 60;
 
 /// A database with an inbox that purges every second, and parks messages named `late..` for an hour.
 trait Billing: TestDatabase {
-    async fn inbox(pool: Pool<Self>, broker: &MemoryBroker) -> Inbox<Self>;
+    fn inbox(sandbox: &Sandbox<Self>, pool: Pool<Self>) -> InboxBuilder<Self>;
 }
 
 on_each_database_tiered!(
@@ -34,24 +33,21 @@ on_each_database_tiered!(
     }
 
     impl Billing for Db {
-        async fn inbox(pool: Pool<Self>, broker: &MemoryBroker) -> Inbox<Self> {
+        fn inbox(sandbox: &Sandbox<Self>, pool: Pool<Self>) -> InboxBuilder<Self> {
             let without_delays = inbox_runtime::adapter::Capabilities::new();
             Inbox::builder(pool)
-                .source("orders", broker.queue("orders").with_capabilities(without_delays))
+                .source("orders", sandbox.broker.queue("orders").with_capabilities(without_delays))
                 .register(charge::handler())
                 .poll_interval(Duration::from_millis(50))
                 .lease(Duration::from_secs(1))
                 .retention(Retention::default().purge(PurgePolicy::default().rows(2).interval(Duration::from_secs(1))))
-                .build()
-                .await
-                .unwrap()
         }
     }
 
     #[tokio::test]
     async fn a_lease_from_the_future_expires_and_an_operator_ends_a_delay_from_the_future() {
-        let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
-        park(&sandbox, &broker, &["late-parked", "late-leased"]).await;
+        let sandbox = Db::fresh(8).await;
+        park(&sandbox, &["late-parked", "late-leased"]).await;
         let then = Db::in_seconds(JUMP);
         let misdate = format!(
             "UPDATE inbox_messages SET stored_at = {then}, next_attempt_at = {then} WHERE message_id = 'late-parked';
@@ -59,10 +55,10 @@ on_each_database_tiered!(
                  stored_at = {then}, claimed_at = {then}, next_attempt_at = {then}
              WHERE message_id = 'late-leased'"
         );
-        Db::run(&sandbox.pool, &misdate).await;
-        let running = Running::start(Db::inbox(sandbox.pool.clone(), &broker).await);
+        sandbox.run(&misdate).await;
+        let running = Db::inbox(&sandbox, sandbox.pool.clone()).start().await;
         eventually("the lease expires", || async { sandbox.ledger_rows("late-leased").await == 1 }).await;
-        let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await.unwrap();
+        let admin = sandbox.admin().await;
         admin.messages().retry_now(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
         eventually("both are processed", || async { sandbox.ledger_total().await >= 2 }).await;
         running.stop().await;
@@ -70,17 +66,12 @@ on_each_database_tiered!(
     }
 );
 
-async fn park<Db: Billing>(sandbox: &Sandbox<Db>, broker: &MemoryBroker, ids: &[&str]) {
-    let running = Running::start(Db::inbox(sandbox.pool.clone(), broker).await);
+async fn park<Db: Billing>(sandbox: &Sandbox<Db>, ids: &[&str]) {
+    let running = Db::inbox(sandbox, sandbox.pool.clone()).start().await;
     for id in ids {
-        deliver(broker, id).await;
+        sandbox.deliver(order(id)).await;
     }
     running.stop().await;
-}
-
-async fn deliver(broker: &MemoryBroker, id: &str) {
-    broker.publish("orders", order(id));
-    all_acked(broker).await;
 }
 
 /// Writes a claim and a counted failure with this time.
@@ -91,7 +82,7 @@ async fn remember<Db: TestDatabase>(sandbox: &Sandbox<Db>, id: &str, time: &str)
          INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure, last_failed_at)
          VALUES ('{id}', 'billing', 1, '', {time})"
     );
-    Db::run(&sandbox.pool, &insert).await;
+    sandbox.run(&insert).await;
 }
 
 /// Counts the remaining rows of the two that [`remember`] wrote.
@@ -129,7 +120,7 @@ enum Moment {
 }
 
 async fn jump_ahead<Db: Billing + SettableClock>(moment: Moment) {
-    let ((sandbox, pool), broker) = (with_a_clock::<Db>().await, MemoryBroker::new());
+    let (sandbox, pool) = with_a_clock::<Db>().await;
     remember(&sandbox, "young", &Db::in_seconds(3600 - RETENTION)).await;
     for number in 0..8 {
         remember(&sandbox, &format!("old-{number}"), &Db::in_seconds(-JUMP)).await;
@@ -137,7 +128,7 @@ async fn jump_ahead<Db: Billing + SettableClock>(moment: Moment) {
     if moment == Moment::BeforeTheStart {
         clock::set(&sandbox.pool, JUMP).await;
     }
-    let running = Running::start(Db::inbox(pool, &broker).await);
+    let running = Db::inbox(&sandbox, pool).start().await;
     eventually("a batch", || async { sandbox.claims_total().await < 9 }).await;
     clock::set(&sandbox.pool, JUMP).await;
     a_whole_purge(&sandbox).await;
@@ -147,7 +138,7 @@ async fn jump_ahead<Db: Billing + SettableClock>(moment: Moment) {
         1,
         "expired rows are still purged"
     );
-    deliver(&broker, "young").await;
+    sandbox.deliver(order("young")).await;
     running.stop().await;
     assert_eq!(sandbox.ledger_total().await, 0, "processed again");
 }
@@ -171,14 +162,14 @@ async fn a_clock_that_is_ahead_from_the_start_costs_no_claim_on_postgres_and_mys
 #[tokio::test]
 async fn a_claim_made_while_the_clock_was_behind_is_kept() {
     let (log, _guard) = EventLog::of_thread();
-    let ((sandbox, pool), broker) = (with_a_clock::<Postgres>().await, MemoryBroker::new());
-    let running = Running::start(Postgres::inbox(pool, &broker).await);
+    let (sandbox, pool) = with_a_clock::<Postgres>().await;
+    let running = Postgres::inbox(&sandbox, pool).start().await;
     clock::set(&sandbox.pool, -JUMP).await;
-    deliver(&broker, "m-1").await;
+    sandbox.deliver(order("m-1")).await;
     warned(&log, "clock jumped").await;
     clock::set(&sandbox.pool, 0).await;
     a_whole_purge(&sandbox).await;
-    deliver(&broker, "m-1").await;
+    sandbox.deliver(order("m-1")).await;
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;
 }
@@ -195,7 +186,7 @@ where
         Box::pin(async { setting.await.map(drop) })
     });
     let pool = pool.connect(&sandbox.url).await.unwrap();
-    let running = Running::start(Db::inbox(pool, &MemoryBroker::new()).await);
+    let running = Db::inbox(&sandbox, pool).start().await;
     eventually(set_zone, || async {
         remembered(&sandbox, "old").await == 0
     })
@@ -232,7 +223,7 @@ async fn on_sqlite_expiry_compares_timestamps_by_value_not_as_text() {
     for (number, time) in forms(-300 - RETENTION).iter().enumerate() {
         remember(&sandbox, &format!("old-{number}"), time).await;
     }
-    let running = Running::start(Sqlite::inbox(sandbox.pool.clone(), &MemoryBroker::new()).await);
+    let running = Sqlite::inbox(&sandbox, sandbox.pool.clone()).start().await;
     a_whole_purge(&sandbox).await;
     running.stop().await;
     for (number, time) in kept.iter().enumerate() {
@@ -247,16 +238,16 @@ async fn on_sqlite_expiry_compares_timestamps_by_value_not_as_text() {
 
 #[tokio::test]
 async fn on_sqlite_due_times_are_compared_by_value_not_as_text() {
-    let (sandbox, broker) = (Sqlite::fresh(4).await, MemoryBroker::new());
+    let sandbox = Sqlite::fresh(4).await;
     let ids = ["late-0", "late-1", "late-2", "late-3", "late-due"];
-    park(&sandbox, &broker, &ids).await;
+    park(&sandbox, &ids).await;
     let times = forms(300).into_iter().chain([Sqlite::in_seconds(0)]);
     for (id, time) in ids.iter().zip(times) {
         let set =
             format!("UPDATE inbox_messages SET next_attempt_at = {time} WHERE message_id = '{id}'");
-        Sqlite::run(&sandbox.pool, &set).await;
+        sandbox.run(&set).await;
     }
-    let running = Running::start(Sqlite::inbox(sandbox.pool.clone(), &broker).await);
+    let running = Sqlite::inbox(&sandbox, sandbox.pool.clone()).start().await;
     eventually("one is due", || async {
         sandbox.ledger_rows("late-due").await == 1
     })

@@ -7,20 +7,17 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{
-    Admin, DeadLetterEntry, DeadLetterReason, DeadLetterState, DeadLetters, Filter, Page,
-    ReplayOutcome,
+    Admin, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter, Page, ReplayOutcome,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::testing::storage::{
     DeadLetter, ExistingEntry, FailureText, SessionConfig, inspect, store_dead_letter,
 };
 use inbox_runtime::{
-    AdminError, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Retention, RetryPolicy,
-    State, Tables, Tx, inbox_handler,
+    AdminError, Envelope, HandlerError, MessageId, Retention, State, Tables, Tx, inbox_handler,
 };
 use sqlx::Database as _;
 
@@ -64,7 +61,7 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
             letter.consumer.unwrap_or_default(),
             letter.id.unwrap_or_default(),
         );
-        Db::number(&self.sandbox.pool, &sql).await
+        self.sandbox.number(&sql).await
     }
 
     /// Stores a dead letter for the consumer "billing", with two failed attempts.
@@ -80,30 +77,23 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
              (SELECT 1 FROM inbox_attempts WHERE message_id = '{id}' AND consumer_name = 'billing')",
             id = envelope.id.as_deref().unwrap_or_default()
         );
-        Db::run(&self.sandbox.pool, &failures).await;
+        self.sandbox.run(&failures).await;
         self.keep_as(&letter, ExistingEntry::Reopen).await
     }
-}
-
-async fn opened<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> DeadLetters<Db> {
-    Admin::open(sandbox.pool.clone(), &Tables::default())
-        .await
-        .unwrap()
-        .dead_letters()
 }
 
 /// Returns `consumer|id|source|status` for each queued message, in order.
 async fn waiting<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
     let sql = "SELECT consumer_name || '|' || COALESCE(message_id, origin || ' ' || origin_id) \
         || '|' || source || '|' || status FROM inbox_messages ORDER BY id";
-    Db::texts(&sandbox.pool, sql).await
+    sandbox.texts(sql).await
 }
 
 async fn process<Db: TestDatabase>(sandbox: &Sandbox<Db>, id: &str) {
     let sql = format!(
         "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('{id}', 'billing')"
     );
-    Db::run(&sandbox.pool, &sql).await;
+    sandbox.run(&sql).await;
 }
 
 /// A handler that fails until it is repaired.
@@ -111,20 +101,6 @@ async fn process<Db: TestDatabase>(sandbox: &Sandbox<Db>, id: &str) {
 struct Repairable {
     is_repaired: Arc<AtomicBool>,
     runs: Arc<AtomicU32>,
-}
-
-fn inbox<Db: TestDatabase>(sandbox: &Sandbox<Db>, broker: &MemoryBroker) -> InboxBuilder<Db> {
-    Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
-        .poll_interval(Duration::from_millis(20))
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
-}
-
-async fn nothing_waits<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
-    eventually("nothing waits in the database", || async {
-        waiting(sandbox).await.is_empty()
-    })
-    .await;
 }
 
 #[track_caller]
@@ -141,11 +117,9 @@ async fn purge_after_the_retention<Db: TestDatabase>(sandbox: &Sandbox<Db>, admi
         ("inbox_processed_messages", "received_at"),
         ("inbox_dead_letters", "first_failed_at"),
     ] {
-        Db::run(
-            &sandbox.pool,
-            &format!("UPDATE {table} SET {time} = {then}"),
-        )
-        .await;
+        sandbox
+            .run(&format!("UPDATE {table} SET {time} = {then}"))
+            .await;
     }
     admin
         .purge(&Filter::new().all_consumers(), "ada", |_| {})
@@ -182,7 +156,7 @@ on_each_database_tiered!(
             letter.recipients = letter.consumer.is_none().then_some("billing");
             all.push(keeper.keep_as(&letter, ExistingEntry::Reopen).await);
         }
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let newest_first: Vec<i64> = all.iter().rev().copied().collect();
         for (mut query, expected) in [
             (Filter::new().oldest_first(), &all),
@@ -289,11 +263,8 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_entry_shows_its_message_byte_for_byte() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .serve(fail::handler());
-        let running = Running::start(inbox.build().await.unwrap());
+        let inbox = sandbox.inbox().serve(fail::handler());
+        let running = inbox.start().await;
         let mut published = Envelope::new(r#"{"account":"a\u0000b","amount":1}"#)
             .id("m-1")
             .message_type("OrderPlaced")
@@ -307,12 +278,11 @@ on_each_database_tiered!(
             .header("grüße\0", "😀");
         published.published_at =
             Some(SystemTime::UNIX_EPOCH + Duration::from_micros(1_700_000_000_123_456));
-        broker.publish("orders", published.clone());
+        sandbox.publish(published.clone());
         let undecodable = Envelope::new(vec![0xff, 0xfe, 0x00]).id("m-2");
-        broker.publish("orders", undecodable.clone());
-        all_acked(&broker).await;
+        sandbox.deliver(undecodable.clone()).await;
         running.stop().await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let page = dead_letters.list(&Filter::new()).await.unwrap();
         assert_eq!(page.entries.len(), 2);
         let number = |id: &str| {
@@ -332,7 +302,7 @@ on_each_database_tiered!(
         let sql = format!(
             "UPDATE inbox_dead_letters SET first_failed_at = '{first}', last_failed_at = '{last}' WHERE message_id = 'm-1'"
         );
-        Db::run(&sandbox.pool, &sql).await;
+        sandbox.run(&sql).await;
         let shown = dead_letters.get(number("m-1")).await.unwrap();
         assert_eq!(shown.envelope().unwrap(), published);
         assert_eq!(shown.payload, published.payload);
@@ -379,11 +349,9 @@ on_each_database_tiered!(
         assert_eq!(shown.envelope().unwrap(), undecodable);
 
         // The payload is readable even if the stored headers are corrupt.
-        Db::run(
-            &sandbox.pool,
-            "UPDATE inbox_dead_letters SET headers = '{\"headers\":5}' WHERE message_id = 'm-1'",
-        )
-        .await;
+        let damage =
+            "UPDATE inbox_dead_letters SET headers = '{\"headers\":5}' WHERE message_id = 'm-1'";
+        sandbox.run(damage).await;
         let shown = dead_letters.get(number("m-1")).await.unwrap();
         assert_eq!(shown.payload, published.payload);
         assert!(shown.envelope().is_err());
@@ -402,7 +370,7 @@ on_each_database_tiered!(
         let other = keeper
             .keep(DeadLetterReason::AttemptsExhausted, &order("m-2"))
             .await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         assert_eq!(
             dead_letters.replay(id, "ada").await.unwrap(),
             ReplayOutcome::Queued
@@ -413,7 +381,8 @@ on_each_database_tiered!(
         );
 
         assert_eq!(waiting(&sandbox).await, ["billing|m-1|orders|pending"]);
-        let kept = Db::texts(&sandbox.pool, "SELECT headers FROM inbox_messages")
+        let kept = sandbox
+            .texts("SELECT headers FROM inbox_messages")
             .await
             .remove(0);
         let payload = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_messages")
@@ -428,7 +397,7 @@ on_each_database_tiered!(
         let sql = format!(
             "SELECT count(*) FROM inbox_messages WHERE next_attempt_at <= {due} AND claim_token IS NULL"
         );
-        assert_eq!(Db::number(&sandbox.pool, &sql).await, 1, "it is due");
+        assert_eq!(sandbox.number(&sql).await, 1, "it is due");
         assert_eq!(
             sandbox.attempts("m-1").await,
             0,
@@ -464,7 +433,7 @@ on_each_database_tiered!(
             let id = keeper
                 .keep(DeadLetterReason::Rejected, &order(&format!("m-{round}")))
                 .await;
-            let dead_letters = Arc::new(opened(&sandbox).await);
+            let dead_letters = Arc::new(sandbox.admin().await.dead_letters());
             let replays = (0..8).map(|number| {
                 let dead_letters = Arc::clone(&dead_letters);
                 tokio::spawn(
@@ -489,7 +458,7 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         process(&sandbox, "m-1").await;
         let before = dead_letters.get(id).await.unwrap();
         assert_eq!(
@@ -518,7 +487,7 @@ on_each_database_tiered!(
             ("m-2", "ROLLBACK", ReplayOutcome::Queued),
         ] {
             let entry = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
-            let dead_letters = opened(&sandbox).await;
+            let dead_letters = sandbox.admin().await.dead_letters();
             let claim = format!(
                 "{begin}; INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('{id}', 'billing')"
             );
@@ -544,9 +513,9 @@ on_each_database_tiered!(
                 "INSERT INTO inbox_messages (consumer_name, message_id, source, status, headers, payload, claimed_by, claim_token) \
                  VALUES ('billing', '{id}', 'elsewhere', '{status}', '{{}}', '', 'w', 't')"
             );
-            Db::run(&sandbox.pool, &sql).await;
+            sandbox.run(&sql).await;
         }
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let mut answers = Vec::new();
         for id in ["m-1", "m-2", "m-3"] {
             let entry = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
@@ -583,7 +552,7 @@ on_each_database_tiered!(
         assert_eq!(payloads, [&order("m-1").payload[..], b"", b""]);
         let claimed =
             "SELECT count(*) FROM inbox_messages WHERE claim_token = 't' AND claimed_by = 'w'";
-        assert_eq!(Db::number(&sandbox.pool, claimed).await, 2);
+        assert_eq!(sandbox.number(claimed).await, 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -591,13 +560,13 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         for replays in 1..3 {
             assert_eq!(
                 dead_letters.replay(id, "ada").await.unwrap(),
                 ReplayOutcome::Queued
             );
-            Db::run(&sandbox.pool, "DELETE FROM inbox_messages").await;
+            sandbox.run("DELETE FROM inbox_messages").await;
             assert_eq!(
                 keeper
                     .keep(DeadLetterReason::AttemptsExhausted, &order("m-1"))
@@ -627,7 +596,7 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let (envelope, text) = (order("m-1"), FailureText::new("held back"));
         let mut held = DeadLetter::new("orders", &envelope, DeadLetterReason::Blocked, &text);
         held.consumer = Some("billing");
@@ -652,7 +621,7 @@ on_each_database_tiered!(
     async fn a_dead_letter_whose_claim_remains_requires_a_forced_replay() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         for (message, reason) in [
             ("m-1", DeadLetterReason::HandlerCommitted),
             ("m-2", DeadLetterReason::Collision),
@@ -689,11 +658,9 @@ on_each_database_tiered!(
         // A rejected replay does not withdraw the claim.
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-3")).await;
         process(&sandbox, "m-3").await;
-        Db::run(
-            &sandbox.pool,
-            "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload) VALUES ('billing', 'm-3', 'orders', '{}', '')",
-        )
-        .await;
+        let sql = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload) \
+                   VALUES ('billing', 'm-3', 'orders', '{}', '')";
+        sandbox.run(sql).await;
         assert_eq!(
             dead_letters.force_replay(id, "ada").await.unwrap(),
             ReplayOutcome::AlreadyQueued
@@ -705,7 +672,7 @@ on_each_database_tiered!(
     async fn a_dead_letter_without_a_consumer_is_replayed_to_each_consumer_of_its_source() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let text = FailureText::new("no handler");
         let mut expected = Vec::new();
         // The same id in two sources, and none at all.
@@ -738,7 +705,7 @@ on_each_database_tiered!(
     async fn an_operator_chooses_between_two_open_entries_with_the_same_id() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let first = keeper
             .keep(
                 DeadLetterReason::Rejected,
@@ -804,7 +771,7 @@ on_each_database_tiered!(
     async fn discarding_replayed_dead_letters_keeps_one_that_is_reopened_meanwhile() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         for id in ["m-1", "m-2"] {
             let id = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
             dead_letters.replay(id, "ada").await.unwrap();
@@ -831,11 +798,9 @@ on_each_database_tiered!(
             "{report:?}"
         );
         assert_eq!(
-            Db::texts(
-                &sandbox.pool,
-                "SELECT message_id FROM inbox_dead_letters WHERE discarded_at IS NULL"
-            )
-            .await,
+            sandbox
+                .texts("SELECT message_id FROM inbox_dead_letters WHERE discarded_at IS NULL")
+                .await,
             ["m-2"]
         );
     }
@@ -844,7 +809,7 @@ on_each_database_tiered!(
     async fn a_discarded_message_is_deleted_and_treated_as_new_once_forgotten() {
         let sandbox = Db::fresh(10).await;
         let keeper = Keeper::new(&sandbox).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
         let other = keeper.keep(DeadLetterReason::Rejected, &order("m-2")).await;
         dead_letters.discard(id, "ada").await.unwrap();
@@ -864,14 +829,11 @@ on_each_database_tiered!(
         dead_letters.get(other).await.unwrap();
         dead_letters.forget(id, "ada").await.unwrap();
 
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .serve(charge::handler());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish_redelivered("orders", order("m-1"));
-        broker.publish_redelivered("orders", order("m-2"));
-        all_acked(&broker).await;
+        let inbox = sandbox.inbox().serve(charge::handler());
+        let running = inbox.start().await;
+        sandbox.broker.publish_redelivered("orders", order("m-1"));
+        sandbox.broker.publish_redelivered("orders", order("m-2"));
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(
@@ -885,11 +847,9 @@ on_each_database_tiered!(
             dead_letters.replay(other, "ada").await.unwrap(),
             ReplayOutcome::Queued
         );
-        Db::run(
-            &sandbox.pool,
-            "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) VALUES ('m-2', 'billing', 1, 'x')",
-        )
-        .await;
+        let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
+                   VALUES ('m-2', 'billing', 1, 'x')";
+        sandbox.run(sql).await;
         dead_letters.discard(other, "ada").await.unwrap();
         assert_eq!(sandbox.attempts("m-2").await, 1);
         assert_eq!(waiting(&sandbox).await, ["billing|m-2|orders|pending"]);
@@ -899,7 +859,7 @@ on_each_database_tiered!(
     async fn a_bulk_replay_paginates_and_reports_rejected_entries() {
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let mut all = Vec::new();
         for number in 0..53 {
             let reason = if number == 9 {
@@ -974,11 +934,9 @@ on_each_database_tiered!(
             error.to_string().contains("\"claims\" does not exist"),
             "{error}"
         );
-        Db::run(
-            &sandbox.pool,
-            "ALTER TABLE inbox_dead_letters DROP COLUMN replays",
-        )
-        .await;
+        sandbox
+            .run("ALTER TABLE inbox_dead_letters DROP COLUMN replays")
+            .await;
         let error = Admin::open(sandbox.pool.clone(), &Tables::default())
             .await
             .unwrap_err();
@@ -1003,7 +961,7 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         for by in ["", "  ", "a\0", &"x".repeat(256)] {
             for error in [
                 dead_letters.replay(id, by).await.map(drop).unwrap_err(),
@@ -1059,18 +1017,20 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_message_is_processed_once_when_its_handler_is_repaired() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let handler = Repairable::default();
-        let inbox = inbox(&sandbox, &broker)
+        let inbox = sandbox
+            .inbox()
+            .fast_polls()
+            .fast_retries()
             .serve(charge_when_repaired::handler())
             .state(handler.clone());
-        let running = Running::start(inbox.build().await.unwrap());
-        broker.publish("orders", order("m-9"));
-        let dead_letters = opened(&sandbox).await;
+        let running = inbox.start().await;
+        sandbox.publish(order("m-9"));
+        let dead_letters = sandbox.admin().await.dead_letters();
         let open = Filter::new().message_ids(["m-9"]);
         let is_open = || async { dead_letters.count(&open).await.unwrap() == 1 };
         eventually("a dead letter", is_open).await;
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         let id = dead_letters.list(&open).await.unwrap().entries[0].id;
 
         // The handler is still broken, so the message uses a full set of attempts and its entry is reopened.
@@ -1080,7 +1040,7 @@ on_each_database_tiered!(
             ReplayOutcome::Queued
         );
         eventually("it failed again", is_open).await;
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         let runs = handler.runs.load(Ordering::SeqCst) - before;
         assert!(runs >= 2, "{runs} runs are not all attempts");
         let entry = dead_letters.get(id).await.unwrap().entry;
@@ -1099,7 +1059,7 @@ on_each_database_tiered!(
             sandbox.ledger_rows("m-9").await == 1
         })
         .await;
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         let runs = handler.runs.load(Ordering::SeqCst);
         assert_eq!(
             dead_letters.replay(id, "ada").await.unwrap(),
@@ -1112,8 +1072,7 @@ on_each_database_tiered!(
             (2, Some("grace"))
         );
         // Another copy is a duplicate.
-        broker.publish("orders", order("m-9"));
-        all_acked(&broker).await;
+        sandbox.deliver(order("m-9")).await;
         running.stop().await;
         assert_eq!(handler.runs.load(Ordering::SeqCst), runs);
         sandbox.assert_stored_once("m-9").await;
@@ -1124,18 +1083,17 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_of_an_unknown_type_is_processed_when_it_is_replayed_to_a_new_handler() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let running = Running::start(
-            inbox(&sandbox, &broker)
-                .serve(charge_first_version::handler())
-                .build()
-                .await
-                .unwrap(),
-        );
-        broker.publish("orders", order("m-1").message_type("OrderPlaced.v2"));
-        broker.publish("orders", order("m-2"));
-        all_acked(&broker).await;
-        let dead_letters = opened(&sandbox).await;
+        let running = sandbox
+            .inbox()
+            .fast_polls()
+            .fast_retries()
+            .serve(charge_first_version::handler())
+            .start()
+            .await;
+        sandbox.publish(order("m-1").message_type("OrderPlaced.v2"));
+        sandbox.publish(order("m-2"));
+        sandbox.until_acked().await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         let page = dead_letters.list(&Filter::new()).await.unwrap();
         assert_eq!(page.entries.len(), 1);
         let entry = &page.entries[0];
@@ -1153,22 +1111,25 @@ on_each_database_tiered!(
             dead_letters.replay(entry.id, "ada").await.unwrap(),
             ReplayOutcome::Queued
         );
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         assert_eq!(
             ids(&dead_letters.list(&Filter::new()).await.unwrap()),
             [entry.id]
         );
         running.stop().await;
 
-        let both = inbox(&sandbox, &broker)
+        let both = sandbox
+            .inbox()
+            .fast_polls()
+            .fast_retries()
             .serve(charge_first_version::handler())
             .serve(charge_second_version::handler());
-        let running = Running::start(both.build().await.unwrap());
+        let running = both.start().await;
         assert_eq!(
             dead_letters.replay(entry.id, "ada").await.unwrap(),
             ReplayOutcome::Queued
         );
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-1").await;
         // This dead letter names no claim, so a replay cannot check for one, and a forced replay deletes none.
         assert_needs_force(
@@ -1179,7 +1140,7 @@ on_each_database_tiered!(
             dead_letters.force_replay(entry.id, "ada").await.unwrap(),
             ReplayOutcome::Queued
         );
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-1").await;
         running.stop().await;
         assert_eq!(dead_letters.count(&Filter::new()).await.unwrap(), 0);
@@ -1189,19 +1150,22 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_dead_letter_needs_force_after_its_claim_has_expired() {
-        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
+        let sandbox = Db::fresh(10).await;
         let id = Keeper::new(&sandbox)
             .await
             .keep(DeadLetterReason::Rejected, &order("m-1"))
             .await;
-        let builder = inbox(&sandbox, &broker)
+        let builder = sandbox
+            .inbox()
+            .fast_polls()
+            .fast_retries()
             .serve(charge::handler())
             .retention(Retention::default().purge(None));
         let built = builder.build().await.unwrap();
         let (admin, running) = (built.admin(), Running::start(built));
         let dead_letters = admin.dead_letters();
         dead_letters.replay(id, "ada").await.unwrap();
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         purge_after_the_retention(&sandbox, &admin).await;
         assert_eq!(sandbox.claims("m-1").await, 0);
 
@@ -1218,14 +1182,14 @@ on_each_database_tiered!(
             matches!(report.errors[..], [(_, AdminError::NeedsForce { .. })]),
             "{report:?}"
         );
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 
         assert_eq!(
             dead_letters.force_replay(id, "ada").await.unwrap(),
             ReplayOutcome::Queued
         );
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 2);
     }
@@ -1242,7 +1206,7 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_open_dead_letter_needs_force_if_the_claim_of_its_copy_may_have_expired() {
-        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
+        let sandbox = Db::fresh(10).await;
         let keeper = Keeper::new(&sandbox).await;
         let (envelope, text) = (
             order("m-1").header("x-order", "o-1"),
@@ -1253,15 +1217,18 @@ on_each_database_tiered!(
         letter.recipients = Some("billing");
         let unrouted = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
         let unidentified = keeper.keep(DeadLetterReason::InvalidId, &envelope).await;
-        let builder = inbox(&sandbox, &broker).serve(charge_by_header::handler());
+        let builder = sandbox
+            .inbox()
+            .fast_polls()
+            .fast_retries()
+            .serve(charge_by_header::handler());
         let built = builder
             .retention(Retention::default().purge(None))
             .build()
             .await
             .unwrap();
         let (admin, running) = (built.admin(), Running::start(built));
-        broker.publish("orders", envelope.clone());
-        all_acked(&broker).await;
+        sandbox.deliver(envelope.clone()).await;
         purge_after_the_retention(&sandbox, &admin).await;
         for id in [unrouted, unidentified] {
             assert_needs_force(
@@ -1269,14 +1236,14 @@ on_each_database_tiered!(
                 "older than the retention",
             );
         }
-        nothing_waits(&sandbox).await;
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         assert_eq!(sandbox.ledger_total().await, 1);
 
         // A stored message can outlive its claim.
         let done = "INSERT INTO inbox_messages (consumer_name, message_id, source, status, headers, payload) \
                     VALUES ('billing', 'm-2', 'orders', 'done', '{}', '')";
-        Db::run(&sandbox.pool, done).await;
+        sandbox.run(done).await;
         let late_copy = keeper
             .keep(DeadLetterReason::NoOrderingKey, &order("m-2"))
             .await;
@@ -1310,7 +1277,6 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn replays_and_discards_with_running_inboxes_lose_and_duplicate_nothing() {
         let sandbox = Db::fresh(20).await;
-        let broker = MemoryBroker::new();
         let keeper = Keeper::new(&sandbox).await;
         let mut all = Vec::new();
         for number in 0..30 {
@@ -1320,17 +1286,17 @@ on_each_database_tiered!(
                     .await,
             );
         }
-        let running = Running::start(
-            inbox(&sandbox, &broker)
-                .serve(charge::handler())
-                .build()
-                .await
-                .unwrap(),
-        );
+        let running = sandbox
+            .inbox()
+            .fast_polls()
+            .fast_retries()
+            .serve(charge::handler())
+            .start()
+            .await;
         let operators = ["ada", "grace", "joan"].map(|by| {
-            let (sandbox, all, broker) = (&sandbox, &all, &broker);
+            let (sandbox, all) = (&sandbox, &all);
             async move {
-                let dead_letters = opened(sandbox).await;
+                let dead_letters = sandbox.admin().await.dead_letters();
                 let (mut queued, mut discarded) = (0, 0);
                 for (number, id) in all.iter().enumerate() {
                     if number % 3 == 0 {
@@ -1346,15 +1312,15 @@ on_each_database_tiered!(
                     }
                     // The broker also delivers copies.
                     if number % 3 == 1 {
-                        broker.publish("orders", order(&format!("m-{number}")));
+                        sandbox.publish(order(&format!("m-{number}")));
                     }
                 }
                 (queued, discarded)
             }
         });
         let acts = join_all(operators).await;
-        all_acked(&broker).await;
-        nothing_waits(&sandbox).await;
+        sandbox.until_acked().await;
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         assert_eq!(
             acts.iter().map(|(_, discarded)| discarded).sum::<u32>(),
@@ -1370,7 +1336,7 @@ on_each_database_tiered!(
             );
         }
         assert_eq!(sandbox.balance("acc-1").await, 2_000);
-        let dead_letters = opened(&sandbox).await;
+        let dead_letters = sandbox.admin().await.dead_letters();
         // If a copy was processed first, the entry stays open and its replay is a duplicate.
         for entry in dead_letters.list(&Filter::new()).await.unwrap().entries {
             assert_eq!(

@@ -47,7 +47,7 @@ async fn a_role_that_cannot_see_the_standbys_is_told_what_to_grant() {
     let sandbox = Postgres::fresh(3).await;
     let role = sandbox.role().await;
     let grant = format!("GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}");
-    Postgres::run(&sandbox.pool, &grant).await;
+    sandbox.run(&grant).await;
     let options = PgConnectOptions::clone(&sandbox.pool.connect_options());
     let pool = PgPool::connect_lazy_with(options.options([("role", &role)]));
     let remedy = format!("GRANT pg_read_all_stats TO {role}");

@@ -151,7 +151,7 @@ on_each_database_tiered!(
             "SELECT count(*) FROM {}",
             inbox.tables().name(TableKind::Processed)
         );
-        assert_eq!(Db::number(&sandbox.pool, &count).await, 1);
+        assert_eq!(sandbox.number(&count).await, 1);
         drop(inbox);
         let counted = sqlx::raw_sql(sqlx::AssertSqlSafe(count))
             .execute(&sandbox.pool)

@@ -85,11 +85,9 @@ on_each_database!(
             let outcome = format!("{:?}", inbox.deliver(order(id)).await);
             assert!(outcome.contains(expected), "{id}: {outcome}");
         }
-        let opened = Db::texts(
-            &sandbox.pool,
-            "SELECT id FROM accounts WHERE balance = 100 ORDER BY id",
-        )
-        .await;
+        let opened = sandbox
+            .texts("SELECT id FROM accounts WHERE balance = 100 ORDER BY id")
+            .await;
         assert_eq!(opened, ["nested", "plain", "recovered"]);
     }
 

@@ -5,8 +5,7 @@ use std::time::Duration;
 use inbox_guarantees::{
     OrderPlaced, Running, TestDatabase as _, eventually, on_each_database_tiered, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Batch, Inbox, Outcome, Tx, inbox_handler};
+use inbox_runtime::{Batch, Outcome, Tx, inbox_handler};
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -23,7 +22,8 @@ on_each_database_tiered!(
     async fn process_follows_a_pause_although_the_inbox_is_not_running() {
         let sandbox = Db::fresh(6).await;
         let build = || {
-            Inbox::builder(sandbox.pool.clone())
+            sandbox
+                .builder()
                 .poll_interval(POLL)
                 .register(book::handler())
                 .build()
@@ -51,8 +51,8 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_batch_that_is_filling_up_does_not_start_during_a_pause() {
-        let (sandbox, broker) = (Db::fresh(6).await, MemoryBroker::new());
-        let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", broker.queue("orders"));
+        let sandbox = Db::fresh(6).await;
+        let inbox = sandbox.inbox();
         let inbox = inbox
             .poll_interval(POLL)
             .register(book::handler())
@@ -60,18 +60,21 @@ on_each_database_tiered!(
             .await
             .unwrap();
         let (admin, running) = (inbox.admin(), Running::start(inbox));
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         eventually("it is delivered", || async {
-            broker.queue_state("orders").ready == 0
+            sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
         admin.pause("billing", "ada").await.unwrap();
-        eventually("it is settled", || async { !broker.settled().is_empty() }).await;
+        eventually("it is settled", || async {
+            !sandbox.broker.settled().is_empty()
+        })
+        .await;
         running.stop().await;
         assert_eq!(
             (
                 sandbox.ledger_total().await,
-                broker.queue_state("orders").ready
+                sandbox.broker.queue_state("orders").ready
             ),
             (0, 1)
         );

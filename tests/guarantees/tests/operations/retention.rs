@@ -5,8 +5,8 @@ use std::time::Duration;
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::recorded::Recorded;
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually,
-    on_each_database, order, unique,
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill,
+    eventually, on_each_database, order, unique,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
@@ -292,14 +292,13 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_retention_shorter_than_a_redelivery_window_is_rejected_with_both_values() {
         let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
         let knows = Capabilities::new().redelivery_window(14 * DAY);
         for (of_source, declared) in [
             (Some(knows.clone()), None),
             (None, Some(14 * DAY)),
             (Some(knows), Some(DAY)),
         ] {
-            let source = broker.queue("orders");
+            let source = sandbox.broker.queue("orders");
             let mut source = SourceConfig::new(match of_source {
                 Some(capabilities) => source.with_capabilities(capabilities),
                 None => source,
@@ -307,7 +306,8 @@ on_each_database!(
             if let Some(window) = declared {
                 source = source.redelivery_window(window);
             }
-            let builder = Inbox::builder(sandbox.pool.clone())
+            let builder = sandbox
+                .builder()
                 .source("orders", source)
                 .serve(charge::handler())
                 // The retention is too short even if something else does the purging.
@@ -324,12 +324,7 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn odd_values_are_rejected_with_a_message() {
         let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
-        let builder = || {
-            Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
-                .serve(charge::handler())
-        };
+        let builder = || sandbox.inbox().serve(charge::handler());
         for retention in [
             Duration::ZERO,
             Duration::from_secs(59),
@@ -364,50 +359,43 @@ on_each_database!(
         // The database must handle both the shortest and the longest valid retention.
         for retention in [Duration::from_secs(60), 36_525 * DAY] {
             claims(&sandbox.pool, &unique("old"), 1, "3000000").await;
-            let running = Running::start(
-                builder()
-                    .retention(Retention::from(retention).purge(EAGER()))
-                    .build()
-                    .await
-                    .unwrap(),
-            );
+            let running = builder()
+                .retention(Retention::from(retention).purge(EAGER()))
+                .start()
+                .await;
             let left = if retention > DAY { 1 } else { 0 };
             eventually("a purge", || async { sandbox.claims_total().await == left }).await;
-            broker.publish("orders", order("m-1"));
-            all_acked(&broker).await;
+            sandbox.deliver(order("m-1")).await;
             running.stop().await;
-            Db::run(&sandbox.pool, "DELETE FROM inbox_processed_messages").await;
+            sandbox.run("DELETE FROM inbox_processed_messages").await;
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_is_a_duplicate_within_the_retention_and_new_after_it() {
         let sandbox = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
-        let (source, record) = Recorded::new(broker.queue("orders"));
+        let (source, record) = Recorded::new(sandbox.broker.queue("orders"));
         let inbox = || {
-            Inbox::builder(sandbox.pool.clone())
+            sandbox
+                .builder()
                 .serve(charge::handler())
                 .retention(Retention::from(DAY).purge(EAGER()))
         };
-        let running = Running::start(inbox().source("orders", source).build().await.unwrap());
+        let running = inbox().source("orders", source).start().await;
         for id in ["m-1", "m-2"] {
-            broker.publish("orders", order(id));
+            sandbox.publish(order(id));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(record.acks().len(), 2);
 
         // Simulates downtime, which does not affect the retention.
         age(&sandbox.pool, "m-1", 3 * HOUR).await;
         age(&sandbox.pool, "m-2", 25 * HOUR).await;
-        let running = Running::start(
-            inbox()
-                .source("orders", broker.queue("orders"))
-                .build()
-                .await
-                .unwrap(),
-        );
+        let running = inbox()
+            .source("orders", sandbox.broker.queue("orders"))
+            .start()
+            .await;
         eventually("a purge", || async { sandbox.claims("m-2").await == 0 }).await;
         assert_eq!(
             sandbox.claims("m-1").await,
@@ -415,9 +403,9 @@ on_each_database!(
             "forgotten within the retention"
         );
         for id in ["m-1", "m-2"] {
-            broker.publish("orders", order(id));
+            sandbox.publish(order(id));
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
         // As documented, a redelivery after the retention period is a new message.
@@ -432,10 +420,10 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn every_purge_applies_each_consumers_own_retention() {
-        let (sandbox, broker) = (Db::fresh(6).await, MemoryBroker::new());
+        let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
-        let billing = Inbox::builder(pool.clone())
-            .source("orders", broker.queue("orders"))
+        let billing = sandbox
+            .inbox_on(pool.clone())
             .serve(charge::handler())
             .retention(Retention::from(31 * DAY).stored(31 * DAY).purge(None));
         let billing = billing.build().await.unwrap();
@@ -488,8 +476,7 @@ on_each_database!(
         assert_kept().await;
 
         let running = Running::start(billing);
-        broker.publish("orders", order("billing-20"));
-        all_acked(&broker).await;
+        sandbox.deliver(order("billing-20")).await;
         running.stop().await;
         assert_eq!(sandbox.ledger_total().await, 0, "processed again");
     }
@@ -574,15 +561,12 @@ on_each_database!(
         let letters = ids(pool, "inbox_dead_letters").await;
         let waiting = ids(pool, "inbox_messages").await;
 
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox_on(pool.clone())
             .serve(charge::handler())
             .retention(Retention::default().purge(EAGER().rows(10)))
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         eventually("unneeded claims are purged", || async {
             sandbox.claims_total().await <= 35
         })
@@ -701,15 +685,12 @@ on_each_database!(
         dead_letter(pool, "billing", "closed").await;
         stored(pool, "billing", "parked", "pending").await;
         Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id = 'closed'").await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox_on(pool.clone())
             .serve(charge::handler())
             .retention(Retention::default().purge(EAGER().rows(10)))
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         eventually("old failures are forgotten", || async {
             ids(pool, "inbox_attempts").await.len() <= 3
         })
@@ -724,31 +705,28 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn without_a_purge_nothing_is_deleted() {
         let sandbox = Db::fresh(6).await;
-        Db::run(&sandbox.pool, Db::WATCH).await;
+        sandbox.run(Db::WATCH).await;
         claims(&sandbox.pool, "old", 10, "3000000").await;
         // A second database with a purge serves as a clock: once it has purged twice, this one would have too.
         let clock = Db::fresh(6).await;
-        let broker = MemoryBroker::new();
         let builder = |sandbox: &Sandbox<Db>, queue: &str| {
-            Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue(queue))
+            sandbox
+                .builder()
+                .source("orders", sandbox.broker.queue(queue))
                 .serve(charge::handler())
                 .retention(Retention::default().purge(EAGER()))
         };
-        let running = Running::start(
-            builder(&sandbox, "orders")
-                .retention(Retention::forever())
-                .build()
-                .await
-                .unwrap(),
-        );
-        let purging = Running::start(builder(&clock, "clock").build().await.unwrap());
-        broker.publish("orders", order("m-1"));
+        let running = builder(&sandbox, "orders")
+            .retention(Retention::forever())
+            .start()
+            .await;
+        let purging = builder(&clock, "clock").start().await;
+        sandbox.publish(order("m-1"));
         for _ in 0..3 {
             claims(&clock.pool, "old", 1, "3000000").await;
             eventually("a purge", || async { clock.claims_total().await == 0 }).await;
         }
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         purging.stop().await;
         assert_eq!(removals(&sandbox.pool).await, [""; 0]);
@@ -759,9 +737,8 @@ on_each_database!(
     async fn a_shutdown_does_not_wait_for_the_next_batch() {
         let sandbox = Db::fresh(6).await;
         claims(&sandbox.pool, "old", 10, "3000000").await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox()
             .serve(charge::handler())
             // The pause is longer than the test waits for a shutdown.
             .retention(
@@ -772,10 +749,8 @@ on_each_database!(
                         .interval(Duration::from_secs(1)),
                 ),
             )
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         eventually("the first batch", || async {
             sandbox.claims_total().await == 9
         })
@@ -788,19 +763,15 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn two_runtimes_purge_the_same_rows_as_one() {
         let sandbox = Db::fresh(6).await;
-        Db::run(&sandbox.pool, Db::WATCH).await;
+        sandbox.run(Db::WATCH).await;
         claims(&sandbox.pool, "old", 2000, "3000000 - n").await;
-        let broker = MemoryBroker::new();
         let mut running = Vec::new();
         for _ in 0..2 {
-            let inbox = Inbox::builder(sandbox.another_pool(6).await)
-                .source("orders", broker.queue("orders"))
+            let inbox = sandbox
+                .inbox_on(sandbox.another_pool(6).await)
                 .serve(charge::handler())
-                .retention(Retention::default().purge(EAGER().rows(100)))
-                .build()
-                .await
-                .unwrap();
-            running.push(Running::start(inbox));
+                .retention(Retention::default().purge(EAGER().rows(100)));
+            running.push(inbox.start().await);
         }
         eventually("everything is purged", || async {
             sandbox.claims_total().await == 0
@@ -822,12 +793,13 @@ on_each_database!(
         #[tokio::test(flavor = "multi_thread")]
         async fn a_purge_deletes_in_bounded_batches_while_processing_continues() {
             let sandbox = Db::fresh(6).await;
-            Db::run(&sandbox.pool, Db::WATCH).await;
+            sandbox.run(Db::WATCH).await;
             claims(&sandbox.pool, "old", Db::MANY + 500, "2592000 - n * 0.001").await;
             claims(&sandbox.pool, "young", 500, "n").await;
             let broker = MemoryBroker::new();
             let (source, record) = Recorded::new(broker.queue("orders"));
-            let inbox = Inbox::builder(sandbox.pool.clone())
+            let inbox = sandbox
+                .builder()
                 .source("orders", source)
                 .serve(charge::handler())
                 // A message whose claim waits longer is nacked.
@@ -851,7 +823,7 @@ on_each_database!(
                 broker.publish("orders", order(&format!("new-{published}")));
                 let sandbox = &sandbox;
                 async move {
-                    Db::number(&sandbox.pool, "SELECT sum(removed) FROM purge_log").await
+                    sandbox.number("SELECT sum(removed) FROM purge_log").await
                         >= Db::MANY as i64 + 500
                 }
             })
@@ -875,17 +847,14 @@ on_each_database!(
             let (log, _guard) = EventLog::of_thread();
             let sandbox = Db::fresh(6).await;
             let text = unique("no_deletes");
-            Db::run(&sandbox.pool, &Db::refuse(&text)).await;
+            sandbox.run(&Db::refuse(&text)).await;
             claims(&sandbox.pool, "old", 10, "3000000").await;
-            let broker = MemoryBroker::new();
-            let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
+            let running = sandbox
+                .inbox()
                 .serve(charge::handler())
                 .retention(Retention::default().purge(EAGER()))
-                .build()
-                .await
-                .unwrap();
-            let running = Running::start(inbox);
+                .start()
+                .await;
             let mut published = 0;
             let failed = |tries: u32| {
                 let told = log.text();
@@ -902,14 +871,14 @@ on_each_database!(
             // one fails instead.
             eventually("three tries of the purge", || {
                 published += 1;
-                broker.publish("orders", order(&format!("m-{published}")));
+                sandbox.publish(order(&format!("m-{published}")));
                 std::future::ready(failed(3))
             })
             .await;
-            all_acked(&broker).await;
+            sandbox.until_acked().await;
             assert_eq!(sandbox.ledger_total().await, published);
             assert_eq!(sandbox.claims_total().await, published + 10);
-            Db::run(&sandbox.pool, Db::ALLOW).await;
+            sandbox.run(Db::ALLOW).await;
             eventually("the purge resumes", || async {
                 sandbox.claims_total().await == published
             })
@@ -934,16 +903,13 @@ on_each_database!(
                     })
                 })
                 .collect();
-            let broker = MemoryBroker::new();
-            let inbox = Inbox::builder(pool)
-                .source("orders", broker.queue("orders"))
+            let running = sandbox
+                .inbox_on(pool)
                 .serve(charge::handler())
                 .concurrency(1)
                 .retention(Retention::default().purge(EAGER().rows(10)))
-                .build()
-                .await
-                .unwrap();
-            let running = Running::start(inbox);
+                .start()
+                .await;
             eventually("all is purged", || async {
                 sandbox.claims_total().await == 0
             })
@@ -961,17 +927,14 @@ on_each_database!(
             let pool = &sandbox.pool;
             Db::run(pool, Db::DAWDLE).await;
             claims(pool, "old", 10, "3000000").await;
-            let broker = MemoryBroker::new();
             let of_inbox = sandbox.another_pool(6).await;
-            let inbox = Inbox::builder(of_inbox.clone())
-                .source("orders", broker.queue("orders"))
+            let running = sandbox
+                .inbox_on(of_inbox.clone())
                 .serve(charge::handler())
                 .shutdown_timeout(Duration::ZERO)
                 .retention(Retention::default().purge(EAGER()))
-                .build()
-                .await
-                .unwrap();
-            let running = Running::start(inbox);
+                .start()
+                .await;
             eventually("a batch is running", || Db::is_purging(pool)).await;
             running.stop().await;
             eventually("no purge is running", || async {
@@ -1003,19 +966,15 @@ async fn one_session_at_a_time_purges() {
     )
     .await;
     claims(pool, "old", 5000, "3000000 - n").await;
-    let broker = MemoryBroker::new();
     let mut running = Vec::new();
     for _ in 0..3 {
-        let inbox = Inbox::builder(sandbox.another_pool(6).await)
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox_on(sandbox.another_pool(6).await)
             .serve(postgres::charge::handler())
             .retention(
                 Retention::default().purge(EAGER().rows(100).pause(Duration::from_millis(1))),
-            )
-            .build()
-            .await
-            .unwrap();
-        running.push(Running::start(inbox));
+            );
+        running.push(inbox.start().await);
     }
     eventually("everything is purged", || async {
         sandbox.claims_total().await == 0
@@ -1046,17 +1005,13 @@ async fn one_session_at_a_time_purges_on_mysql() {
     let dawdle = "CREATE TRIGGER dawdle AFTER DELETE ON inbox_processed_messages FOR EACH ROW DO SLEEP(0.02)";
     MySql::run(pool, dawdle).await;
     claims(pool, "old", 250, "3000000 - n").await;
-    let broker = MemoryBroker::new();
     let mut running = Vec::new();
     for _ in 0..3 {
-        let inbox = Inbox::builder(sandbox.another_pool(6).await)
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox_on(sandbox.another_pool(6).await)
             .serve(mysql::charge::handler())
-            .retention(Retention::default().purge(EAGER().rows(50)))
-            .build()
-            .await
-            .unwrap();
-        running.push(Running::start(inbox));
+            .retention(Retention::default().purge(EAGER().rows(50)));
+        running.push(inbox.start().await);
     }
     let mut at_once = 0;
     while sandbox.claims_total().await > 0 {
@@ -1084,7 +1039,7 @@ mod slow_plans {
         dead_letter(&sandbox.pool, "billing", "old-1").await;
         stored(&sandbox.pool, "billing", "old-2", "pending").await;
         attempt(&sandbox.pool, "old-3", 20 * DAY).await;
-        Postgres::run(&sandbox.pool, "ANALYZE").await;
+        sandbox.run("ANALYZE").await;
         // The server reports each statement's plan as a warning.
         for (setting, value) in [
             ("session_preload_libraries", "auto_explain"),
@@ -1093,11 +1048,10 @@ mod slow_plans {
         ] {
             sandbox.set(setting, value).await;
         }
-        let broker = MemoryBroker::new();
         for mode in ["force_custom_plan", "force_generic_plan"] {
             sandbox.set("plan_cache_mode", mode).await;
-            let inbox = Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
+            let inbox = sandbox
+                .inbox()
                 .serve(postgres::charge::handler())
                 .retention(Retention::default().purge(EAGER()))
                 .report_interval(None)
@@ -1165,16 +1119,13 @@ mod slow_plans {
             "ANALYZE TABLE inbox_processed_messages; /*M! SET GLOBAL userstat = 1 */ /*!80000 DO 0 */",
         )
         .await;
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.another_pool(6).await)
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox_on(sandbox.another_pool(6).await)
             .serve(mysql::charge::handler())
             .retention(Retention::default().purge(EAGER().rows(1000)))
             .report_interval(None)
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
+            .start()
+            .await;
         // Checks a single row, because a table scan here would distort the statistics.
         eventually("everything expired is purged", || async {
             sandbox.claims("old-30000").await == 0

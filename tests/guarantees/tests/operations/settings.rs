@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, order};
 use inbox_runtime::handler::RetryDelays;
 use inbox_runtime::testing::{Outcome, TestInbox};
-use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Tx, inbox_handler};
 use serde_json::{from_value, json};
 use sqlx::Sqlite;
 
@@ -60,7 +60,8 @@ async fn build_reports_all_invalid_overrides_and_settings() {
         "sources": { "oders": { "redelivery_window": "1d" } },
         "consumers": { "biling": { "timeout": "1s" }, "billing": { "max_attempts": 1001, "retry": { "first": "0s" } } },
     });
-    let builder = Inbox::builder(sandbox.pool.clone())
+    let builder = sandbox
+        .builder()
         .register(hang::handler().timeout(13 * HOUR))
         .settings(from_value(settings).unwrap());
     let error = builder.build().await.unwrap_err().to_string();

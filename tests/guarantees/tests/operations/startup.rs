@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use inbox_core::{Assignment, BrokerInfo, ConsumerLimits, HandlerFuture, Source, SourceError};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill, eventually,
+    BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, bill, eventually,
     on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Capabilities;
@@ -118,10 +118,10 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn broker_info_is_inspected_at_startup_and_again_when_the_source_opens() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
-        let source = Asked::new(broker.queue("orders"));
+        let source = Asked::new(sandbox.broker.queue("orders"));
         let builder = || {
-            Inbox::builder(sandbox.pool.clone())
+            sandbox
+                .builder()
                 .source("orders", source.clone())
                 .serve(charge::handler())
         };
@@ -151,7 +151,7 @@ on_each_database_tiered!(
             assert_reported(&refused, words);
         }
 
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         let monitor = inbox.monitor();
         let running = Running::start(inbox);
         for (learned, words) in &findings {
@@ -165,7 +165,7 @@ on_each_database_tiered!(
         }
         assert_eq!(sandbox.ledger_total().await, 0);
         source.answers(BrokerInfo::new(capabilities()));
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
     }
@@ -197,9 +197,8 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn two_handlers_of_one_consumer_and_type_are_both_named() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let refused = sandbox
+            .inbox()
             .serve(charge::handler())
             .serve(charge_again::handler())
             .build()
@@ -215,25 +214,26 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn all_problems_are_reported_together_with_their_location_and_value() {
         let sandbox = Db::fresh(3).await;
-        Db::run(&sandbox.pool, "DROP TABLE inbox_attempts").await;
-        Db::run(
-            &sandbox.pool,
-            "ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was",
-        )
-        .await;
-        let broker = MemoryBroker::new();
-        let refused = Inbox::builder(sandbox.pool.clone())
+        sandbox.run("DROP TABLE inbox_attempts").await;
+        sandbox
+            .run("ALTER TABLE inbox_dead_letters RENAME COLUMN replayed_at TO was")
+            .await;
+        let refused = sandbox
+            .builder()
             .source(
                 "orders",
-                SourceConfig::new(broker.queue("orders"))
-                    .id(["x-delivery-tag", "deliveryTag"].map(Place::header)),
+                SourceConfig::new(sandbox.broker.queue("orders")).id([
+                    "x-delivery-tag",
+                    "deliveryTag",
+                ]
+                .map(Place::header)),
             )
             .source(
                 "more",
-                SourceConfig::new(broker.queue("more")).id_scope("a/b"),
+                SourceConfig::new(sandbox.broker.queue("more")).id_scope("a/b"),
             )
-            .source("more", broker.queue("more"))
-            .source("unnamed", broker.queue(""))
+            .source("more", sandbox.broker.queue("more"))
+            .source("unnamed", sandbox.broker.queue(""))
             .shared_id_space(["orders", "missing"])
             .serve(charge::handler())
             .serve(charge_again::handler())
@@ -331,10 +331,7 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_empty_inbox_reports_its_missing_configuration() {
         let sandbox = Db::fresh(10).await;
-        let refused = Inbox::builder(sandbox.pool.clone())
-            .build()
-            .await
-            .unwrap_err();
+        let refused = sandbox.builder().build().await.unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
         assert_reported(&refused, &["no handler", ".register("]);
     }
@@ -342,10 +339,10 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_source_that_nobody_listens_to_is_reported() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let refused = Inbox::builder(sandbox.pool.clone())
-            .source("oders", broker.queue("oders"))
-            .source("orders", broker.queue("orders"))
+        let refused = sandbox
+            .builder()
+            .source("oders", sandbox.broker.queue("oders"))
+            .source("orders", sandbox.broker.queue("orders"))
             .serve(from_nowhere::handler())
             .build()
             .await
@@ -357,9 +354,9 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn names_that_no_dead_letter_could_store_are_rejected() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
-        let refused = Inbox::builder(sandbox.pool.clone())
-            .source("or\0ders", broker.queue("orders"))
+        let refused = sandbox
+            .builder()
+            .source("or\0ders", sandbox.broker.queue("orders"))
             .serve(charge::handler())
             .build()
             .await
@@ -371,13 +368,8 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn missing_tables_are_named_and_migrate_on_start_makes_them() {
         let sandbox = Db::fresh(10).await;
-        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
-        let broker = MemoryBroker::new();
-        let builder = || {
-            Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
-                .serve(charge::handler())
-        };
+        sandbox.run(DROP_INBOX_TABLES).await;
+        let builder = || sandbox.inbox().serve(charge::handler());
         let refused = builder().build().await.unwrap_err();
         assert_eq!(refused.problems().len(), 1, "{refused}");
         for table in [
@@ -396,9 +388,9 @@ on_each_database_tiered!(
         ] {
             assert_reported(&refused, &[table, "do not exist", "migrate_on_start"]);
         }
-        let running = Running::start(builder().migrate_on_start().build().await.unwrap());
-        broker.publish_copies("orders", order("m-1"), 2);
-        all_acked(&broker).await;
+        let running = builder().migrate_on_start().start().await;
+        sandbox.broker.publish_copies("orders", order("m-1"), 2);
+        sandbox.until_acked().await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
     }
@@ -407,14 +399,10 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_source_whose_messages_are_too_large_to_dead_letter_is_rejected_with_both_sizes() {
         let sandbox = Db::fresh(5).await;
-        let broker = MemoryBroker::new();
         let build = |bytes| {
             let capabilities = Capabilities::new().max_payload(bytes);
-            Inbox::builder(sandbox.pool.clone())
-                .source(
-                    "orders",
-                    broker.queue("orders").with_capabilities(capabilities),
-                )
+            sandbox
+                .inbox_with(capabilities)
                 .serve(charge::handler())
                 .build()
         };
@@ -431,7 +419,7 @@ on_each_database_tiered!(
     async fn migrations_are_idempotent_and_run_from_several_processes_concurrently() {
         let sandbox = Db::fresh(10).await;
         migrate(&sandbox.pool).await.unwrap();
-        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
+        sandbox.run(DROP_INBOX_TABLES).await;
         for _ in 0..5 {
             let other = sandbox.another_pool(3).await;
             let tasks: Vec<_> = [&sandbox.pool, &other, &sandbox.pool, &other]
@@ -440,13 +428,10 @@ on_each_database_tiered!(
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(
-                Db::number(&sandbox.pool, "SELECT count(*) FROM _inbox_migrations").await,
-                1
-            );
+            assert_eq!(sandbox.count("_inbox_migrations").await, 1);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
-            Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
+            sandbox.run(DROP_INBOX_TABLES).await;
         }
     }
 
@@ -468,19 +453,16 @@ on_each_database_tiered!(
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 100 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(Db::number(&sandbox.pool, ledgers).await, 101);
-        assert_eq!(
-            Db::number(&sandbox.pool, "SELECT count(*) FROM theirs").await,
-            0
-        );
+        assert_eq!(sandbox.number(ledgers).await, 101);
+        assert_eq!(sandbox.count("theirs").await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failed_migration_says_why_and_keeps_nobody_else_waiting() {
         let sandbox = Db::fresh(10).await;
         // A migration cannot record itself in this table.
-        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
-        Db::run(&sandbox.pool, "CREATE TABLE theirs (version BIGINT); \
+        sandbox.run(DROP_INBOX_TABLES).await;
+        sandbox.run("CREATE TABLE theirs (version BIGINT); \
                                 CREATE VIEW _inbox_migrations AS SELECT DISTINCT version FROM theirs").await;
         let other = sandbox.another_pool(3).await;
         for pool in [&sandbox.pool, &other, &sandbox.pool, &other] {
@@ -493,9 +475,8 @@ on_each_database_tiered!(
                 .unwrap_or_default();
             assert!(cause.contains("_inbox_migrations"), "{refused}: {cause}");
         }
-        let broker = MemoryBroker::new();
-        let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let refused = sandbox
+            .inbox()
             .serve(charge::handler())
             .migrate_on_start()
             .build()
@@ -533,9 +514,8 @@ mod postgres_only {
             .connect_with(sandbox.pool.connect_options().as_ref().clone())
             .await
             .unwrap();
-        let broker = MemoryBroker::new();
-        let refused = Inbox::builder(pool)
-            .source("orders", broker.queue("orders"))
+        let refused = sandbox
+            .inbox_on(pool)
             .serve(postgres::charge::handler())
             .build()
             .await
@@ -662,7 +642,9 @@ mod mysql_only {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_non_transactional_table_is_rejected_with_a_fix() {
         let sandbox = MySql::fresh(5).await;
-        MySql::run(&sandbox.pool, "ALTER TABLE inbox_attempts ENGINE = MyISAM").await;
+        sandbox
+            .run("ALTER TABLE inbox_attempts ENGINE = MyISAM")
+            .await;
         let refused = refusal(&sandbox.pool).await;
         assert_reported(&refused, &["inbox_attempts", "MyISAM", "ENGINE = InnoDB"]);
     }
@@ -671,7 +653,7 @@ mod mysql_only {
     async fn a_claim_table_that_cannot_identify_the_claim_owner_is_rejected() {
         let sandbox = MySql::fresh(5).await;
         let older = "ALTER TABLE inbox_processed_messages DROP COLUMN claim_nonce";
-        MySql::run(&sandbox.pool, older).await;
+        sandbox.run(older).await;
         let refused = refusal(&sandbox.pool).await;
         assert_reported(&refused, &["inbox_processed_messages", "claim_nonce"]);
     }
@@ -737,13 +719,13 @@ mod mysql_only {
         let cut_off = "DROP TABLE inbox_messages, _inbox_migrations";
         let at_their_ends = "DELETE FROM _inbox_migrations";
         for sql in [cut_off, at_their_ends] {
-            MySql::run(&sandbox.pool, sql).await;
+            sandbox.run(sql).await;
             migrate(&sandbox.pool).await.unwrap();
         }
         let done = "SELECT count(*) FROM _inbox_migrations";
-        assert_eq!(MySql::number(&sandbox.pool, done).await, 1);
+        assert_eq!(sandbox.number(done).await, 1);
         let stored = "SELECT count(*) FROM inbox_messages";
-        assert_eq!(MySql::number(&sandbox.pool, stored).await, 0);
+        assert_eq!(sandbox.number(stored).await, 0);
     }
 
     #[tokio::test]
@@ -751,10 +733,9 @@ mod mysql_only {
         let (log, _guard) = EventLog::of_thread();
         let sandbox = MySql::fresh(5).await;
         let flush = "SELECT @@innodb_flush_log_at_trx_commit";
-        let flush = MySql::number(&sandbox.pool, flush).await;
-        let broker = MemoryBroker::new();
-        Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let flush = sandbox.number(flush).await;
+        sandbox
+            .inbox()
             .serve(mysql::charge::handler())
             .build()
             .await

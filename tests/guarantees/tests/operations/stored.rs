@@ -5,17 +5,16 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use inbox_guarantees::script::{Script, Stage, Step};
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment, eventually,
-    on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment,
+    eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Admin, BlockedKey, Filter, ReplayOutcome, ReplayRequest};
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
     AdminError, Attempt, Envelope, HandlerError, Inbox, MessageId, PurgePolicy, Retention,
     SourceConfig, State, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{Database as _, PgPool, Postgres};
+use sqlx::{PgPool, Postgres};
 use tokio::sync::Notify;
 
 const DAY: i64 = 24 * 60 * 60;
@@ -28,9 +27,7 @@ const REQUEST: ReplayRequest<'_> = ReplayRequest {
 
 async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db>) {
     let sandbox = Db::fresh(8).await;
-    let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
-        .await
-        .unwrap();
+    let admin = sandbox.admin().await;
     (sandbox, admin)
 }
 
@@ -53,18 +50,18 @@ async fn done<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: impl IntoIterator<It
         rows.join(","),
         claims.join(",")
     );
-    Db::run(&sandbox.pool, &insert).await;
+    sandbox.run(&insert).await;
 }
 
 /// Updates the rows whose ids match the LIKE `pattern`.
 async fn set<Db: TestDatabase>(sandbox: &Sandbox<Db>, pattern: &str, changes: &str) {
     let update = format!("UPDATE inbox_messages SET {changes} WHERE message_id LIKE '{pattern}'");
-    Db::run(&sandbox.pool, &update).await;
+    sandbox.run(&update).await;
 }
 
 async fn ids_where<Db: TestDatabase>(sandbox: &Sandbox<Db>, condition: &str) -> Vec<String> {
     let select = format!("SELECT message_id FROM inbox_messages WHERE {condition} ORDER BY id");
-    Db::texts(&sandbox.pool, &select).await
+    sandbox.texts(&select).await
 }
 
 /// Waits until nothing more can run, and returns the ledger.
@@ -74,9 +71,7 @@ async fn ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
         ids_where(sandbox, busy).await.is_empty()
     })
     .await;
-    Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id")
-        .await
-        .join(" ")
+    sandbox.ledger().await.join(" ")
 }
 
 async fn the_blocked<Db: TestDatabase>(admin: &Admin<Db>) -> BlockedKey {
@@ -551,14 +546,12 @@ on_each_database_tiered!(
             .await
             .unwrap();
         admin.outbox().retry_all("bob").await.unwrap();
-        Db::run(
-            &sandbox.pool,
-            &format!(
+        sandbox
+            .run(&format!(
                 "UPDATE inbox_audit SET started_at = {}",
                 Db::in_seconds(-91 * DAY)
-            ),
-        )
-        .await;
+            ))
+            .await;
         let error = admin.dead_letters().discard(7, "grace").await.unwrap_err();
         let log = admin.audit_log(10).await.unwrap();
         assert_eq!(
@@ -601,16 +594,13 @@ on_each_database_tiered!(
             "UPDATE inbox_processed_messages SET received_at = {} WHERE message_id <> 'old'",
             ago(30)
         );
-        Db::run(&sandbox.pool, &expire).await;
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", MemoryBroker::new().queue("orders"))
-            .register(hang::handler())
-            .retention(
-                Retention::default()
-                    .stored(Duration::from_hours(48))
-                    .purge(PurgePolicy::default().interval(Duration::from_secs(1))),
-            );
-        let running = Running::start(inbox.build().await.unwrap());
+        sandbox.run(&expire).await;
+        let inbox = sandbox.inbox().register(hang::handler()).retention(
+            Retention::default()
+                .stored(Duration::from_hours(48))
+                .purge(PurgePolicy::default().interval(Duration::from_secs(1))),
+        );
+        let running = inbox.start().await;
         eventually("a message is purged", || async {
             ids_where(&sandbox, "TRUE").await.len() < 5
         })
@@ -622,7 +612,7 @@ on_each_database_tiered!(
         );
         let claims = "SELECT message_id FROM inbox_processed_messages ORDER BY message_id";
         assert_eq!(
-            Db::texts(&sandbox.pool, claims).await,
+            sandbox.texts(claims).await,
             ["dead", "old", "stopped", "waiting"]
         );
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, all_acked, bill,
+    BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, bill,
     on_each_database_tiered, order, unique,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, MigrationError, RetryPolicy, TableKind, Tables, Tx,
-    inbox_handler, migrate_tables,
+    Envelope, HandlerError, Inbox, MessageId, MigrationError, TableKind, Tables, Tx, inbox_handler,
+    migrate_tables,
 };
 use sqlx::Pool;
 
@@ -32,25 +32,22 @@ on_each_database_tiered!(
     pub(super) async fn used(tables: Tables, qualified: impl Fn(&str) -> String) {
         let sandbox = Db::fresh(10).await;
         // Drops the default tables, so that any use of them fails.
-        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
+        sandbox.run(DROP_INBOX_TABLES).await;
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
-        let broker = MemoryBroker::new();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox()
             .serve(charge::handler())
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
+            .fast_retries()
             .tables(tables.clone())
             .migrate_on_start()
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        broker.publish_copies("orders", order("m-1"), 2);
-        broker.publish("orders", order("fails"));
-        broker.publish("orders", Envelope::new("no JSON").id("undecodable"));
-        broker.publish("orders", Envelope::new("no id"));
-        all_acked(&broker).await;
+            .start()
+            .await;
+        sandbox.broker.publish_copies("orders", order("m-1"), 2);
+        sandbox.publish(order("fails"));
+        sandbox.publish(Envelope::new("no JSON").id("undecodable"));
+        sandbox.publish(Envelope::new("no id"));
+        sandbox.until_acked().await;
         running.stop().await;
 
         let count = |table: &str| {
@@ -134,11 +131,10 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_migration_never_puts_an_empty_table_of_claims_beside_the_other_tables() {
-        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
+        let sandbox = Db::fresh(10).await;
         for tables in [Tables::default(), Tables::default().prefix("inbox")] {
-            broker.publish("orders", order("m-1"));
-            let inbox =
-                Inbox::builder(sandbox.pool.clone()).source("orders", broker.queue("orders"));
+            sandbox.publish(order("m-1"));
+            let inbox = sandbox.inbox();
             let inbox = inbox
                 .serve(charge::handler())
                 .tables(tables)
@@ -147,12 +143,12 @@ on_each_database_tiered!(
                 .build()
                 .await
                 .unwrap()
-                .run_until(all_acked(&broker))
+                .run_until(sandbox.until_acked())
                 .await;
         }
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 
-        Db::run(&sandbox.pool, "DROP TABLE _inbox_migrations").await;
+        sandbox.run("DROP TABLE _inbox_migrations").await;
         migrate_tables(&sandbox.pool, &Tables::default().processed("claims"))
             .await
             .unwrap_err();
@@ -163,27 +159,23 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(10).await;
         let tables = Tables::default().prefix("mine").processed("mine");
         migrate_tables(&sandbox.pool, &tables).await.unwrap();
-        let broker = MemoryBroker::new();
         let inbox = |tables| {
-            Inbox::builder(sandbox.pool.clone())
-                .source("orders", broker.queue("orders"))
+            sandbox
+                .inbox()
                 .serve(charge::handler())
                 .tables(tables)
                 .build()
         };
         // Two inboxes with separate tables are independent.
         for tables in [tables, Tables::default()] {
-            broker.publish("orders", order("m-1"));
+            sandbox.publish(order("m-1"));
             let running = Running::start(inbox(tables).await.unwrap());
-            all_acked(&broker).await;
+            sandbox.until_acked().await;
             running.stop().await;
         }
         assert_eq!(sandbox.ledger_rows("m-1").await, 2);
         assert_eq!(sandbox.claims("m-1").await, 1);
-        assert_eq!(
-            Db::number(&sandbox.pool, "SELECT count(*) FROM mine").await,
-            1
-        );
+        assert_eq!(sandbox.count("mine").await, 1);
     }
 );
 
@@ -241,9 +233,8 @@ mod schemas {
             refused.to_string().contains("SQLite has no schemas"),
             "{refused}"
         );
-        let broker = MemoryBroker::new();
-        let refused = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let refused = sandbox
+            .inbox()
             .serve(sqlite::charge::handler())
             .tables(tables)
             .build()

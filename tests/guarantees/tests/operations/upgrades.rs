@@ -1,13 +1,12 @@
 //! The inbox survives rollbacks, moves and ordinary privileges, and proves at startup that its tables work.
 
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill,
+    BuilderExt as _, DROP_INBOX_TABLES, EventLog, OrderPlaced, Sandbox, TestDatabase, bill,
     environment, eventually, on_each_database_tiered, order, unique,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Admin, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Monitor, Tables, Tx,
-    inbox_handler, migrate, migration_sql,
+    Envelope, HandlerError, InboxBuilder, MessageId, Monitor, Tables, Tx, inbox_handler, migrate,
+    migration_sql,
 };
 use sqlx::Pool;
 
@@ -40,10 +39,8 @@ on_each_database_tiered!(
         Ok(())
     }
 
-    pub(super) fn builder(pool: &Pool<Db>, broker: &MemoryBroker) -> InboxBuilder<Db> {
-        Inbox::builder(pool.clone())
-            .source("orders", broker.queue("orders"))
-            .register(charge::handler())
+    pub(super) fn builder(sandbox: &Sandbox<Db>, pool: &Pool<Db>) -> InboxBuilder<Db> {
+        sandbox.inbox_on(pool.clone()).register(charge::handler())
     }
 
     /// Starts with `migrate_on_start()`, and processes two copies of a message.
@@ -52,16 +49,13 @@ on_each_database_tiered!(
         pool: &Pool<Db>,
         tables: Tables,
     ) {
-        let broker = MemoryBroker::new();
-        let inbox = builder(pool, &broker)
+        let running = builder(sandbox, pool)
             .tables(tables)
             .migrate_on_start()
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        broker.publish_copies("orders", order("m-1"), 2);
-        all_acked(&broker).await;
+            .start()
+            .await;
+        sandbox.broker.publish_copies("orders", order("m-1"), 2);
+        sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
     }
@@ -69,7 +63,7 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_older_version_runs_on_tables_that_a_later_one_upgraded() {
         let sandbox = Db::fresh(10).await;
-        Db::run(&sandbox.pool, r#"
+        sandbox.run(r#"
             ALTER TABLE inbox_processed_messages ADD COLUMN note TEXT;
             ALTER TABLE inbox_outbox ADD COLUMN priority INTEGER NOT NULL DEFAULT 0;
             CREATE INDEX inbox_outbox_priority ON inbox_outbox (priority);
@@ -80,16 +74,10 @@ on_each_database_tiered!(
             INSERT INTO inbox_dead_letters (entry_key, source, reason, failure, attempts, headers, payload)
                 VALUES ('k', 'orders', 'later', '', 1, '{"headers":[],"later":1}', '')"#).await;
         migrate_and_process(&sandbox, &sandbox.pool, Tables::default()).await;
-        let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap();
+        let admin = sandbox.admin().await;
         assert_eq!(admin.status().await.unwrap().unfinished.dead_letters, 1);
         assert_eq!(
-            Db::number(
-                &sandbox.pool,
-                "SELECT count(*) FROM inbox_outbox WHERE status = 'later'"
-            )
-            .await,
+            sandbox.count("inbox_outbox WHERE status = 'later'").await,
             1
         );
     }
@@ -97,14 +85,14 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_migration_that_another_tool_applied_is_not_repeated() {
         let sandbox = Db::fresh(10).await;
-        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
-        Db::run(
-            &sandbox.pool,
-            &migration_sql::<Db>(&Tables::default()).unwrap().concat(),
-        )
-        .await;
+        sandbox.run(DROP_INBOX_TABLES).await;
+        sandbox
+            .run(&migration_sql::<Db>(&Tables::default()).unwrap().concat())
+            .await;
         assert_eq!(
-            Db::number(&sandbox.pool, "SELECT max(version) FROM _inbox_migrations").await,
+            sandbox
+                .number("SELECT max(version) FROM _inbox_migrations")
+                .await,
             1
         );
         migrate(&sandbox.pool).await.unwrap();
@@ -113,17 +101,15 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_trial_claim_leaves_no_trace_and_finds_a_table_that_rejects_claims() {
-        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
-        builder(&sandbox.pool, &broker).build().await.unwrap();
+        let sandbox = Db::fresh(10).await;
+        builder(&sandbox, &sandbox.pool).build().await.unwrap();
         assert_eq!(sandbox.claims_total().await, 0);
         Db::assert_clean(&sandbox.pool).await;
 
-        Db::run(
-            &sandbox.pool,
-            &format!("ALTER TABLE inbox_processed_messages {REJECT}"),
-        )
-        .await;
-        let refused = builder(&sandbox.pool, &broker).build().await.unwrap_err();
+        sandbox
+            .run(&format!("ALTER TABLE inbox_processed_messages {REJECT}"))
+            .await;
+        let refused = builder(&sandbox, &sandbox.pool).build().await.unwrap_err();
         assert!(
             matches!(refused.problems(), [one] if one.contains("trial claim")),
             "{refused}"
@@ -132,15 +118,15 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_lock_on_the_claims_does_not_prevent_startup() {
-        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
-        builder(&sandbox.pool, &broker).build().await.unwrap();
+        let sandbox = Db::fresh(10).await;
+        builder(&sandbox, &sandbox.pool).build().await.unwrap();
         let lock = match <Db as sqlx::Database>::NAME {
             "PostgreSQL" => "LOCK TABLE inbox_processed_messages IN SHARE MODE",
             _ => "DELETE FROM inbox_processed_messages",
         };
         let mut holder = sandbox.pool.begin().await.unwrap();
         sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
-        builder(&sandbox.pool, &broker)
+        builder(&sandbox, &sandbox.pool)
             .migrate_on_start()
             .build()
             .await
@@ -150,22 +136,18 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_outbox_that_rejects_rows_raises_an_alert_and_costs_no_attempt() {
-        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
-        Db::run(&sandbox.pool, &format!("ALTER TABLE inbox_outbox {REJECT}")).await;
-        let inbox = builder(&sandbox.pool, &broker).build().await.unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
-        broker.publish("orders", order("m-1"));
+        let sandbox = Db::fresh(10).await;
+        sandbox
+            .run(&format!("ALTER TABLE inbox_outbox {REJECT}"))
+            .await;
+        let running = builder(&sandbox, &sandbox.pool).start().await;
+        let monitor = running.monitor();
+        sandbox.publish(order("m-1"));
         alert(&monitor, "inbox_outbox").await;
-        Db::run(
-            &sandbox.pool,
-            "ALTER TABLE inbox_outbox DROP COLUMN positive",
-        )
-        .await;
-        eventually("it is booked", || async {
-            sandbox.ledger_total().await == 1
-        })
-        .await;
+        sandbox
+            .run("ALTER TABLE inbox_outbox DROP COLUMN positive")
+            .await;
+        sandbox.until_count(1, "ledger").await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(monitor.total().failures, 0);
@@ -230,7 +212,7 @@ mod postgres_only {
         let grant = format!(
             "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
         );
-        Postgres::run(&sandbox.pool, &grant).await;
+        sandbox.run(&grant).await;
         let options = PgConnectOptions::clone(&sandbox.pool.connect_options());
         let pool = Pool::<Postgres>::connect_lazy_with(options.options([("role", role.as_str())]));
         (role, pool)
@@ -241,7 +223,7 @@ mod postgres_only {
         let sandbox = Postgres::fresh(2).await;
         let (role, pool) = ordinary_role(&sandbox).await;
         let create = format!("CREATE SCHEMA messaging AUTHORIZATION {role}");
-        Postgres::run(&sandbox.pool, &create).await;
+        sandbox.run(&create).await;
         postgres::migrate_and_process(&sandbox, &pool, Tables::default().schema("messaging")).await;
     }
 
@@ -254,12 +236,12 @@ mod postgres_only {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn sequences_that_are_behind_are_named_at_startup_even_if_the_role_cannot_read_them() {
-        let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
+        let sandbox = Postgres::fresh(10).await;
         let (_, pool) = ordinary_role(&sandbox).await;
         restart_sequences(&sandbox.pool).await;
         // The next ids of the outbox are free, but would put new messages before older ones.
-        Postgres::run(&sandbox.pool, "DELETE FROM inbox_outbox WHERE id < 500").await;
-        let build = |pool| postgres::builder(pool, &broker).build();
+        sandbox.run("DELETE FROM inbox_outbox WHERE id < 500").await;
+        let build = |pool| postgres::builder(&sandbox, pool).build();
         let refused = build(&sandbox.pool).await.unwrap_err();
         assert_eq!(build(&pool).await.unwrap_err(), refused);
         assert_eq!(refused.problems().len(), FILLED.len(), "{refused}");
@@ -273,27 +255,21 @@ mod postgres_only {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_sequence_that_falls_behind_is_named_in_an_alert_and_no_message_is_blamed() {
-        let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
-            .register(charge_later::handler());
-        let inbox = inbox.build().await.unwrap();
-        let monitor = inbox.monitor();
-        let running = Running::start(inbox);
+        let sandbox = Postgres::fresh(10).await;
+        let inbox = sandbox.inbox().register(charge_later::handler());
+        let running = inbox.start().await;
+        let monitor = running.monitor();
         restart_sequences(&sandbox.pool).await;
 
-        broker.publish("orders", order("m-1"));
+        sandbox.publish(order("m-1"));
         for sequence in ["inbox_messages_id_seq", "inbox_outbox_id_seq"] {
             apply_remedy(&sandbox.pool, &alert(&monitor, sequence).await).await;
         }
-        eventually("it is booked", || async {
-            sandbox.ledger_total().await == 1
-        })
-        .await;
-        broker.publish("orders", Envelope::new("no id"));
+        sandbox.until_count(1, "ledger").await;
+        sandbox.publish(Envelope::new("no id"));
         let dead_letters = alert(&monitor, "inbox_dead_letters_id_seq").await;
         apply_remedy(&sandbox.pool, &dead_letters).await;
-        all_acked(&broker).await;
+        sandbox.until_acked().await;
         running.stop().await;
 
         sandbox.assert_stored_once("m-1").await;
@@ -304,7 +280,7 @@ mod postgres_only {
     #[tokio::test]
     async fn a_warning_names_the_foreign_tables_that_the_role_can_write_to() {
         let (log, _guard) = EventLog::of_thread();
-        let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
+        let sandbox = Postgres::fresh(10).await;
         let options = sandbox.pool.connect_options();
         let admin: PgConnectOptions = environment("POSTGRES_ADMIN_URL").parse().unwrap();
         let admin =
@@ -320,7 +296,7 @@ mod postgres_only {
             user = options.get_username()
         );
         Postgres::run(&admin, &create).await;
-        postgres::builder(&sandbox.pool, &broker)
+        postgres::builder(&sandbox, &sandbox.pool)
             .build()
             .await
             .unwrap();
@@ -346,7 +322,7 @@ mod slow_mysql_only {
             "CREATE USER {user} IDENTIFIED BY 'u'; GRANT SELECT, INSERT, UPDATE, DELETE ON * TO {user};
              CREATE TABLE legacy (n INT) ENGINE = MyISAM"
         );
-        MySql::run(&sandbox.pool, &grant).await;
+        sandbox.run(&grant).await;
         let options: MySqlConnectOptions = sandbox.url.parse().unwrap();
         let pool = Pool::<MySql>::connect_lazy_with(options.username(&user).password("u"));
         mysql::migrate_and_process(&sandbox, &pool, Tables::default()).await;
@@ -375,8 +351,7 @@ mod sqlite_only {
                 Box::pin(async move { attach.execute(conn).await.map(drop) })
             })
             .connect_lazy_with(SqliteConnectOptions::clone(&sandbox.pool.connect_options()));
-        let broker = MemoryBroker::new();
-        sqlite::builder(&pool, &broker).build().await.unwrap();
+        sqlite::builder(&sandbox, &pool).build().await.unwrap();
         assert!(
             log.text().contains("attached databases (other)"),
             "{}",

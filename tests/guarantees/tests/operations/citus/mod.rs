@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use inbox_guarantees::citus::{self, Layout};
 use inbox_guarantees::script::{Script, run};
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, environment,
-    eventually, from_orders, order,
+    BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _,
+    all_acked, environment, eventually, from_orders, order,
 };
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
@@ -177,10 +177,6 @@ impl Scene {
     }
 }
 
-async fn start(builder: InboxBuilder<Postgres>) -> Running {
-    Running::start(builder.build().await.unwrap())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_claim_or_an_outbox_row_on_the_coordinator_forces_two_phases() {
     let scene = Scene::new("bigint").await;
@@ -285,7 +281,12 @@ async fn unsafe_layouts_and_settings_are_refused_with_a_remedy_that_works() {
             .await;
     }
     assert!(scene.refusal().await.contains("run `inbox migrate`"));
-    let running = start(scene.inbox().register(inline::handler()).migrate_on_start()).await;
+    let running = scene
+        .inbox()
+        .register(inline::handler())
+        .migrate_on_start()
+        .start()
+        .await;
     scene.deliver(&[("7", "m-1"), ("7", "m-1")]).await;
     assert_eq!(scene.bookings().await, ["7:m-1"]);
     running.stop().await;
@@ -350,7 +351,7 @@ async fn claims_survive_their_distribution_until_they_expire() {
         let inbox = scene.inbox().retention(retention).migrate_on_start();
         inbox.register(timed::handler()).register(stored::handler())
     };
-    let running = start(inbox()).await;
+    let running = inbox().start().await;
     scene.deliver(&[("a", "m-1")]).await;
     running.stop().await;
     scene.run("DELETE FROM inbox_messages").await;
@@ -364,7 +365,7 @@ async fn claims_survive_their_distribution_until_they_expire() {
             .run(&format!("SELECT undistribute_table('{table}')"))
             .await;
     }
-    let _running = start(inbox().tables(colocated())).await;
+    let _running = inbox().tables(colocated()).start().await;
     scene
         .deliver(&[("a", "m-1"), ("b", "m-1"), ("b", "m-1")])
         .await;
@@ -408,7 +409,7 @@ async fn a_tenant_that_does_not_fit_the_column_fails_only_its_handler() {
     for (tenant_type, valid) in [("integer", "2147483647"), ("uuid", uuid)] {
         let scene = Scene::new(tenant_type).await;
         let inbox = scene.inbox().tables(colocated()).migrate_on_start();
-        let _running = start(inbox.register(inline::handler())).await;
+        let _running = inbox.register(inline::handler()).start().await;
         scene
             .deliver(&[("2147483648", "m-1"), ("acme", "m-1"), (valid, "m-1")])
             .await;
@@ -473,13 +474,12 @@ async fn middleware_can_send_its_settings_to_the_worker_nodes_and_gets_none_of_o
         "SELECT current_setting('app.tenant') || ' ' || current_setting('lock_timeout') FROM bookings WHERE tenant = 7",
     ];
     scene.script = Script::default().always("m-1", steps.map(run));
-    let _running = start(
-        scene
-            .inbox()
-            .middleware(with_tenant)
-            .register(stored::handler()),
-    )
-    .await;
+    let _running = scene
+        .inbox()
+        .middleware(with_tenant)
+        .register(stored::handler())
+        .start()
+        .await;
     scene.deliver(&[("7", "m-1")]).await;
     assert_eq!(scene.script.answers("m-1"), ["7 0"]);
     assert_eq!(scene.bookings().await, ["7:m-1"]);
@@ -489,7 +489,7 @@ async fn middleware_can_send_its_settings_to_the_worker_nodes_and_gets_none_of_o
 async fn the_fence_notices_a_handler_that_began_another_transaction() {
     let mut scene = Scene::colocated().await;
     scene.script = Script::default().always("m-1", [run("ROLLBACK AND CHAIN")]);
-    let _running = start(scene.inbox().register(inline::handler())).await;
+    let _running = scene.inbox().register(inline::handler()).start().await;
     scene.deliver(&[("7", "m-1")]).await;
     assert_eq!(
         scene
@@ -502,7 +502,7 @@ async fn the_fence_notices_a_handler_that_began_another_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_purge_after_the_snapshot_of_the_coordinator_does_not_let_a_copy_run() {
     let scene = Scene::colocated().await;
-    let _running = start(scene.inbox().register(timed::handler())).await;
+    let _running = scene.inbox().register(timed::handler()).start().await;
     scene.deliver(&[("7", "m-1")]).await;
     scene
         .run("UPDATE inbox_consumers SET processed_retention_secs = 3600")
@@ -538,13 +538,8 @@ async fn a_stored_message_waits_until_the_worker_node_has_committed_the_previous
     let lock = r"SELECT inbox_processed_messages_lock_keys('archive', ARRAY[E'acc-1\x1F7\x1F']), count(*)
         FROM bookings WHERE tenant = 7";
     previous.execute(lock).await.unwrap();
-    let inbox = scene
-        .inbox()
-        .register(stored::handler())
-        .build()
-        .await
-        .unwrap();
-    let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
+    let running = scene.inbox().register(stored::handler()).start().await;
+    let monitor = running.monitor();
     scene.broker.publish("orders", scene.message("7", "m-2"));
     eventually("the message was tried", || async {
         monitor.total().in_progress_elsewhere + monitor.total().processed > 0

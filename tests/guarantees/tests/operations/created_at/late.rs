@@ -2,8 +2,8 @@
 
 use inbox_guarantees::dispatch::InBatches;
 use inbox_guarantees::{
-    OrderPlaced, TestDatabase as _, accept_ids, eventually, from_orders, on_database,
-    on_each_database, order,
+    BuilderExt as _, OrderPlaced, TestDatabase as _, accept_ids, eventually, from_orders,
+    on_database, on_each_database, order,
 };
 use inbox_runtime::admin::ReplayOutcome;
 use inbox_runtime::testing::TestInbox;
@@ -13,7 +13,7 @@ use inbox_runtime::{
 };
 use sqlx::{Executor as _, Postgres};
 
-use super::scene::{Billing, DAY, HOUR, Scene, created, start, with_other_payload};
+use super::scene::{Billing, DAY, HOUR, Scene, created, with_other_payload};
 
 /// Repeats its items on each database, and once more with partitions.
 macro_rules! in_each_layout {
@@ -64,7 +64,7 @@ in_each_layout! {
             let on_time = [1, 2, 3].map(|n| format!("{mode}-{n}"));
             let [one, two, three] = on_time.each_ref().map(|id| scene.recent(id));
             for message in [one, two, scene.old(mode), three] {
-                scene.broker.publish("orders", message);
+                scene.sandbox.publish(message);
             }
             inbox.run_until(scene.until_idle()).await;
             expected.extend(on_time);
@@ -80,7 +80,7 @@ in_each_layout! {
         let inbox = |days| scene.inbox().register(charge::handler()).retention(scene.retention.processed(DAY * days));
         inbox(5).build().await.unwrap();
         scene.purge().await;
-        let _running = start(inbox(30)).await;
+        let _running = inbox(30).start().await;
         let backlog = [created("m-1", scene.now - 20 * DAY)];
         scene.deliver(backlog.clone()).await;
         assert_eq!(scene.ledger().await, ["m-1"]);
@@ -89,7 +89,8 @@ in_each_layout! {
         scene.expire().await;
         inbox(30).build().await.unwrap();
         scene.deliver([scene.recent("m-2")]).await;
-        scene.run(&format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-40 * 86_400))).await;
+        let sql = format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-40 * 86_400));
+        scene.sandbox.run(&sql).await;
         scene.purge().await;
         scene.deliver(backlog).await;
         assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
@@ -98,11 +99,11 @@ in_each_layout! {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_claim_of_a_message_from_a_fast_clock_is_kept_until_the_watermark_passes_it() {
         let scene = Scene::<Db>::new(LAYOUT).await;
-        let _running = start(scene.inbox().register(charge::handler())).await;
+        let _running = scene.inbox().register(charge::handler()).start().await;
         let ahead = created("ahead", scene.now + HOUR / 2);
         scene.deliver([ahead.clone()]).await;
         scene.deliver([scene.recent("next")]).await;
-        scene.run("UPDATE inbox_consumers SET processed_retention_secs = 1").await;
+        scene.sandbox.run("UPDATE inbox_consumers SET processed_retention_secs = 1").await;
         eventually("the next claim is purged", || async {
             scene.purge().await;
             scene.sandbox.claims("next").await == 0
@@ -110,13 +111,13 @@ in_each_layout! {
         .await;
         scene.deliver([ahead]).await;
         assert_eq!(scene.ledger().await, ["ahead", "next"]);
-        assert_eq!(scene.count("inbox_dead_letters").await, 0);
+        assert_eq!(scene.sandbox.count("inbox_dead_letters").await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_late_message_runs_only_with_force_and_only_once() {
         let scene = Scene::<Db>::new(LAYOUT).await;
-        let _running = start(scene.inbox().register(charge::handler())).await;
+        let _running = scene.inbox().register(charge::handler()).start().await;
         scene.expire().await;
         scene.deliver([scene.old("m-1"), scene.old("m-1")]).await;
         let (letters, id) = (scene.admin.dead_letters(), scene.letter("m-1").await);
@@ -130,18 +131,18 @@ in_each_layout! {
             scene.deliver([scene.old("m-1")]).await;
             scene.sandbox.assert_stored_once("m-1").await;
         }
-        assert_eq!(scene.count("inbox_dead_letters WHERE replayed_at IS NULL").await, 0);
+        assert_eq!(scene.sandbox.count("inbox_dead_letters WHERE replayed_at IS NULL").await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_discarded_message_is_late_once_its_record_has_expired() {
         let scene = Scene::<Db>::new(LAYOUT).await;
-        let _running = start(scene.inbox().register(charge::handler())).await;
+        let _running = scene.inbox().register(charge::handler()).start().await;
         scene.deliver([scene.old("rejected")]).await;
         scene.admin.dead_letters().discard(scene.letter("rejected").await, "ada").await.unwrap();
         scene.billing.fix();
         scene.deliver([scene.old("rejected")]).await;
-        scene.run(&format!("UPDATE inbox_dead_letters SET discarded_at = {}", Db::in_seconds(-7200))).await;
+        scene.sandbox.run(&format!("UPDATE inbox_dead_letters SET discarded_at = {}", Db::in_seconds(-7200))).await;
         scene.expire().await;
         scene.deliver([scene.old("rejected")]).await;
         assert_eq!(scene.ledger().await, [""; 0]);
@@ -152,7 +153,7 @@ in_each_layout! {
     async fn a_late_copy_with_another_payload_is_also_late() {
         let scene = Scene::<Db>::new(LAYOUT).await;
         for (id, handler) in [("inline", charge::handler()), ("stored", stored::handler())] {
-            let running = start(scene.inbox().register(handler)).await;
+            let running = scene.inbox().register(handler).start().await;
             scene.expire().await;
             scene.deliver([scene.old(id)]).await;
             scene.deliver([with_other_payload(scene.old(id))]).await;
@@ -168,7 +169,7 @@ in_each_layout! {
     async fn dead_letters_and_waiting_messages_still_run_below_the_watermark_despite_late_copies() {
         for handler in [charge::handler(), stored::handler()] {
             let scene = Scene::<Db>::new(LAYOUT).await;
-            let _running = start(scene.inbox().register(handler)).await;
+            let _running = scene.inbox().register(handler).start().await;
             let ids = ["delayed", "rejected"];
             scene.deliver(ids.map(|id| scene.old(id))).await;
             scene.expire().await;
@@ -185,13 +186,13 @@ in_each_layout! {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_purge_keeps_the_claims_that_dead_letters_and_parked_messages_need() {
         let scene = Scene::<Db>::new(LAYOUT).await;
-        let _running = start(scene.inbox().register(charge::handler())).await;
+        let _running = scene.inbox().register(charge::handler()).start().await;
         let ids = ["delayed-1", "delayed-2", "m-1"];
         scene.deliver(ids.map(|id| scene.old(id))).await;
         // These copies overtake the parked messages, one of which is then dead-lettered.
         scene.billing.fix();
         scene.deliver(ids.map(|id| scene.old(id))).await;
-        let row = Db::number(&scene.sandbox.pool, "SELECT min(id) FROM inbox_messages").await;
+        let row = scene.sandbox.number("SELECT min(id) FROM inbox_messages").await;
         scene.admin.messages().dead_letter(row, "ada").await.unwrap();
         assert_eq!(scene.ledger().await, ids);
 
@@ -205,7 +206,7 @@ in_each_layout! {
     async fn an_invalid_time_is_named_and_runs_only_when_corrected_or_forced() {
         for handler in [charge::handler(), stored::handler()] {
             let scene = Scene::<Db>::new(LAYOUT).await;
-            let _running = start(scene.inbox().register(handler)).await;
+            let _running = scene.inbox().register(handler).start().await;
             for (id, value) in [("missing", None), ("malformed", Some("last week")), ("ahead", Some("2200-01-01T00:00:00Z"))] {
                 scene.deliver([value.map_or(order(id), |value| order(id).header("created-at", value))]).await;
                 let text = scene.sandbox.dead_letter_texts().await.pop().unwrap();
@@ -215,7 +216,7 @@ in_each_layout! {
             assert_eq!(scene.sandbox.dead_letters().await, ["invalid_created_at"; 3]);
             assert_eq!(scene.ledger().await, [""; 0]);
 
-            scene.broker.publish_redelivered("orders", scene.recent("malformed"));
+            scene.sandbox.broker.publish_redelivered("orders", scene.recent("malformed"));
             let (letters, id) = (scene.admin.dead_letters(), scene.letter("missing").await);
             for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
                 assert_eq!(letters.force_replay(id, "ada").await.unwrap(), outcome);
@@ -228,7 +229,7 @@ in_each_layout! {
     #[tokio::test(flavor = "multi_thread")]
     async fn adding_a_time_must_be_accepted_and_covers_claims_that_were_purged_before() {
         let scene = Scene::<Db>::new(None).await;
-        let running = start(scene.inbox().register(untimed::handler())).await;
+        let running = scene.inbox().register(untimed::handler()).start().await;
         scene.deliver([scene.old("m-1")]).await;
         scene.expire().await;
         scene.deliver([scene.recent("m-2")]).await;
@@ -239,10 +240,11 @@ in_each_layout! {
         let refused = timed().build().await.unwrap_err();
         assert!(refused.to_string().contains("stay duplicates"), "{refused}");
         accept_ids(&scene.admin, &refused).await;
-        let _running = start(timed()).await;
+        let _running = timed().start().await;
         // The old version claimed `m-2` half an hour before its creation time, and the watermark is now in between.
-        scene.run(&format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-1800))).await;
-        scene.run("UPDATE inbox_consumers SET processed_retention_secs = 900").await;
+        let sql = format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-1800));
+        scene.sandbox.run(&sql).await;
+        scene.sandbox.run("UPDATE inbox_consumers SET processed_retention_secs = 900").await;
         scene.purge().await;
         scene.deliver([scene.old("m-1"), scene.recent("m-2")]).await;
         assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
@@ -276,7 +278,7 @@ pub(super) async fn audit(order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Re
 async fn a_source_may_keep_messages_forever_only_if_all_its_handlers_have_a_time() {
     let scene = Scene::<Postgres>::new(None).await;
     let timed = || {
-        let archive = SourceConfig::new(scene.broker.queue("archive"))
+        let archive = SourceConfig::new(scene.sandbox.broker.queue("archive"))
             .id_scope("archive")
             .redelivery_window(std::time::Duration::MAX);
         scene
@@ -297,7 +299,10 @@ async fn a_source_may_keep_messages_forever_only_if_all_its_handlers_have_a_time
 async fn late_messages_do_not_open_the_circuit_breaker() {
     let scene = Scene::<Postgres>::new(None).await;
     let inbox = scene.inbox().register(charge::handler());
-    let _running = start(inbox.circuit_breaker(inbox_runtime::CircuitBreaker::default())).await;
+    let _running = inbox
+        .circuit_breaker(inbox_runtime::CircuitBreaker::default())
+        .start()
+        .await;
     scene.expire().await;
     scene
         .deliver((0..60).map(|n| scene.old(&format!("old-{n}"))))
@@ -324,16 +329,16 @@ async fn a_purge_between_the_snapshot_of_a_claim_and_its_insert_does_not_let_a_c
         CREATE TRIGGER wait BEFORE INSERT ON inbox_processed_messages FOR EACH STATEMENT EXECUTE FUNCTION wait()";
     for handler in [charge::handler(), repeatable::handler()] {
         let scene = Scene::<Postgres>::new(None).await;
-        let _running = start(scene.inbox().register(handler)).await;
+        let _running = scene.inbox().register(handler).start().await;
         scene.deliver([scene.old("m-1")]).await;
         scene.age().await;
-        scene.run(WAIT_BEFORE_INSERT).await;
+        scene.sandbox.run(WAIT_BEFORE_INSERT).await;
         let mut lock = scene.sandbox.pool.begin().await.unwrap();
         lock.execute("SELECT pg_advisory_xact_lock(7)")
             .await
             .unwrap();
 
-        scene.broker.publish("orders", scene.old("m-1"));
+        scene.sandbox.publish(scene.old("m-1"));
         Postgres::until_one_waits(&scene.sandbox.pool).await;
         scene.purge().await;
         assert_eq!(scene.sandbox.claims_total().await, 0);

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, all_acked, environment,
-    eventually, from_orders,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, environment, eventually,
+    from_orders,
 };
 use inbox_runtime::admin::{Filter, Partition, ReplayRequest};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, Outcome, Partitions, PurgePolicy, Response, RetryPolicy, State,
-    Steps, Tx, inbox_handler,
+    Attempt, HandlerError, Outcome, Partitions, PurgePolicy, Response, State, Steps, Tx,
+    inbox_handler,
 };
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Executor as _, PgPool, Postgres};
 use tokio::net::TcpListener;
 
 use super::late::{audit, charge, stored, untimed};
-use super::scene::{DAY, HOUR, Scene, created, seconds, start, with_other_payload};
+use super::scene::{DAY, HOUR, Scene, created, seconds, with_other_payload};
 
 impl Scene<Postgres> {
     async fn daily() -> Self {
@@ -30,7 +30,7 @@ impl Scene<Postgres> {
     /// Counts the partitioned and the unpartitioned claims.
     async fn claims(&self) -> (i64, i64) {
         (
-            self.count("inbox_partitioned_claims").await,
+            self.sandbox.count("inbox_partitioned_claims").await,
             self.sandbox.claims_total().await,
         )
     }
@@ -46,14 +46,16 @@ impl Scene<Postgres> {
     /// Leaves the partition for old messages as a purge does that is killed after detaching it.
     async fn detach(&self) {
         let end = self.old_partition().await.unwrap().end;
-        self.run("UPDATE inbox_consumers SET watermark = now() - interval '1 hour'")
+        self.sandbox
+            .run("UPDATE inbox_consumers SET watermark = now() - interval '1 hour'")
             .await;
         let all = self.admin.partitions().await.unwrap();
         for Partition { name, .. } in all.iter().filter(|it| it.end <= end) {
-            self.run(&format!(
-                "ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}"
-            ))
-            .await;
+            self.sandbox
+                .run(&format!(
+                    "ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}"
+                ))
+                .await;
         }
     }
 
@@ -64,13 +66,16 @@ impl Scene<Postgres> {
     /// Leaves the consumer as if it had never had a partition.
     async fn undo_partitions(&self) {
         self.drop_all_partitions().await;
-        self.run("UPDATE inbox_consumers SET partition_ranges = NULL")
+        self.sandbox
+            .run("UPDATE inbox_consumers SET partition_ranges = NULL")
             .await;
     }
 
     async fn drop_all_partitions(&self) {
         for partition in self.admin.partitions().await.unwrap() {
-            self.run(&format!("DROP TABLE {}", partition.name)).await;
+            self.sandbox
+                .run(&format!("DROP TABLE {}", partition.name))
+                .await;
         }
     }
 }
@@ -96,7 +101,7 @@ async fn a_drop_affects_no_other_consumer_and_is_never_undone() {
         millis >> 16,
         millis & 0xffff
     );
-    let running = start(inbox()).await;
+    let running = inbox().start().await;
     scene.deliver(vec![scene.old(&uuid); 3]).await;
     assert_eq!(scene.claims().await, (2, 1));
     scene.expire().await;
@@ -104,7 +109,7 @@ async fn a_drop_affects_no_other_consumer_and_is_never_undone() {
     running.stop().await;
 
     // The restart raises the retention again.
-    let _running = start(inbox()).await;
+    let _running = inbox().start().await;
     scene.admin.create_partitions(DAY, "ada").await.unwrap();
     assert!(scene.old_partition().await.is_none());
     scene.deliver([scene.old(&uuid)]).await;
@@ -115,13 +120,12 @@ async fn a_drop_affects_no_other_consumer_and_is_never_undone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collision_is_detected_and_a_forced_replay_runs_it_even_during_a_drop() {
     let scene = Scene::daily().await;
-    let _running = start(
-        scene
-            .inbox()
-            .register(charge::handler())
-            .dead_letter_collisions(),
-    )
-    .await;
+    let _running = scene
+        .inbox()
+        .register(charge::handler())
+        .dead_letter_collisions()
+        .start()
+        .await;
     let messages = [scene.recent("m-1"), scene.old("m-2")];
     scene.deliver(messages.clone()).await;
     scene.deliver(messages.map(with_other_payload)).await;
@@ -165,10 +169,9 @@ async fn a_step_is_not_repeated_for_a_retry_a_duplicate_or_a_late_copy() {
         .inbox()
         .register(call_and_fail_once::handler())
         .state(Arc::clone(&calls));
-    let _running =
-        start(inbox.retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))).await;
+    let _running = inbox.fast_retries().start().await;
     scene.deliver([scene.old("m-1")]).await;
-    scene.run("DELETE FROM inbox_steps").await;
+    scene.sandbox.run("DELETE FROM inbox_steps").await;
     scene.deliver([scene.old("m-1")]).await;
     assert_eq!(scene.claims().await, (1, 0));
     scene.expire().await;
@@ -182,7 +185,7 @@ async fn a_step_is_not_repeated_for_a_retry_a_duplicate_or_a_late_copy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
     let scene = Scene::daily().await;
-    let _running = start(scene.inbox().register(stored::handler())).await;
+    let _running = scene.inbox().register(stored::handler()).start().await;
     scene.deliver([scene.old("m-1")]).await;
     let request = ReplayRequest {
         id: "ticket-7",
@@ -197,10 +200,10 @@ async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
         .unwrap();
     scene.until_idle().await;
 
-    scene.run("DELETE FROM inbox_messages").await;
+    scene.sandbox.run("DELETE FROM inbox_messages").await;
     scene.deliver([scene.old("m-1")]).await;
     assert_eq!(scene.ledger().await, ["m-1"; 2]);
-    assert_eq!(scene.count("inbox_messages").await, 0);
+    assert_eq!(scene.sandbox.count("inbox_messages").await, 0);
     assert_eq!(scene.claims().await, (1, 0));
 }
 
@@ -218,11 +221,13 @@ async fn a_repeated_request_gets_the_first_response_until_it_is_refused_as_late(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/payments", listener.local_addr().unwrap());
     tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
-    let inbox = Inbox::builder(scene.sandbox.pool.clone())
+    let inbox = scene
+        .sandbox
+        .builder()
         .source("api", endpoint)
         .register(pay::handler());
-    let inbox = inbox.retention(scene.retention).build().await.unwrap();
-    let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
+    let running = inbox.retention(scene.retention).start().await;
+    let monitor = running.monitor();
     eventually("the source is open", || async {
         monitor.health().is_ready()
     })
@@ -242,7 +247,7 @@ async fn a_repeated_request_gets_the_first_response_until_it_is_refused_as_late(
     scene.expire().await;
     assert_eq!([post(&at).await.0, post("null").await.0], [400; 2]);
     assert_eq!(scene.ledger().await, ["paid"]);
-    assert_eq!(scene.count("inbox_dead_letters").await, 0);
+    assert_eq!(scene.sandbox.count("inbox_dead_letters").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -275,7 +280,7 @@ async fn claims_proceed_while_a_drop_waits_for_a_handler() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drop_waits_for_a_backup_and_is_finished_after_an_interruption() {
     let scene = Scene::daily().await;
-    let _running = start(scene.inbox().register(charge::handler())).await;
+    let _running = scene.inbox().register(charge::handler()).start().await;
     scene.deliver([scene.old("m-1")]).await;
     scene.age().await;
     let mut reader = scene.sandbox.pool.begin().await.unwrap();
@@ -299,11 +304,17 @@ async fn a_drop_waits_for_a_backup_and_is_finished_after_an_interruption() {
     let all = Filter::new().all_consumers();
     let (interrupted, ()) = tokio::join!(scene.admin.purge(&all, "ada", drop), async {
         Postgres::until_one_waits(&scene.sandbox.pool).await;
-        scene.run(kill).await;
+        scene.sandbox.run(kill).await;
     });
     interrupted.unwrap_err();
     reader.rollback().await.unwrap();
-    assert_eq!(scene.count("pg_inherits WHERE inhdetachpending").await, 1);
+    assert_eq!(
+        scene
+            .sandbox
+            .count("pg_inherits WHERE inhdetachpending")
+            .await,
+        1
+    );
 
     scene.deliver([scene.recent("m-2")]).await;
     scene.purge().await;
@@ -343,6 +354,7 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
     let scene = Scene::daily().await;
     let role = scene.sandbox.role().await;
     scene
+        .sandbox
         .run(&format!(
             "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
         ))
@@ -364,6 +376,7 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
     let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
     let has_alert = || monitor.health().alerts().concat().contains("partition");
     scene
+        .sandbox
         .broker
         .publish_copies("orders", scene.recent("m-1"), 2);
     eventually("an alert is raised", || async { has_alert() }).await;
@@ -387,6 +400,7 @@ async fn an_alert_is_raised_before_the_partitions_run_out_and_for_a_detached_one
 
     let name = &scene.admin.partitions().await.unwrap()[1].name;
     scene
+        .sandbox
         .run(&format!(
             "ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}"
         ))
@@ -433,17 +447,18 @@ async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_was_stored_while_its_partition_was_lost_does_not_run() {
     let scene = Scene::daily().await;
-    let _running = start(scene.inbox().register(stored::handler())).await;
+    let _running = scene.inbox().register(stored::handler()).start().await;
     scene
         .deliver([scene.old("m-1"), scene.old("rejected")])
         .await;
     scene
+        .sandbox
         .run("DELETE FROM inbox_messages WHERE status = 'done'")
         .await;
     scene.drop_all_partitions().await;
-    scene.broker.publish("orders", scene.old("m-1"));
-    scene.broker.publish("orders", scene.recent("m-2"));
-    all_acked(&scene.broker).await;
+    scene.sandbox.publish(scene.old("m-1"));
+    scene.sandbox.publish(scene.recent("m-2"));
+    scene.sandbox.until_acked().await;
     // The copy must keep waiting even after its period has expired.
     scene.expire().await;
 
@@ -463,6 +478,7 @@ async fn a_copy_that_was_stored_while_its_partition_was_lost_does_not_run() {
 async fn a_default_partition_is_refused() {
     let scene = Scene::daily().await;
     scene
+        .sandbox
         .run("CREATE TABLE leftovers PARTITION OF inbox_partitioned_claims DEFAULT")
         .await;
     let built = scene.inbox().register(charge::handler()).build().await;
@@ -473,11 +489,11 @@ async fn a_default_partition_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn accepting_the_loss_of_one_partition_keeps_the_claims_in_the_others() {
     let scene = Scene::daily().await;
-    let _running = start(scene.inbox().register(charge::handler())).await;
+    let _running = scene.inbox().register(charge::handler()).start().await;
     let (older, lost) = (created("m-1", scene.now - 4 * DAY), scene.old("m-2"));
     scene.deliver([older.clone(), lost.clone()]).await;
     let name = scene.old_partition().await.unwrap().name;
-    scene.run(&format!("DROP TABLE {name}")).await;
+    scene.sandbox.run(&format!("DROP TABLE {name}")).await;
     scene
         .admin
         .accept_lost_partitions("billing", None, "ada")
@@ -500,6 +516,7 @@ async fn a_message_from_a_downtime_longer_than_the_retention_does_not_wait_for_a
         .unwrap();
     scene.undo_partitions().await;
     scene
+        .sandbox
         .run(
             "UPDATE inbox_consumers SET partitioned_from = partitioned_from - interval '240 hours'",
         )
@@ -529,7 +546,7 @@ async fn an_inbox_creates_and_drops_partitions_behind_a_transaction_pooler() {
         .inbox_on(&pool)
         .register(charge::handler())
         .behind_transaction_pooler();
-    let _running = start(inbox.retention(scene.retention.purge(purge))).await;
+    let _running = inbox.retention(scene.retention.purge(purge)).start().await;
     let messages = [scene.old("m-1"), scene.recent("m-2")];
     scene.deliver(messages.clone()).await;
     assert_eq!(scene.claims().await, (2, 0));
@@ -593,6 +610,7 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
     // Five hours pass.
     scene.undo_partitions().await;
     scene
+        .sandbox
         .run("UPDATE inbox_consumers SET partitioned_from = partitioned_from - interval '5 hours'")
         .await;
     scene.admin.create_partitions(HOUR, "ada").await.unwrap();
@@ -627,24 +645,24 @@ async fn forward(order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_restore_the_next_service_books_a_message_once() {
     let (first, next) = (Scene::<Postgres>::new(None).await, Scene::daily().await);
-    let _running = start(next.inbox().register(charge::handler())).await;
+    let _running = next.inbox().register(charge::handler()).start().await;
     for _ in 0..2 {
         // Restores a backup that is older than the service's first start.
         first
+            .sandbox
             .run("TRUNCATE inbox_processed_messages, inbox_outbox, inbox_consumers, inbox_relay")
             .await;
-        let running = start(
-            first
-                .inbox()
-                .register(forward::handler())
-                .relay(next.broker.clone()),
-        )
-        .await;
+        let running = first
+            .inbox()
+            .register(forward::handler())
+            .relay(next.sandbox.broker.clone())
+            .start()
+            .await;
         first.deliver([first.old("m-1")]).await;
-        eventually("the outbox is sent", || async {
-            first.count("inbox_outbox WHERE status = 'sent'").await == 1
-        })
-        .await;
+        first
+            .sandbox
+            .until_count(1, "inbox_outbox WHERE status = 'sent'")
+            .await;
         running.stop().await;
         next.until_idle().await;
     }
@@ -652,7 +670,7 @@ async fn after_a_restore_the_next_service_books_a_message_once() {
         (next.sandbox.ledger_total().await, next.claims().await),
         (1, (1, 0))
     );
-    assert_eq!(next.count("inbox_dead_letters").await, 0);
+    assert_eq!(next.sandbox.count("inbox_dead_letters").await, 0);
 }
 
 mod slow {
@@ -669,9 +687,9 @@ mod slow {
             CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                 IF nextval('tries') = 1 THEN RAISE deadlock_detected; END IF; RETURN NULL; END $$;
             CREATE TRIGGER lose AFTER UPDATE OF partitioned_from ON inbox_consumers EXECUTE FUNCTION lose()";
-        scene.run(lose_once).await;
+        scene.sandbox.run(lose_once).await;
         scene.purge().await;
-        assert_eq!(scene.count("tries WHERE last_value > 1").await, 1);
+        assert_eq!(scene.sandbox.count("tries WHERE last_value > 1").await, 1);
         assert!(scene.old_partition().await.is_none());
         scene.deliver([scene.old("m-1")]).await;
         assert_eq!(scene.ledger().await, ["m-1"]);

@@ -1,16 +1,14 @@
-//! A database and a broker with messages that are three days old, and a way to expire them.
+//! A sandbox with messages that are three days old, and a way to expire them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_guarantees::{OrderPlaced, Running, Sandbox, TestDatabase, all_acked, eventually, order};
+use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, order};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Admin, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Partitions, Retention, Tables,
-    Tx,
+    Admin, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Partitions, Retention, Tx,
 };
 use sqlx::Pool;
 use tokio::sync::Barrier;
@@ -32,10 +30,6 @@ pub(super) fn created(id: &str, time: SystemTime) -> Envelope {
 pub(super) fn with_other_payload(mut message: Envelope) -> Envelope {
     message.payload = r#"{"amount":100,"account":"acc-1"}"#.into();
     message
-}
-
-pub(super) async fn start<Db: TestDatabase>(builder: InboxBuilder<Db>) -> Running {
-    Running::start(builder.build().await.unwrap())
 }
 
 /// The work of the handlers, which depends on the first word of the message's id.
@@ -71,7 +65,6 @@ impl Billing {
 
 pub(super) struct Scene<Db: TestDatabase> {
     pub(super) sandbox: Sandbox<Db>,
-    pub(super) broker: MemoryBroker,
     pub(super) admin: Admin<Db>,
     pub(super) billing: Billing,
     /// Five days, without a background purge.
@@ -84,11 +77,8 @@ impl<Db: TestDatabase> Scene<Db> {
         let sandbox = Db::fresh(20).await;
         let retention = Retention::from(5 * DAY).purge(None);
         Self {
-            admin: Admin::open(sandbox.pool.clone(), &Tables::default())
-                .await
-                .unwrap(),
+            admin: sandbox.admin().await,
             sandbox,
-            broker: MemoryBroker::new(),
             billing: Billing {
                 is_fixed: Arc::default(),
                 barrier: Arc::new(Barrier::new(2)),
@@ -105,6 +95,7 @@ impl<Db: TestDatabase> Scene<Db> {
     pub(super) fn inbox_on(&self, pool: &Pool<Db>) -> InboxBuilder<Db> {
         // The source cannot delay messages, so they are parked.
         let source = self
+            .sandbox
             .broker
             .queue("orders")
             .with_capabilities(Capabilities::new());
@@ -127,33 +118,30 @@ impl<Db: TestDatabase> Scene<Db> {
     /// Publishes messages, and waits until they are finished or delayed.
     pub(super) async fn deliver(&self, messages: impl IntoIterator<Item = Envelope>) {
         for message in messages {
-            self.broker.publish("orders", message);
+            self.sandbox.publish(message);
         }
         self.until_idle().await;
     }
 
     pub(super) async fn until_idle(&self) {
-        all_acked(&self.broker).await;
+        self.sandbox.until_acked().await;
         let due = format!(
             "inbox_messages WHERE status IN ('pending', 'processing') AND next_attempt_at < {}",
             Db::in_seconds(600)
         );
-        eventually("no stored message is due", || async {
-            self.count(&due).await == 0
-        })
-        .await;
+        self.sandbox.until_count(0, &due).await;
     }
 
     /// Makes old messages and all unpartitioned claims older than the retention of `billing`.
     pub(super) async fn age(&self) {
         let then = Db::in_seconds(-7200);
-        self.run(&format!(
+        let sql = format!(
             "UPDATE inbox_consumers SET processed_retention_secs = 3600, stored_retention_secs = 3600
                 WHERE consumer_name = 'billing';
              UPDATE inbox_processed_messages SET received_at = {then};
              UPDATE inbox_messages SET done_at = {then} WHERE status = 'done'"
-        ))
-        .await;
+        );
+        self.sandbox.run(&sql).await;
     }
 
     pub(super) async fn purge(&self) {
@@ -165,7 +153,8 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Purges the claims of old messages. It adds one, because the watermark rises only if a claim is deleted.
     pub(super) async fn expire(&self) {
-        self.run("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('expired', 'billing')").await;
+        let sql = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('expired', 'billing')";
+        self.sandbox.run(sql).await;
         self.age().await;
         self.purge().await;
     }
@@ -191,21 +180,13 @@ impl<Db: TestDatabase> Scene<Db> {
     /// Returns the id of a message's first dead letter.
     pub(super) async fn letter(&self, id: &str) -> i64 {
         let sql = format!("SELECT min(id) FROM inbox_dead_letters WHERE message_id = '{id}'");
-        Db::number(&self.sandbox.pool, &sql).await
+        self.sandbox.number(&sql).await
     }
 
     /// Returns the message id of each effect, sorted.
     pub(super) async fn ledger(&self) -> Vec<String> {
-        let mut ids = Db::texts(&self.sandbox.pool, "SELECT msg_id FROM ledger").await;
+        let mut ids = self.sandbox.ledger().await;
         ids.sort();
         ids
-    }
-
-    pub(super) async fn count(&self, rows: &str) -> i64 {
-        Db::number(&self.sandbox.pool, &format!("SELECT count(*) FROM {rows}")).await
-    }
-
-    pub(super) async fn run(&self, sql: &str) {
-        Db::run(&self.sandbox.pool, sql).await;
     }
 }

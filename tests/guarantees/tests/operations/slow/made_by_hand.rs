@@ -1,8 +1,8 @@
 //! Handwritten tables are rejected with a single problem if they would break the guarantee, and accepted otherwise.
 
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill,
-    environment, on_each_database, order, unique,
+    DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment,
+    on_each_database, order, unique,
 };
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{BuildError, HandlerError, Inbox, MessageId, Tx, inbox_handler};
@@ -192,11 +192,9 @@ async fn make_tables<Db: ByHand>(sandbox: &Sandbox<Db>, changes: &[Change]) {
         }
     }
     let sql = format!("DROP TABLE IF EXISTS other; {DROP_INBOX_TABLES} {sql}");
-    Db::run(
-        &sandbox.pool,
-        &sql.replace("CLAIMS", "inbox_processed_messages"),
-    )
-    .await;
+    sandbox
+        .run(&sql.replace("CLAIMS", "inbox_processed_messages"))
+        .await;
 }
 
 on_each_database!(
@@ -237,7 +235,7 @@ on_each_database!(
                 wrong.push(format!("{changes:?}: {problems:?}"));
             }
             if says == "view" {
-                Db::run(&sandbox.pool, "DROP VIEW inbox_processed_messages").await;
+                sandbox.run("DROP VIEW inbox_processed_messages").await;
             }
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -246,18 +244,17 @@ on_each_database!(
     #[tokio::test]
     async fn tables_with_harmless_differences_keep_the_guarantee() {
         let (log, _guard) = EventLog::of_thread();
-        let (sandbox, broker) = (Db::fresh(8).await, MemoryBroker::new());
+        let sandbox = Db::fresh(8).await;
         let slow = [Edit("(consumer_name, received_at)", "(received_at)")];
         make_tables(
             &sandbox,
             &[HARMLESS_EVERYWHERE, Db::HARMLESS, &slow].concat(),
         )
         .await;
-        let running = Running::start(build(&sandbox.pool, &broker).await.unwrap());
+        let running = Running::start(build(&sandbox.pool, &sandbox.broker).await.unwrap());
         let ids = ["m", "M", "1", "01"];
         for id in ids.repeat(2) {
-            broker.publish("orders", order(id));
-            all_acked(&broker).await;
+            sandbox.deliver(order(id)).await;
         }
         running.stop().await;
         sandbox.assert_stored_exactly(ids.map(String::from)).await;
@@ -315,7 +312,7 @@ async fn a_missing_privilege_is_rejected_on_mysql() {
          GRANT DELETE ON inbox_outbox TO {user}; GRANT DELETE ON inbox_steps TO {user};
          GRANT DELETE ON inbox_reports TO {user}; GRANT DELETE ON inbox_dead_letters TO {user}"
     );
-    MySql::run(&sandbox.pool, &grant).await;
+    sandbox.run(&grant).await;
     let options: MySqlConnectOptions = sandbox.url.parse().unwrap();
     let pool = MySqlPoolOptions::new().connect_lazy_with(options.username(&user).password("u"));
     mysql::refusal(&pool, "grant DELETE").await.unwrap();
