@@ -1,10 +1,10 @@
 //! An outbox belongs to one broker.
 
-use inbox_guarantees::on_each_database_tiered;
+use inbox_guarantees::{BuilderExt as _, on_each_database_tiered};
 use inbox_runtime::Inbox;
 use inbox_runtime::brokers::{MemoryBroker, Publisher as _};
 
-use crate::scene::{Scene, start};
+use crate::scene::Scene;
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
@@ -31,7 +31,7 @@ on_each_database_tiered!(
             )),
             "{rejected}"
         );
-        let running = start(relay(&own)).await;
+        let running = relay(&own).start().await;
         scene.until_rows(2, "status = 'sent'").await;
         running.stop().await;
         assert_eq!(own.queue_state("events").ready, 2);

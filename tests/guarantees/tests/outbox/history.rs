@@ -1,9 +1,9 @@
 //! On PostgreSQL, the relay's scans skip the sent rows, but never a row that is still to be sent.
 
-use inbox_guarantees::{TestDatabase as _, eventually};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually};
 use sqlx::{Executor as _, Postgres};
 
-use crate::scene::{HOUR, Scene, several_polls, start, write};
+use crate::scene::{HOUR, Scene, several_polls, write};
 
 const SENT: i64 = 2000;
 
@@ -14,7 +14,7 @@ async fn add_history(scene: &Scene<Postgres>) {
          SELECT n, 'past', '', '', 'pending' FROM generate_series(1, {SENT}) AS n; \
          UPDATE inbox_outbox SET status = 'sent', sent_at = now() WHERE destination = 'past'"
     );
-    scene.run(&history).await;
+    scene.sandbox.run(&history).await;
 }
 
 /// Sends messages one after another, each of which causes a round and a poll.
@@ -35,7 +35,12 @@ async fn rounds_behind_an_old_transaction_do_not_read_the_sent_rows_again() {
         .await
         .unwrap();
     add_history(&scene).await;
-    let running = start(scene.relay().poll_interval(HOUR).report_interval(None)).await;
+    let running = scene
+        .relay()
+        .poll_interval(HOUR)
+        .report_interval(None)
+        .start()
+        .await;
     send_one_by_one(&scene, 50).await;
     running.stop().await;
     old.rollback().await.unwrap();
@@ -58,7 +63,7 @@ async fn a_transaction_that_commits_after_many_later_ones_is_not_overtaken() {
     let mut late = scene.sandbox.pool.begin().await.unwrap();
     write(&mut late, "a-1").await;
     add_history(&scene).await;
-    let running = start(scene.relay().poll_interval(HOUR)).await;
+    let running = scene.relay().poll_interval(HOUR).start().await;
     send_one_by_one(&scene, 5).await;
     late.commit().await.unwrap();
     scene.publish(&["a-2"]).await;
@@ -72,12 +77,12 @@ async fn a_message_that_is_made_pending_by_hand_behind_the_position_is_sent() {
     let scene = Scene::<Postgres>::new().await;
     scene.publish(&["again"]).await;
     add_history(&scene).await;
-    let running = start(scene.relay()).await;
+    let running = scene.relay().start().await;
     scene.until_rows(0, "status = 'pending'").await;
     several_polls().await;
-    scene
-        .run("UPDATE inbox_outbox SET status = 'pending', sent_at = NULL WHERE destination = 'events'")
-        .await;
+    let sql =
+        "UPDATE inbox_outbox SET status = 'pending', sent_at = NULL WHERE destination = 'events'";
+    scene.sandbox.run(sql).await;
     scene.post.until_tried("again", 2).await;
     running.stop().await;
 }

@@ -4,31 +4,33 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use inbox_guarantees::{OrderPlaced, TestDatabase, all_acked, eventually, on_each_database, order};
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
+};
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::{
     Admin, Attempt, Batch, HandlerError, IdempotencyKey, Inbox, InboxBuilder, MessageId, Outcome,
-    Publish as _, State, Tables, Tx, inbox_handler,
+    Publish as _, State, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 
-use crate::scene::{Scene, start};
+use crate::scene::Scene;
 
 #[derive(Clone, Default)]
 struct Broken(Arc<AtomicBool>);
 
 /// Waits until nothing is left to do. Returns how many messages an inbox would process, and how many were sent.
 async fn sent<Db: TestDatabase>(scene: &Scene<Db>) -> (usize, usize) {
-    all_acked(&scene.broker).await;
+    scene.sandbox.until_acked().await;
     let unfinished = "inbox_messages WHERE status IN ('waiting', 'pending', 'processing')";
     eventually("no message waits", || async {
-        scene.count(unfinished).await == 0
+        scene.sandbox.count(unfinished).await == 0
     })
     .await;
     scene.until_rows(0, "status <> 'sent'").await;
     (
         scene.post.names().len(),
-        scene.count("inbox_outbox").await as usize,
+        scene.sandbox.count("inbox_outbox").await as usize,
     )
 }
 
@@ -38,11 +40,14 @@ async fn deliver<Db: TestDatabase>(
     inbox: InboxBuilder<Db>,
     ids: &[&str],
 ) -> (usize, usize) {
-    scene.run("DELETE FROM inbox_processed_messages").await;
+    scene
+        .sandbox
+        .run("DELETE FROM inbox_processed_messages")
+        .await;
     for id in ids {
-        scene.broker.publish("orders", order(id));
+        scene.sandbox.publish(order(id));
     }
-    let running = start(inbox.relay(scene.post.clone())).await;
+    let running = inbox.relay(scene.post.clone()).start().await;
     let counts = sent(scene).await;
     running.stop().await;
     counts
@@ -73,9 +78,7 @@ on_each_database!(
     }
 
     async fn admin(scene: &Scene<Db>) -> Admin<Db> {
-        Admin::open(scene.sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap()
+        scene.sandbox.admin().await
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -92,7 +95,7 @@ on_each_database!(
         assert_eq!(deliver(&scene, inbox(), &["m-1"]).await, (1, 1));
 
         let letters = admin(&scene).await.dead_letters();
-        let running = start(inbox().relay(scene.post.clone())).await;
+        let running = inbox().relay(scene.post.clone()).start().await;
         // This database does not know that the message was processed, so forcing changes nothing.
         letters.force_replay(1, "ada").await.unwrap();
         assert_eq!(sent(&scene).await, (1, 1));
@@ -120,8 +123,8 @@ on_each_database!(
             .inbox()
             .register(announce_stored::handler())
             .state(broken.clone());
-        let running = start(inbox.relay(scene.post.clone())).await;
-        scene.broker.publish("orders", order("m-1"));
+        let running = inbox.relay(scene.post.clone()).start().await;
+        scene.sandbox.publish(order("m-1"));
         assert_eq!(sent(&scene).await, (1, 1));
 
         let (admin, all) = (admin(&scene).await, Filter::new().consumer("billing"));
@@ -183,7 +186,7 @@ on_each_database!(
                 &ids,
             )
             .await;
-            scene.run("DELETE FROM ledger").await;
+            scene.sandbox.run("DELETE FROM ledger").await;
         }
         let shipping =
             Inbox::builder(scene.sandbox.another_pool(8).await).register(ship::handler());
@@ -218,14 +221,17 @@ on_each_database!(
         );
         assert!(first.0 != second.0 && first.1 != second.1, "{first:?}");
 
-        let namespace = Db::texts(&one.sandbox.pool, "SELECT namespace FROM inbox_namespace").await;
+        let namespace = one
+            .sandbox
+            .texts("SELECT namespace FROM inbox_namespace")
+            .await;
         assert_eq!(
             derived(&other, other.inbox().namespace(&namespace[0])).await,
             first
         );
 
         // As after copying only the schema.
-        other.run("DELETE FROM inbox_namespace").await;
+        other.sandbox.run("DELETE FROM inbox_namespace").await;
         let third = derived(&other, other.inbox()).await;
         assert!(third != first && third != second, "{third:?}");
         assert_eq!(derived(&other, other.inbox()).await, third);
@@ -336,6 +342,7 @@ async fn a_transaction_of_the_application_gets_a_new_id_unless_it_sets_one() {
     tx.commit().await.unwrap();
     assert_eq!(
         scene
+            .sandbox
             .count("inbox_outbox WHERE message_id = 'order-7'")
             .await,
         1

@@ -1,7 +1,7 @@
 //! A message that can never be sent stays in the outbox with its reason, and blocks at most its own key. An outage is
 //! never mistaken for such a failure.
 
-use inbox_guarantees::{TestDatabase as _, eventually, on_each_database_tiered};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually, on_each_database_tiered};
 use inbox_runtime::AdminError;
 use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::handler::OnDeadLetter;
@@ -10,7 +10,7 @@ use inbox_runtime::outbox::RelayPolicy;
 use sqlx::Sqlite;
 
 use crate::post::Fault;
-use crate::scene::{HOUR, Scene, several_polls, start, watch};
+use crate::scene::{HOUR, Scene, several_polls};
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
@@ -20,7 +20,8 @@ on_each_database_tiered!(
         scene
             .publish(&["a-1", "a-2", "b-1", "b-2", "c-1", "x"])
             .await;
-        let (running, monitor) = watch(scene.relay()).await;
+        let running = scene.relay().start().await;
+        let monitor = running.monitor();
         scene.post.expect(&["c-1", "x"]).await;
         scene.until_rows(2, "status = 'waiting'").await;
         eventually("an alert is raised", || async {
@@ -81,13 +82,17 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-2"], Fault::Invalid);
         scene.publish(&["a-1", "a-2", "a-3", "a-4"]).await;
-        let running = start(scene.relay()).await;
+        let running = scene.relay().start().await;
         scene.until_rows(1, "status = 'dead'").await;
         running.stop().await;
         scene.publish(&["a-5", "x"]).await;
         let next_week = Db::in_seconds(7 * 86_400);
-        scene.run(&format!("UPDATE inbox_outbox SET status = 'waiting', next_attempt_at = {next_week} WHERE ordering_key IS NULL")).await;
+        let sql = format!(
+            "UPDATE inbox_outbox SET status = 'waiting', next_attempt_at = {next_week} WHERE ordering_key IS NULL"
+        );
+        scene.sandbox.run(&sql).await;
         scene
+            .sandbox
             .run("UPDATE inbox_outbox SET destination = 'Events' WHERE id = 4")
             .await;
 
@@ -98,7 +103,7 @@ on_each_database_tiered!(
             Err(AdminError::InvalidText { .. })
         ));
         assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 4);
-        let running = start(scene.relay()).await;
+        let running = scene.relay().start().await;
         scene
             .post
             .expect(&["a-1", "a-2", "a-3", "a-4", "a-5", "x"])
@@ -128,18 +133,24 @@ on_each_database_tiered!(
         let policy = RelayPolicy::default()
             .unroutable_for(HOUR)
             .on_dead_letter(OnDeadLetter::Continue);
-        let running = start(scene.relay().relay_policy(policy)).await;
+        let running = scene.relay().relay_policy(policy).start().await;
         scene.until_rows(1, "unroutable_since IS NOT NULL").await;
         running.stop().await;
 
-        scene.run(&long_ago).await;
+        scene.sandbox.run(&long_ago).await;
         scene.post.fail_these(&["a-1"], Fault::Down);
-        let running = start(scene.relay().relay_policy(policy)).await;
+        let running = scene.relay().relay_policy(policy).start().await;
         scene.until_rows(0, "unroutable_since IS NOT NULL").await;
-        assert_eq!(scene.count("inbox_outbox WHERE status = 'dead'").await, 0);
+        assert_eq!(
+            scene
+                .sandbox
+                .count("inbox_outbox WHERE status = 'dead'")
+                .await,
+            0
+        );
         scene.post.fail_these(&["a-1"], Fault::Unroutable);
         scene.until_rows(1, "unroutable_since IS NOT NULL").await;
-        scene.run(&long_ago).await;
+        scene.sandbox.run(&long_ago).await;
         scene.post.expect(&["a-2"]).await;
         scene
             .until_rows(1, "status = 'dead' AND failure LIKE '%cannot route%'")
@@ -157,9 +168,10 @@ async fn a_corrupt_row_is_dead_lettered_with_a_reason_without_blocking_others() 
     let scene = Scene::<Sqlite>::new().await;
     scene.publish(&["corrupt", "x"]).await;
     scene
+        .sandbox
         .run("UPDATE inbox_outbox SET headers = 'oops' WHERE id = 1")
         .await;
-    let running = start(scene.relay()).await;
+    let running = scene.relay().start().await;
     scene.post.expect(&["x"]).await;
     scene
         .until_rows(1, "status = 'dead' AND failure LIKE '%stored headers%'")

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_guarantees::{OrderPlaced, TestDatabase as _, all_acked, bill, on_each_database, order};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, bill, on_each_database, order};
 use inbox_runtime::brokers::PublishError;
 use inbox_runtime::outbox::{CAUSATION_ID, CREATED_AT};
 use inbox_runtime::{
@@ -13,7 +13,7 @@ use inbox_runtime::{
 };
 use sqlx::Sqlite;
 
-use crate::scene::{Scene, start};
+use crate::scene::Scene;
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -46,31 +46,27 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn only_the_attempt_that_commits_publishes_and_a_duplicate_does_not() {
         let scene = Scene::<Db>::new().await;
-        let running = start(
-            scene
-                .inbox()
-                .register(charge::handler())
-                .relay(scene.post.clone()),
-        )
-        .await;
+        let running = scene
+            .inbox()
+            .register(charge::handler())
+            .relay(scene.post.clone())
+            .start()
+            .await;
         let first = order("m-1")
             .correlation_id("cart-7")
             .header("traceparent", TRACEPARENT);
-        scene.broker.publish_repeated("orders", first, 2);
-        scene.broker.publish("orders", order("m-2"));
-        all_acked(&scene.broker).await;
+        scene.sandbox.broker.publish_repeated("orders", first, 2);
+        scene.sandbox.publish(order("m-2"));
+        scene.sandbox.until_acked().await;
         scene.until_rows(1, "status = 'sent'").await;
         running.stop().await;
 
-        assert_eq!(scene.count("inbox_outbox").await, 1);
+        assert_eq!(scene.sandbox.count("inbox_outbox").await, 1);
         let [(destination, sent)] = &scene.post.arrived()[..] else {
             panic!("{:?}", scene.post.arrived())
         };
         let id = sent.id.as_deref().unwrap();
-        assert_eq!(
-            Db::texts(&scene.sandbox.pool, "SELECT msg_id FROM ledger").await,
-            [id]
-        );
+        assert_eq!(scene.sandbox.texts("SELECT msg_id FROM ledger").await, [id]);
         assert_eq!((id.len(), &id[14..15]), (36, "8"), "{id} is no UUIDv8");
         assert_eq!(
             (&**destination, &sent.payload),
@@ -114,7 +110,7 @@ on_each_database!(
         }
         tx.commit().await.unwrap();
 
-        let running = start(scene.relay()).await;
+        let running = scene.relay().start().await;
         scene.until_rows(8, "status = 'sent'").await;
         running.stop().await;
         let arrived = scene.post.arrived();
@@ -140,11 +136,10 @@ async fn a_message_without_a_cause_is_dated_when_it_is_due_unless_its_time_is_se
     copied.created_at(own).delay(delay).await.unwrap();
     tx.commit().await.unwrap();
 
-    let rows = Sqlite::texts(
-        &scene.sandbox.pool,
-        "SELECT headers FROM inbox_outbox ORDER BY id",
-    )
-    .await;
+    let rows = scene
+        .sandbox
+        .texts("SELECT headers FROM inbox_outbox ORDER BY id")
+        .await;
     let time = |row: &str| {
         let envelope = Envelope::from_document(row, "").unwrap();
         envelope
@@ -175,14 +170,18 @@ async fn together(orders: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> sqlx::Resu
 async fn a_causation_id_is_set_per_message_in_a_shared_transaction_and_where_a_batch_names_it() {
     let scene = Scene::<Sqlite>::new().await;
     for number in 1..=9 {
-        scene.broker.publish("orders", order(&format!("m{number}")));
+        scene.sandbox.publish(order(&format!("m{number}")));
     }
     let inbox = scene
         .inbox()
         .register(one_by_one::handler())
         .register(together::handler());
-    let running = start(inbox.skip_slow_start().relay(scene.post.clone())).await;
-    all_acked(&scene.broker).await;
+    let running = inbox
+        .skip_slow_start()
+        .relay(scene.post.clone())
+        .start()
+        .await;
+    scene.sandbox.until_acked().await;
     scene.until_rows(0, "status <> 'sent'").await;
     running.stop().await;
     assert!(scene.post.arrived().len() > 18);
@@ -235,18 +234,16 @@ async fn an_unpublishable_message_is_rejected_when_it_is_written() {
     assert_eq!(rows, 1);
     drop(tx);
 
-    let running = start(
-        scene
-            .inbox()
-            .register(to_nowhere::handler())
-            .relay(scene.post.clone()),
-    )
-    .await;
-    scene.broker.publish("orders", order("m-1"));
-    all_acked(&scene.broker).await;
+    let running = scene
+        .inbox()
+        .register(to_nowhere::handler())
+        .relay(scene.post.clone())
+        .start()
+        .await;
+    scene.sandbox.deliver(order("m-1")).await;
     running.stop().await;
     assert!(
         scene.sandbox.dead_letter_texts().await[0].contains("`impossible` cannot be published")
     );
-    assert_eq!(scene.count("inbox_outbox").await, 0);
+    assert_eq!(scene.sandbox.count("inbox_outbox").await, 0);
 }

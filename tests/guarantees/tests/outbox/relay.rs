@@ -3,14 +3,16 @@
 use std::future::pending;
 
 use futures_util::future::join_all;
-use inbox_guarantees::{TestDatabase, eventually, on_each_database_tiered, on_each_server_tiered};
+use inbox_guarantees::{
+    BuilderExt as _, TestDatabase, eventually, on_each_database_tiered, on_each_server_tiered,
+};
 use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::{Publish as _, PurgePolicy, Retention};
 use sqlx::Sqlite;
 
 use crate::post::{Fault, Post};
-use crate::scene::{HOUR, SECOND, Scene, several_polls, start, watch, write};
+use crate::scene::{HOUR, SECOND, Scene, several_polls, write};
 
 /// Returns `each` message names for each of `keys` keys, interleaved.
 fn names(keys: usize, each: usize) -> Vec<String> {
@@ -28,8 +30,14 @@ on_each_database_tiered!(
         scene.post.until_tried("a-1", 1).await;
         first.abort();
         several_polls().await;
-        assert_eq!(scene.count("inbox_outbox WHERE sent_at IS NULL").await, 2);
-        let second = start(scene.relay()).await;
+        assert_eq!(
+            scene
+                .sandbox
+                .count("inbox_outbox WHERE sent_at IS NULL")
+                .await,
+            2
+        );
+        let second = scene.relay().start().await;
         scene.post.until_tried("a-1", 2).await;
         drop(hold);
         scene.until_rows(2, "status = 'sent'").await;
@@ -43,7 +51,7 @@ on_each_database_tiered!(
             [Fault::Down, Fault::Refused, Fault::Unroutable, Fault::Panic].map(async |fault| {
                 let scene = Scene::<Db>::new().await;
                 scene.post.fail_these(&["a-2"], fault);
-                let running = start(scene.relay()).await;
+                let running = scene.relay().start().await;
                 scene.publish(&["a-1", "a-2", "a-3"]).await;
                 scene.post.until_tried("a-2", 2).await;
                 scene.publish(&["a-4", "b-1", "x"]).await;
@@ -82,7 +90,7 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["a-1"], Fault::Hanging);
         scene.publish(&["a-1", "a-2"]).await;
-        let running = start(scene.relay()).await;
+        let running = scene.relay().start().await;
         scene.post.until_tried("a-1", 1).await;
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         write(&mut tx, "b-1").await;
@@ -130,15 +138,19 @@ on_each_database_tiered!(
             ("destination = 'silent'", first),
         ] {
             scene
+                .sandbox
                 .run(&format!(
                     "UPDATE inbox_outbox SET next_attempt_at = {due} WHERE {rows}"
                 ))
                 .await;
         }
         scene.post.fail_these(&["silent"], Fault::Hanging);
-        let running = start(scene.relay()).await;
+        let running = scene.relay().start().await;
         scene.until_rows(4, "status = 'sent'").await;
-        let untouched = scene.count("inbox_outbox WHERE status = 'delayed'").await;
+        let untouched = scene
+            .sandbox
+            .count("inbox_outbox WHERE status = 'delayed'")
+            .await;
         assert!(untouched > 0, "the relay went through the backlog first");
 
         scene.post.recover();
@@ -164,7 +176,7 @@ on_each_database_tiered!(
             let fault = fastrand::choice([Fault::Down, Fault::Refused, Fault::Unconfirmed]);
             fault.filter(|_| name.ends_with("-2") || fastrand::u8(..10) == 0)
         });
-        let relays = join_all([(); 3].map(|()| start(scene.relay()))).await;
+        let relays = join_all([(); 3].map(|()| scene.relay().start())).await;
         for some in during.chunks(20) {
             scene.publish(some).await;
         }
@@ -185,13 +197,13 @@ on_each_database_tiered!(
         tx.commit().await.unwrap();
         let later = "inbox_outbox AS early, inbox_outbox AS late WHERE early.destination = 'early' \
             AND late.next_attempt_at > early.next_attempt_at AND late.created_at > early.created_at";
-        assert_eq!(scene.count(later).await, 1);
+        assert_eq!(scene.sandbox.count(later).await, 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delayed_message_waits_for_its_time_and_holds_up_nothing() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.relay()).await;
+        let running = scene.relay().start().await;
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         tx.publish("events", "a-never")
             .key("a")
@@ -211,7 +223,10 @@ on_each_database_tiered!(
         // If the message fails, its delay does not count as lag.
         scene.post.fail(|_| Some(Fault::Refused));
         let (written, due) = (Db::in_seconds(-3600), Db::in_seconds(-1));
-        scene.run(&format!("UPDATE inbox_outbox SET created_at = {written}, next_attempt_at = {due} WHERE status = 'delayed'")).await;
+        let sql = format!(
+            "UPDATE inbox_outbox SET created_at = {written}, next_attempt_at = {due} WHERE status = 'delayed'"
+        );
+        scene.sandbox.run(&sql).await;
         scene.until_rows(1, "status = 'waiting'").await;
         running.stop().await;
         assert!(scene.outbox().await.size().await.unwrap().lag < HOUR / 2);
@@ -221,7 +236,10 @@ on_each_database_tiered!(
     async fn an_operator_can_retry_messages_that_are_dated_in_the_future() {
         let scene = Scene::<Db>::new().await;
         scene.publish(&["a-1", "soon", "later"]).await;
-        let first = Db::number(&scene.sandbox.pool, "SELECT min(id) FROM inbox_outbox").await;
+        let first = scene
+            .sandbox
+            .number("SELECT min(id) FROM inbox_outbox")
+            .await;
         let days = 20 * 24 * 3600;
         for (id, (changes, after)) in (first..).zip([
             ("status = 'waiting', held_key = ordering_key", 1),
@@ -229,9 +247,12 @@ on_each_database_tiered!(
             ("status = 'delayed'", 3600),
         ]) {
             let (written, due) = (Db::in_seconds(days), Db::in_seconds(days + after));
-            scene.run(&format!("UPDATE inbox_outbox SET {changes}, created_at = {written}, next_attempt_at = {due} WHERE id = {id}")).await;
+            let sql = format!(
+                "UPDATE inbox_outbox SET {changes}, created_at = {written}, next_attempt_at = {due} WHERE id = {id}"
+            );
+            scene.sandbox.run(&sql).await;
         }
-        let running = start(scene.relay()).await;
+        let running = scene.relay().start().await;
         for (id, sent) in (first..).zip([&["a-1"][..], &["a-1", "soon"]]) {
             scene.outbox().await.retry(id, "ada").await.unwrap();
             scene.post.expect(sent).await;
@@ -244,14 +265,15 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["dead"], Fault::Invalid);
         scene.publish(&["old", "dead"]).await;
-        let running = start(
-            scene.relay().retention(
+        let running = scene
+            .relay()
+            .retention(
                 Retention::default()
                     .sent(HOUR)
                     .purge(PurgePolicy::default().interval(SECOND)),
-            ),
-        )
-        .await;
+            )
+            .start()
+            .await;
         scene.until_rows(0, "status = 'pending'").await;
         scene.publish(&["new"]).await;
         scene.until_rows(2, "status = 'sent'").await;
@@ -260,22 +282,25 @@ on_each_database_tiered!(
             scene.post.arrived()[0].1.id.clone().unwrap(),
         );
         scene
+            .sandbox
             .run(&format!("UPDATE inbox_outbox SET created_at = {long_ago}"))
             .await;
         scene
+            .sandbox
             .run(&format!(
                 "UPDATE inbox_outbox SET sent_at = {long_ago} WHERE message_id = '{old}'"
             ))
             .await;
         scene.until_rows(0, &format!("message_id = '{old}'")).await;
         running.stop().await;
-        assert_eq!(scene.count("inbox_outbox").await, 2);
+        assert_eq!(scene.sandbox.count("inbox_outbox").await, 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_monitor_shows_sizes_lag_and_a_broker_that_is_down() {
         let scene = Scene::<Db>::new().await;
-        let (running, monitor) = watch(scene.relay()).await;
+        let running = scene.relay().start().await;
+        let monitor = running.monitor();
         scene.publish(&["x"]).await;
         eventually("one is sent", || async {
             monitor.relay().unwrap().sent == 1
@@ -291,6 +316,7 @@ on_each_database_tiered!(
         tx.commit().await.unwrap();
         scene.until_rows(2, "status = 'waiting'").await;
         scene
+            .sandbox
             .run(&format!(
                 "UPDATE inbox_outbox SET created_at = {} WHERE status = 'waiting'",
                 Db::in_seconds(-600)
@@ -322,9 +348,9 @@ mod overlapping {
             let scene = Scene::<Db>::new().await;
             let hold = scene.post.hold();
             scene.publish(&["a-1"]).await;
-            let first = start(scene.relay()).await;
+            let first = scene.relay().start().await;
             scene.post.until_tried("a-1", 1).await;
-            let second = start(scene.relay()).await;
+            let second = scene.relay().start().await;
             scene.publish(&["a-2"]).await;
             several_polls().await;
             drop(hold);
@@ -340,7 +366,7 @@ mod overlapping {
             scene.publish(&names).await;
             // This message is in the second round.
             scene.post.fail_these(&["k2000-1"], Fault::Refused);
-            let running = start(scene.relay()).await;
+            let running = scene.relay().start().await;
             scene.until_rows(2099, "status = 'sent'").await;
             scene.post.recover();
             scene.post.expect(&names).await;
@@ -352,7 +378,7 @@ mod overlapping {
         #[tokio::test(flavor = "multi_thread")]
         async fn a_transaction_that_commits_late_is_not_skipped() {
             let scene = Scene::<Db>::new().await;
-            let running = start(scene.relay()).await;
+            let running = scene.relay().start().await;
             let mut late = scene.sandbox.pool.begin().await.unwrap();
             write(&mut late, "a-late").await;
             write(&mut late, "b-late").await;
@@ -379,7 +405,7 @@ async fn writers_on_sqlite_do_not_wait_for_the_broker_and_shutdown_sends_their_m
     let scene = Scene::<Sqlite>::new().await;
     let hold = scene.post.hold();
     scene.publish(&["a-1"]).await;
-    let running = start(scene.relay().poll_interval(HOUR)).await;
+    let running = scene.relay().poll_interval(HOUR).start().await;
     scene.post.until_tried("a-1", 1).await;
     scene.publish(&["a-2"]).await;
     tokio::join!(running.stop(), async {
@@ -395,7 +421,7 @@ async fn a_key_continues_when_a_second_relay_on_sqlite_queued_an_already_sent_me
     let scene = Scene::<Sqlite>::new().await;
     let hold = scene.post.hold();
     scene.publish(&["a-1"]).await;
-    let running = start(scene.relay()).await;
+    let running = scene.relay().start().await;
     scene.post.until_tried("a-1", 1).await;
     let mut tx = scene.sandbox.pool.begin().await.unwrap();
     write(&mut tx, "a-2").await;
@@ -418,7 +444,7 @@ async fn a_slow_key_that_fills_a_round_yields_to_other_keys() {
     scene
         .publish(&[names(1, 1900), vec!["x".to_owned()]].concat())
         .await;
-    let running = start(scene.relay()).await;
+    let running = scene.relay().start().await;
     scene.post.until_tried("x", 1).await;
     assert_eq!(scene.post.tries("k0-500"), 0);
     scene.post.recover();
@@ -430,12 +456,13 @@ async fn a_standalone_relay_does_not_touch_messages_for_handlers() {
     let scene = Scene::<Sqlite>::new().await;
     let replayed = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \
                     VALUES ('', 'm-1', 'orders', '{\"headers\":[]}', x'', '2001-01-01T00:00:00.000Z')";
-    scene.run(replayed).await;
-    let running = start(scene.relay()).await;
+    scene.sandbox.run(replayed).await;
+    let running = scene.relay().start().await;
     several_polls().await;
     running.stop().await;
     assert_eq!(
         scene
+            .sandbox
             .count("inbox_messages WHERE status = 'pending' AND next_attempt_at < '2002'")
             .await,
         1

@@ -1,13 +1,12 @@
-//! A database and a publisher, shared by inboxes that simulate separate processes.
+//! A sandbox and a publisher, shared by inboxes that simulate separate processes.
 //!
 //! The message `a-2` is the second with the key `a`. The message `x` has no key.
 
 use std::time::Duration;
 
-use inbox_guarantees::{Running, Sandbox, TestDatabase, eventually};
-use inbox_runtime::admin::{Admin, Outbox};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Inbox, InboxBuilder, Monitor, Publish as _, RetryPolicy, Tables};
+use inbox_guarantees::{Sandbox, TestDatabase};
+use inbox_runtime::admin::Outbox;
+use inbox_runtime::{Inbox, InboxBuilder, Publish as _, RetryPolicy};
 use sqlx::Transaction;
 
 use crate::post::Post;
@@ -22,16 +21,6 @@ pub(crate) async fn several_polls() {
     tokio::time::sleep(6 * POLL).await;
 }
 
-pub(crate) async fn start<Db: TestDatabase>(builder: InboxBuilder<Db>) -> Running {
-    watch(builder).await.0
-}
-
-pub(crate) async fn watch<Db: TestDatabase>(builder: InboxBuilder<Db>) -> (Running, Monitor) {
-    let inbox = builder.build().await.unwrap();
-    let monitor = inbox.monitor();
-    (Running::start(inbox), monitor)
-}
-
 pub(crate) async fn write<Db: TestDatabase>(tx: &mut Transaction<'_, Db>, name: &str) {
     let publishing = tx.publish("events", name);
     match name.split_once('-') {
@@ -42,7 +31,6 @@ pub(crate) async fn write<Db: TestDatabase>(tx: &mut Transaction<'_, Db>, name: 
 
 pub(crate) struct Scene<Db: TestDatabase> {
     pub(crate) sandbox: Sandbox<Db>,
-    pub(crate) broker: MemoryBroker,
     pub(crate) post: Post,
 }
 
@@ -50,18 +38,15 @@ impl<Db: TestDatabase> Scene<Db> {
     pub(crate) async fn new() -> Self {
         Self {
             sandbox: Db::fresh(4).await,
-            broker: MemoryBroker::new(),
             post: Post::default(),
         }
     }
 
     fn process(&self) -> InboxBuilder<Db> {
-        let address = Clone::clone(&*self.sandbox.pool.connect_options());
-        let options = self.sandbox.pool.options().clone().max_connections(8);
         let retry = RetryPolicy::default()
             .first_delay(POLL / 5)
             .max_delay(2 * POLL);
-        Inbox::builder(options.connect_lazy_with(address))
+        Inbox::builder(self.sandbox.lazy_pool(8))
             .poll_interval(POLL)
             .retry(retry)
     }
@@ -73,7 +58,8 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Returns an inbox on the queue `orders`, without handlers or a relay.
     pub(crate) fn inbox(&self) -> InboxBuilder<Db> {
-        self.process().source("orders", self.broker.queue("orders"))
+        self.process()
+            .source("orders", self.sandbox.broker.queue("orders"))
     }
 
     /// Commits these messages as the application would.
@@ -86,27 +72,12 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 
     pub(crate) async fn outbox(&self) -> Outbox<Db> {
-        Admin::open(self.sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap()
-            .outbox()
-    }
-
-    pub(crate) async fn run(&self, sql: &str) {
-        Db::run(&self.sandbox.pool, sql).await;
-    }
-
-    /// Counts rows. `rows` is the SQL after FROM.
-    pub(crate) async fn count(&self, rows: &str) -> i64 {
-        Db::number(&self.sandbox.pool, &format!("SELECT count(*) FROM {rows}")).await
+        self.sandbox.admin().await.outbox()
     }
 
     /// Waits until `count` outbox rows match `condition`.
     pub(crate) async fn until_rows(&self, count: i64, condition: &str) {
         let rows = format!("inbox_outbox WHERE {condition}");
-        eventually(&format!("{count} rows in {rows}"), || async {
-            self.count(&rows).await == count
-        })
-        .await;
+        self.sandbox.until_count(count, &rows).await;
     }
 }

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::{
-    OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, all_acked, bill, eventually,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::handler::HandlerFn;
@@ -15,7 +16,7 @@ use inbox_runtime::{
 use sqlx::{MySql, Postgres, Sqlite};
 use tokio::sync::watch;
 
-use crate::scene::{HOUR, SECOND, Scene, several_polls, start, watch};
+use crate::scene::{HOUR, SECOND, Scene, several_polls};
 
 /// A service that does not deduplicate, so that every call is visible. Each call returns its sequence number.
 #[derive(Clone, Default)]
@@ -57,7 +58,7 @@ impl Card {
 
 async fn with_card<Db: TestDatabase>() -> (Scene<Db>, Card) {
     let scene = Scene::new().await;
-    scene.broker.publish("orders", order("m-1"));
+    scene.sandbox.publish(order("m-1"));
     (scene, Card::default())
 }
 
@@ -75,8 +76,8 @@ fn inbox<Db: TestDatabase>(
 
 /// Runs a handler until the broker is empty.
 async fn process<Db: TestDatabase>(scene: &Scene<Db>, card: &Card, handler: HandlerFn<Db>) {
-    let running = start(inbox(scene, card, handler)).await;
-    all_acked(&scene.broker).await;
+    let running = inbox(scene, card, handler).start().await;
+    scene.sandbox.until_acked().await;
     running.stop().await;
 }
 
@@ -117,21 +118,24 @@ on_each_database_tiered!(
         let (scene, card) = with_card::<Db>().await;
         card.failures.store(1, SeqCst);
         process(&scene, &card, third_time_lucky::handler()).await;
-        let namespace =
-            Db::texts(&scene.sandbox.pool, "SELECT namespace FROM inbox_namespace").await;
+        let namespace = scene
+            .sandbox
+            .texts("SELECT namespace FROM inbox_namespace")
+            .await;
         let key = IdempotencyKey::new(&namespace[0], "billing", "m-1").step("charge");
         assert_eq!(*card.keys.lock().unwrap(), [&*key; 2]);
         assert_eq!(scene.sandbox.balance("acc-1").await, 2);
         assert_eq!(
             scene
+                .sandbox
                 .count("inbox_outbox WHERE headers LIKE '%causation-id%m-1%'")
                 .await,
             1
         );
 
         // A duplicate does not even read the stored result.
-        scene.run("DELETE FROM inbox_steps").await;
-        scene.broker.publish("orders", order("m-1"));
+        scene.sandbox.run("DELETE FROM inbox_steps").await;
+        scene.sandbox.publish(order("m-1"));
         process(&scene, &card, charge::handler()).await;
         assert_eq!(card.calls(), 2);
         scene.sandbox.assert_stored_once("m-1").await;
@@ -141,7 +145,7 @@ on_each_database_tiered!(
     async fn no_transaction_waits_for_a_call_and_a_copy_that_commits_meanwhile_ends_the_handler() {
         let (scene, card) = with_card::<Db>().await;
         let hold = card.hold();
-        let running = start(inbox(&scene, &card, charge::handler())).await;
+        let running = inbox(&scene, &card, charge::handler()).start().await;
         card.until_called().await;
         // This insert would block if the claim were open.
         let nonce = if <Db as sqlx::Database>::NAME == "MySQL" {
@@ -153,10 +157,10 @@ on_each_database_tiered!(
             "INSERT INTO inbox_processed_messages (message_id, consumer_name{}) VALUES ('m-1', 'billing'{})",
             nonce.0, nonce.1
         );
-        scene.run(&claim).await;
+        scene.sandbox.run(&claim).await;
         assert_eq!(card.calls(), 1);
         drop(hold);
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(
             (
@@ -171,36 +175,47 @@ on_each_database_tiered!(
     async fn two_copies_in_two_processes_call_once_and_the_lease_is_renewed() {
         let (scene, card) = with_card::<Db>().await;
         let hold = card.hold();
-        let first = start(inbox(&scene, &card, charge::handler()).lease(6 * SECOND)).await;
+        let first = inbox(&scene, &card, charge::handler())
+            .lease(6 * SECOND)
+            .start()
+            .await;
         card.until_called().await;
         let leased = format!(
             "SELECT count(*) FROM inbox_steps WHERE leased_until > {}",
             Db::in_seconds(0)
         );
         scene
+            .sandbox
             .run(&format!(
                 "UPDATE inbox_steps SET leased_until = {}",
                 Db::in_seconds(-60)
             ))
             .await;
         eventually("the lease is renewed", || async {
-            Db::number(&scene.sandbox.pool, &leased).await == 1
+            scene.sandbox.number(&leased).await == 1
         })
         .await;
 
         // Simulates a first copy on its last attempt after four crashes. Its open start must not count as a crash.
-        scene.run("INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) VALUES ('m-1', 'billing', 0, 5, '')").await;
+        let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
+                   VALUES ('m-1', 'billing', 0, 5, '')";
+        scene.sandbox.run(sql).await;
         let copies = inbox_runtime::brokers::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
         let other = inbox_runtime::Inbox::builder(scene.sandbox.another_pool(5).await)
             .source("orders", copies.queue("orders"));
-        let (second, monitor) = watch(other.register(charge::handler()).state(card.clone())).await;
+        let second = other
+            .register(charge::handler())
+            .state(card.clone())
+            .start()
+            .await;
+        let monitor = second.monitor();
         eventually("the copy waits", || async {
             monitor.total().in_progress_elsewhere > 0
         })
         .await;
         drop(hold);
-        tokio::join!(all_acked(&scene.broker), all_acked(&copies));
+        tokio::join!(scene.sandbox.until_acked(), all_acked(&copies));
         tokio::join!(first.stop(), second.stop());
         assert_eq!(card.calls(), 1);
         scene.sandbox.assert_stored_once("m-1").await;
@@ -210,17 +225,21 @@ on_each_database_tiered!(
     async fn the_lease_of_a_dead_process_expires_and_the_first_result_wins() {
         let (scene, card) = with_card::<Db>().await;
         let (now, soon) = (Db::in_seconds(-1), Db::in_seconds(1));
-        scene.run(&format!(
+        let sql = format!(
             "INSERT INTO inbox_steps (message_id, consumer_name, step, leased_by, leased_until, written_at) \
              VALUES ('m-1', 'billing', 'charge', 'stranger', {soon}, {now})"
-        )).await;
+        );
+        scene.sandbox.run(&sql).await;
         let hold = card.hold();
-        let running = start(inbox(&scene, &card, charge::handler())).await;
+        let running = inbox(&scene, &card, charge::handler()).start().await;
         card.until_called().await;
         // The other process was alive after all, and stores its result.
-        scene.run("UPDATE inbox_steps SET result = '77'").await;
+        scene
+            .sandbox
+            .run("UPDATE inbox_steps SET result = '77'")
+            .await;
         drop(hold);
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(scene.sandbox.balance("acc-1").await, 77);
     }
@@ -245,15 +264,16 @@ on_each_database_tiered!(
     async fn a_step_result_for_a_different_payload_with_the_same_id_is_a_collision() {
         let (scene, card) = with_card::<Db>().await;
         process(&scene, &card, rejects_the_first::handler()).await;
-        scene.run("DELETE FROM inbox_dead_letters").await;
+        scene.sandbox.run("DELETE FROM inbox_dead_letters").await;
         let other = String::from_utf8_lossy(&order("").payload).replace("acc-1", "acc-2");
         scene
-            .broker
-            .publish("orders", inbox_runtime::Envelope::new(other).id("m-1"));
-        let running =
-            start(inbox(&scene, &card, rejects_the_first::handler()).dead_letter_collisions())
-                .await;
-        all_acked(&scene.broker).await;
+            .sandbox
+            .publish(inbox_runtime::Envelope::new(other).id("m-1"));
+        let running = inbox(&scene, &card, rejects_the_first::handler())
+            .dead_letter_collisions()
+            .start()
+            .await;
+        scene.sandbox.until_acked().await;
         running.stop().await;
         assert!(scene.sandbox.dead_letter_texts().await[0].contains("different payload"));
         assert_eq!((card.calls(), scene.sandbox.ledger_total().await), (1, 0));
@@ -263,28 +283,29 @@ on_each_database_tiered!(
     async fn step_results_expire_with_the_retention_unless_a_dead_letter_needs_them() {
         let (scene, card) = with_card::<Db>().await;
         scene
-            .broker
-            .publish("orders", inbox_runtime::Envelope::new("no JSON").id("dead"));
+            .sandbox
+            .publish(inbox_runtime::Envelope::new("no JSON").id("dead"));
         process(&scene, &card, charge::handler()).await;
         let long_ago = Db::in_seconds(-20 * 24 * 3600);
         for id in ["m-1", "dead"] {
-            scene.run(&format!(
+            let sql = format!(
                 "INSERT INTO inbox_steps (message_id, consumer_name, step, result, leased_by, leased_until, written_at) \
                  VALUES ('{id}', 'billing', 'old', '1', '', {long_ago}, {long_ago})"
-            )).await;
+            );
+            scene.sandbox.run(&sql).await;
         }
-        let running = start(
-            inbox(&scene, &card, charge::handler())
-                .retention(Retention::default().purge(PurgePolicy::default().interval(SECOND))),
-        )
-        .await;
+        let running = inbox(&scene, &card, charge::handler())
+            .retention(Retention::default().purge(PurgePolicy::default().interval(SECOND)))
+            .start()
+            .await;
         eventually("one is purged", || async {
-            scene.count("inbox_steps").await < 3
+            scene.sandbox.count("inbox_steps").await < 3
         })
         .await;
         running.stop().await;
         assert_eq!(
             scene
+                .sandbox
                 .count("inbox_steps WHERE message_id = 'dead' OR step = 'charge'")
                 .await,
             2
@@ -304,40 +325,40 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn step_results_are_kept_while_their_message_can_be_replayed() {
         let (scene, card) = with_card::<Db>().await;
-        scene.broker.publish(
-            "orders",
-            inbox_runtime::Envelope::new("no JSON").id("closed"),
-        );
+        scene
+            .sandbox
+            .publish(inbox_runtime::Envelope::new("no JSON").id("closed"));
         let built = inbox(&scene, &card, charge_later::handler())
             .retention(Retention::default().purge(None))
             .build()
             .await
             .unwrap();
         let (admin, running) = (built.admin(), inbox_guarantees::Running::start(built));
-        eventually("both have ended", || async {
-            scene
-                .count("inbox_messages WHERE status IN ('done', 'dead')")
-                .await
-                == 2
-        })
-        .await;
+        scene
+            .sandbox
+            .until_count(2, "inbox_messages WHERE status IN ('done', 'dead')")
+            .await;
         let long_ago = Db::in_seconds(-20 * 24 * 3600);
         scene
+            .sandbox
             .run("DELETE FROM inbox_messages WHERE status = 'dead'")
             .await;
         scene
+            .sandbox
             .run(&format!(
                 "UPDATE inbox_dead_letters SET replayed_at = {long_ago}"
             ))
             .await;
         scene
+            .sandbox
             .run(&format!("UPDATE inbox_steps SET written_at = {long_ago}"))
             .await;
         for id in ["closed", "gone"] {
-            scene.run(&format!(
+            let sql = format!(
                 "INSERT INTO inbox_steps (message_id, consumer_name, step, result, leased_by, leased_until, written_at) \
                  VALUES ('{id}', 'billing', 'charge', '1', '', {long_ago}, {long_ago})"
-            )).await;
+            );
+            scene.sandbox.run(&sql).await;
         }
         admin
             .purge(&Filter::new().all_consumers(), "ada", |_| {})
@@ -354,17 +375,13 @@ on_each_database_tiered!(
             .replay(&Filter::new().all_consumers(), request, |_| {})
             .await
             .unwrap();
-        eventually("it has run again", || async {
-            scene.sandbox.ledger_total().await == 2
-        })
-        .await;
+        scene.sandbox.until_count(2, "ledger").await;
         running.stop().await;
         assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 2));
-        let kept = Db::texts(
-            &scene.sandbox.pool,
-            "SELECT message_id FROM inbox_steps ORDER BY message_id",
-        )
-        .await;
+        let kept = scene
+            .sandbox
+            .texts("SELECT message_id FROM inbox_steps ORDER BY message_id")
+            .await;
         assert_eq!(kept, ["closed", "m-1"]);
     }
 );
@@ -373,13 +390,15 @@ on_each_database_tiered!(
 async fn a_step_result_is_stored_even_if_the_connection_was_lost_during_the_call() {
     let (scene, card) = with_card::<Postgres>().await;
     let hold = card.hold();
-    let running = start(inbox(&scene, &card, postgres::charge::handler())).await;
+    let running = inbox(&scene, &card, postgres::charge::handler())
+        .start()
+        .await;
     card.until_called().await;
     let sessions = "pg_stat_activity WHERE datname = current_database() AND query LIKE '%COMMIT'";
     let end = format!("SELECT count(pg_terminate_backend(pid)) FROM {sessions} AND state = 'idle'");
-    assert_eq!(Postgres::number(&scene.sandbox.pool, &end).await, 1);
+    assert_eq!(scene.sandbox.number(&end).await, 1);
     drop(hold);
-    all_acked(&scene.broker).await;
+    scene.sandbox.until_acked().await;
     running.stop().await;
     assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 1));
 }
@@ -399,15 +418,15 @@ async fn download(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_result_that_the_database_cannot_store_costs_an_attempt() {
     let (scene, card) = with_card::<MySql>().await;
-    let packet = MySql::number(
-        &scene.sandbox.pool,
-        "SELECT CAST(@@max_allowed_packet AS SIGNED)",
-    )
-    .await;
-    let running =
-        start(inbox(&scene, &card, download::handler()).state(usize::try_from(packet).unwrap()))
-            .await;
-    all_acked(&scene.broker).await;
+    let packet = scene
+        .sandbox
+        .number("SELECT CAST(@@max_allowed_packet AS SIGNED)")
+        .await;
+    let running = inbox(&scene, &card, download::handler())
+        .state(usize::try_from(packet).unwrap())
+        .start()
+        .await;
+    scene.sandbox.until_acked().await;
     running.stop().await;
     assert!(scene.sandbox.dead_letter_texts().await[0].contains("the database accepts at most"));
 }
@@ -455,8 +474,11 @@ async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
         ("slow", "did not finish within 2s"),
     ];
     for (id, _) in cases {
-        scene.run(&format!("INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', x'37', NULL, '', '', '2100')")).await;
-        scene.broker.publish("orders", order(id));
+        let sql = format!(
+            "INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', x'37', NULL, '', '', '2100')"
+        );
+        scene.sandbox.run(&sql).await;
+        scene.sandbox.publish(order(id));
     }
     process(&scene, &card, variants::handler()).await;
     let texts = scene.sandbox.dead_letter_texts().await;
@@ -466,7 +488,10 @@ async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
     }
     assert_eq!((card.calls(), scene.sandbox.claims_total().await), (0, 0));
     assert_eq!(
-        scene.count("inbox_steps WHERE result IS NULL").await,
+        scene
+            .sandbox
+            .count("inbox_steps WHERE result IS NULL")
+            .await,
         0,
         "a lease is left"
     );
@@ -519,18 +544,17 @@ async fn stored(
 async fn a_call_from_a_stored_handler_does_not_block_storing() {
     let (scene, card) = with_card::<Sqlite>().await;
     let hold = card.hold();
-    let running = start(inbox(&scene, &card, stored::handler())).await;
+    let running = inbox(&scene, &card, stored::handler()).start().await;
     card.until_called().await;
-    scene.broker.publish("orders", order("m-2"));
-    all_acked(&scene.broker).await;
+    scene.sandbox.deliver(order("m-2")).await;
     drop(hold);
-    eventually("both are done", || async {
-        scene.sandbox.ledger_total().await == 2
-    })
-    .await;
+    scene.sandbox.until_count(2, "ledger").await;
     running.stop().await;
 
-    assert_eq!((card.calls(), scene.count("inbox_outbox").await), (2, 2));
+    assert_eq!(
+        (card.calls(), scene.sandbox.count("inbox_outbox").await),
+        (2, 2)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -539,8 +563,10 @@ async fn shutdown_waits_for_a_call_and_cancels_one_that_does_not_return() {
         let (scene, card) = with_card::<Sqlite>().await;
         let mut hold = Some(card.hold());
         let grace = if answers { HOUR } else { SECOND / 10 };
-        let running =
-            start(inbox(&scene, &card, sqlite::charge::handler()).shutdown_timeout(grace)).await;
+        let running = inbox(&scene, &card, sqlite::charge::handler())
+            .shutdown_timeout(grace)
+            .start()
+            .await;
         card.until_called().await;
         let (stopped, ()) = tokio::join!(running.stop(), async {
             several_polls().await;

@@ -1,11 +1,11 @@
 //! An outbox row has its tenant, whether it was inherited or set, and wherever it was published.
 
-use inbox_guarantees::{OrderPlaced, all_acked, on_each_database, order};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, on_each_database, order};
 use inbox_runtime::admin::{Filter, OutboxState};
-use inbox_runtime::{Admin, AdminError, Place, Publish as _, Tables, Tenant, Tx, inbox_handler};
+use inbox_runtime::{AdminError, Place, Publish as _, Tables, Tenant, Tx, inbox_handler};
 
 use crate::post::Fault;
-use crate::scene::{Scene, start};
+use crate::scene::Scene;
 
 on_each_database!(
     #[inbox_handler(consumer = "billing")]
@@ -35,7 +35,11 @@ on_each_database!(
                 .unwrap();
         }
         tx.commit().await.unwrap();
-        let running = start(scene.relay().tenant(Place::header("x-tenant"))).await;
+        let running = scene
+            .relay()
+            .tenant(Place::header("x-tenant"))
+            .start()
+            .await;
         scene.until_rows(2, "status = 'sent'").await;
         running.stop().await;
         let arrived = scene.post.arrived();
@@ -47,14 +51,14 @@ on_each_database!(
         let scene = Scene::<Db>::new().await;
         scene.post.fail_these(&["debited"], Fault::Invalid);
         scene
-            .broker
-            .publish("orders", order("m-1").header("x-tenant", "acme"));
+            .sandbox
+            .publish(order("m-1").header("x-tenant", "acme"));
         let inbox = scene
             .inbox()
             .tenant(Place::header("x-tenant"))
             .register(transfer::handler());
-        let running = start(inbox.relay(scene.post.clone())).await;
-        all_acked(&scene.broker).await;
+        let running = inbox.relay(scene.post.clone()).start().await;
+        scene.sandbox.until_acked().await;
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
         for name in ["acme", "globex"] {
             tx.publish("events", name)
@@ -68,9 +72,7 @@ on_each_database!(
         scene.until_rows(2, "held_key IS NOT NULL").await;
         scene.post.expect(&["credited", "fee", "globex"]).await;
 
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap();
+        let admin = scene.sandbox.admin().await;
         let dead = admin
             .outbox()
             .list(OutboxState::Dead, &Filter::new())

@@ -2,11 +2,13 @@
 //!
 //! Each test uses a unique outbox name, because all tests can share one process.
 
-use inbox_guarantees::{OrderPlaced, eventually, on_each_database_tiered, order, unique};
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, eventually, on_each_database_tiered, order, unique,
+};
 use inbox_runtime::{Publish as _, Tables, Tx, inbox_handler};
 use sqlx::Postgres;
 
-use crate::scene::{HOUR, SECOND, Scene, several_polls, start};
+use crate::scene::{HOUR, SECOND, Scene, several_polls};
 
 /// Creates tables whose outbox has a unique name.
 async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Tables {
@@ -31,9 +33,13 @@ on_each_database_tiered!(
             .inbox()
             .register(charge::handler())
             .relay(scene.post.clone());
-        let running = start(inbox.tables(tables.clone()).poll_interval(HOUR)).await;
+        let running = inbox
+            .tables(tables.clone())
+            .poll_interval(HOUR)
+            .start()
+            .await;
         several_polls().await;
-        scene.broker.publish("orders", order("m-1"));
+        scene.sandbox.publish(order("m-1"));
         scene.post.expect(&["charged"]).await;
 
         let mut tx = scene.sandbox.pool.begin().await.unwrap();
@@ -52,23 +58,22 @@ on_each_database_tiered!(
 async fn postgres_wakes_the_relay_of_another_process() {
     let scene = Scene::<Postgres>::new().await;
     let tables = own_outbox(&scene).await;
-    let relay = start(
-        scene
-            .relay()
-            .tables(tables.clone())
-            .poll_interval(HOUR)
-            .listen_notify(),
-    )
-    .await;
+    let relay = scene
+        .relay()
+        .tables(tables.clone())
+        .poll_interval(HOUR)
+        .listen_notify()
+        .start()
+        .await;
     let inbox = scene.inbox().register(postgres::charge::handler());
-    let service = start(inbox.tables(tables.clone()).listen_notify()).await;
+    let service = inbox.tables(tables.clone()).listen_notify().start().await;
     let listeners = "pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
     eventually("both listen", || async {
-        scene.count(listeners).await == 2
+        scene.sandbox.count(listeners).await == 2
     })
     .await;
     several_polls().await;
-    scene.broker.publish("orders", order("m-1"));
+    scene.sandbox.publish(order("m-1"));
     scene.post.expect(&["charged"]).await;
     tokio::join!(relay.stop(), service.stop());
 }
@@ -77,9 +82,12 @@ async fn postgres_wakes_the_relay_of_another_process() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_notifies_the_channel_that_relays_listen_to() {
     let scene = Scene::<Postgres>::new().await;
-    let relay = start(scene.relay().listen_notify()).await;
+    let relay = scene.relay().listen_notify().start().await;
     let listens = "pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
-    eventually("it listens", || async { scene.count(listens).await == 1 }).await;
+    eventually("it listens", || async {
+        scene.sandbox.count(listens).await == 1
+    })
+    .await;
     let listen = format!("SELECT query FROM {listens}");
     let listen: String = sqlx::query_scalar(sqlx::AssertSqlSafe(listen))
         .fetch_one(&scene.sandbox.pool)
