@@ -1,28 +1,25 @@
 //! An operator's bulk action affects only the consumers that it names.
 
-use inbox_guarantees::{TestDatabase as _, on_each_database};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database};
+use inbox_runtime::AdminError;
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::handler::Mode;
-use inbox_runtime::{Admin, AdminError, Tables};
 
-use crate::scene::{AUDIT, STORED, Scene, start};
+use crate::scene::{AUDIT, STORED, Scene};
 
 on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_bulk_action_needs_a_consumer_and_leaves_the_others_alone() {
         let scene = Scene::<Db>::new().await;
-        let running = start(
-            scene
-                .inbox(STORED)
-                .register(scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored))),
-        )
-        .await;
+        let running = scene
+            .inbox(STORED)
+            .register(scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored)))
+            .start()
+            .await;
         scene.deliver(&["a-1"]).await;
         scene.until_rows(2, "status = 'done'").await;
 
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap();
+        let admin = scene.sandbox.admin().await;
         let (letters, messages, unscoped) = (
             admin.dead_letters(),
             admin.messages(),
@@ -65,6 +62,7 @@ on_each_database!(
         running.stop().await;
 
         scene
+            .sandbox
             .run(&format!(
                 "UPDATE inbox_processed_messages SET received_at = {}",
                 Db::in_seconds(-400 * 86_400)
@@ -73,9 +71,8 @@ on_each_database!(
         admin.purge(&billing, "ada", drop).await.unwrap();
         assert_eq!(
             scene
-                .number(
-                    "SELECT count(*) FROM inbox_processed_messages WHERE consumer_name = 'audit'"
-                )
+                .sandbox
+                .count("inbox_processed_messages WHERE consumer_name = 'audit'")
                 .await,
             1
         );

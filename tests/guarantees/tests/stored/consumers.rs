@@ -1,12 +1,10 @@
 //! Each consumer's record: its id rules, its retention, and whether it is paused.
 
-use inbox_guarantees::{accept_ids, all_acked, eventually, on_each_database_tiered};
+use inbox_guarantees::{BuilderExt as _, accept_ids, eventually, on_each_database_tiered};
 use inbox_runtime::brokers::Cron;
 use inbox_runtime::{HandlerError, Place, SourceConfig};
 
-use crate::scene::{
-    AUDIT, HOUR, INLINE, ORDERED, STORED, Scene, ids, message, several_polls, start, watch,
-};
+use crate::scene::{AUDIT, HOUR, INLINE, ORDERED, STORED, Scene, ids, message, several_polls};
 
 on_each_database_tiered!(
     #[tokio::test]
@@ -38,7 +36,7 @@ on_each_database_tiered!(
         scene.builder(INLINE.on(&["Paid"])).build().await.unwrap();
         scene
             .builder(INLINE.on(&["Paid"]))
-            .source("renamed", scene.broker.queue("other"))
+            .source("renamed", scene.sandbox.broker.queue("other"))
             .build()
             .await
             .unwrap();
@@ -51,6 +49,7 @@ on_each_database_tiered!(
         let admin = scene.inbox(INLINE).build().await.unwrap().admin();
         let record = admin.consumers().await.unwrap();
         scene
+            .sandbox
             .run("CREATE TABLE older AS SELECT id_rules FROM inbox_consumers")
             .await;
         let changed = || {
@@ -81,6 +80,7 @@ on_each_database_tiered!(
             changed().await.unwrap();
             scene.scoped(INLINE).build().await.unwrap_err();
             scene
+                .sandbox
                 .run("UPDATE inbox_consumers SET id_rules = (SELECT id_rules FROM older)")
                 .await;
             assert_eq!(changed().await.unwrap_err(), refused);
@@ -116,11 +116,11 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_copy_stays_a_duplicate_when_a_second_source_is_added() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox(INLINE)).await;
+        let running = scene.inbox(INLINE).start().await;
         scene.deliver(&["m-1"]).await;
         running.stop().await;
 
-        let us = || SourceConfig::new(scene.broker.queue("us")).id_scope("us");
+        let us = || SourceConfig::new(scene.sandbox.broker.queue("us")).id_scope("us");
         let refused = scene
             .scoped(INLINE)
             .source("us", us())
@@ -129,11 +129,11 @@ on_each_database_tiered!(
             .unwrap_err()
             .to_string();
         assert!(refused.contains("scope=eu"), "{refused}");
-        let running = start(scene.inbox(INLINE).source("us", us())).await;
+        let running = scene.inbox(INLINE).source("us", us()).start().await;
         for queue in ["orders", "us"] {
-            scene.broker.publish(queue, message("m-1"));
+            scene.sandbox.broker.publish(queue, message("m-1"));
         }
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         running.stop().await;
         scene.expect(&["m-1", "us/m-1"]).await;
     }
@@ -147,13 +147,14 @@ on_each_database_tiered!(
                 .register(scene.clerk.handler::<Db>(AUDIT))
         };
         let admin = inbox().build().await.unwrap().admin();
-        let (first, monitor) = watch(inbox()).await;
+        let first = inbox().start().await;
+        let monitor = first.monitor();
         assert!(admin.pause("billing", "ada").await.unwrap());
         eventually("the pause is noticed", || async {
             monitor.health().paused_consumers == ["billing"]
         })
         .await;
-        let second = start(scene.worker(ORDERED)).await;
+        let second = scene.worker(ORDERED).start().await;
 
         let ids = ids(3, 4);
         scene.deliver(&ids).await;
@@ -178,7 +179,8 @@ on_each_database_tiered!(
         scene
             .clerk
             .fail(|_| Some(HandlerError::new("a bad deploy")));
-        let (old, monitor) = watch(scene.inbox(INLINE)).await;
+        let old = scene.inbox(INLINE).start().await;
+        let monitor = old.monitor();
         scene.publish(&["a-1", "b-1"]);
         eventually("both have failed", || async {
             monitor.total().failures >= 2
@@ -187,14 +189,15 @@ on_each_database_tiered!(
         admin.pause("billing", "ada").await.unwrap();
         eventually("the broker has both again", || async {
             !monitor.health().paused_consumers.is_empty()
-                && scene.broker.queue_state("orders").ready == 2
+                && scene.sandbox.broker.queue_state("orders").ready == 2
         })
         .await;
         scene.clerk.repair();
         several_polls().await;
         old.stop().await;
 
-        let (new, monitor) = watch(scene.inbox(INLINE)).await;
+        let new = scene.inbox(INLINE).start().await;
+        let monitor = new.monitor();
         eventually("the new version is ready", || async {
             let health = monitor.health();
             health.is_ready() && health.paused_consumers == ["billing"]
@@ -205,7 +208,7 @@ on_each_database_tiered!(
             monitor.health().alerts(),
             ["the consumer `billing` is paused"]
         );
-        assert_eq!(scene.broker.queue_state("orders").opened, 1);
+        assert_eq!(scene.sandbox.broker.queue_state("orders").opened, 1);
         assert_eq!(scene.booked("billing").await, [""; 0]);
 
         admin.resume("billing", "ada").await.unwrap();

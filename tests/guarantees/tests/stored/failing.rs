@@ -1,12 +1,12 @@
 //! A failed message waits in the database without blocking others.
 
 use inbox_guarantees::{
-    TestDatabase as _, eventually, on_each_database_tiered, on_each_server_tiered,
+    BuilderExt as _, TestDatabase as _, eventually, on_each_database_tiered, on_each_server_tiered,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::{Envelope, HandlerError, RetryPolicy};
 
-use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start, watch};
+use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls};
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
@@ -15,7 +15,7 @@ on_each_database_tiered!(
         scene.clerk.fail(|run| {
             (run.id == "updated").then(|| HandlerError::retry_after(HOUR, "not created yet"))
         });
-        let running = start(scene.inbox(STORED).concurrency(1)).await;
+        let running = scene.inbox(STORED).concurrency(1).start().await;
         scene.deliver(&["updated"]).await;
         let waits = format!(
             "status = 'pending' AND claimed_at IS NULL AND next_attempt_at > {}",
@@ -29,7 +29,9 @@ on_each_database_tiered!(
         assert_eq!(scene.clerk.attempts("updated"), [1]);
 
         scene.clerk.repair();
-        scene.run("UPDATE inbox_messages SET next_attempt_at = received_at WHERE message_id = 'updated'").await;
+        let sql =
+            "UPDATE inbox_messages SET next_attempt_at = received_at WHERE message_id = 'updated'";
+        scene.sandbox.run(sql).await;
         scene.expect(&["created", "updated"]).await;
         assert_eq!(
             scene.sandbox.attempts("updated").await,
@@ -38,6 +40,7 @@ on_each_database_tiered!(
         );
         assert!(
             scene
+                .sandbox
                 .broker
                 .settled()
                 .iter()
@@ -54,7 +57,10 @@ on_each_database_tiered!(
             .clerk
             .fail(|run| (run.id == "bad").then(|| "never".into()));
         let inbox = scene.inbox(STORED.max_attempts(5));
-        let running = start(inbox.retry(RetryPolicy::default().first_delay(first))).await;
+        let running = inbox
+            .retry(RetryPolicy::default().first_delay(first))
+            .start()
+            .await;
         scene.publish(&["bad"]);
         scene.publish(&good);
         scene.until_rows(1, "status = 'dead'").await;
@@ -79,9 +85,10 @@ on_each_database_tiered!(
         let ids = ids(17, 3);
         scene.store(ORDERED, &ids).await;
         scene
+            .sandbox
             .run("UPDATE inbox_messages SET headers = '{' WHERE message_id = 'c0-1'")
             .await;
-        let running = start(scene.worker(ORDERED)).await;
+        let running = scene.worker(ORDERED).start().await;
         scene.expect_in_order(&ids[1..]).await;
         assert_eq!(scene.rows("status = 'dead'").await, 1);
         let texts = scene.sandbox.dead_letter_texts().await;
@@ -97,13 +104,13 @@ on_each_database_tiered!(
     {
         let scene = Scene::<Db>::new().await;
         scene.clerk.fail(|_| Some("a mistake in the deploy".into()));
-        let (running, monitor) = watch(
-            scene
-                .inbox(STORED.max_attempts(1))
-                .concurrency(1)
-                .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3)),
-        )
-        .await;
+        let running = scene
+            .inbox(STORED.max_attempts(1))
+            .concurrency(1)
+            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3))
+            .start()
+            .await;
+        let monitor = running.monitor();
         scene.deliver(&ids(20, 1)).await;
         eventually("the breaker opens", || async {
             monitor.health().consumers_with_open_breaker == ["billing"]
@@ -127,17 +134,20 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         for id in ids(20, 1) {
             scene
-                .broker
-                .publish("orders", Envelope::new(r#"{"renamed":"a"}"#).id(id));
+                .sandbox
+                .publish(Envelope::new(r#"{"renamed":"a"}"#).id(id));
         }
-        let (running, monitor) = watch(
-            scene.inbox(ORDERED).concurrency(1).circuit_breaker(
+        let running = scene
+            .inbox(ORDERED)
+            .concurrency(1)
+            .circuit_breaker(
                 inbox_runtime::CircuitBreaker::default()
                     .failure_threshold(3)
                     .probe_interval(3600 * SECOND),
-            ),
-        )
-        .await;
+            )
+            .start()
+            .await;
+        let monitor = running.monitor();
         eventually("the breaker opens", || async {
             monitor.health().consumers_with_open_breaker == ["billing"]
         })
@@ -145,7 +155,7 @@ on_each_database_tiered!(
         several_polls().await;
         running.stop().await;
         assert_eq!(scene.sandbox.dead_letters().await, ["no_ordering_key"; 3]);
-        let queue = scene.broker.queue_state("orders");
+        let queue = scene.sandbox.broker.queue_state("orders");
         assert_eq!(queue.ready + queue.delayed, 17);
     }
 );
@@ -164,6 +174,7 @@ mod locked {
             let mut holder = scene.sandbox.pool.begin().await.unwrap();
             for id in locked {
                 let row = scene
+                    .sandbox
                     .number(&format!(
                         "SELECT id FROM inbox_messages WHERE message_id = '{id}'"
                     ))
@@ -173,7 +184,7 @@ mod locked {
                 ));
                 sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
             }
-            let running = start(scene.worker(ORDERED).lease(2 * SECOND)).await;
+            let running = scene.worker(ORDERED).lease(2 * SECOND).start().await;
             scene.expect_in_order(&ids).await;
             holder.rollback().await.unwrap();
             scene.until_rows(52, "status = 'done'").await;

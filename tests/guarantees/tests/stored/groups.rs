@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
-use inbox_guarantees::on_each_database_tiered;
+use inbox_guarantees::{BuilderExt as _, on_each_database_tiered};
 use inbox_runtime::handler::{BatchLimits, HandlerSpec};
 use inbox_runtime::testing::FailPoint;
 
-use crate::scene::{Gate, SECOND, STORED, Scene, ids, start};
+use crate::scene::{Gate, SECOND, STORED, Scene, ids};
 
 const IN_BATCHES: HandlerSpec = STORED.batch(BatchLimits::new(10).linger(SECOND));
 
@@ -17,7 +17,7 @@ on_each_database_tiered!(
         let mut ids = ids(30, 1);
         scene.store(IN_BATCHES, &ids).await;
         scene.clerk.reject("c13-1");
-        let running = start(scene.worker(IN_BATCHES)).await;
+        let running = scene.worker(IN_BATCHES).start().await;
         ids.remove(13);
         scene.expect(&ids).await;
         scene.until_rows(1, "status = 'dead'").await;
@@ -44,8 +44,10 @@ on_each_database_tiered!(
             .worker(STORED.max_attempts(2).messages_per_transaction(8))
             .concurrency(1)
             .skip_slow_start();
-        let running =
-            start(inbox.on_fail_point(move |point, _| noted.lock().unwrap().push(point))).await;
+        let running = inbox
+            .on_fail_point(move |point, _| noted.lock().unwrap().push(point))
+            .start()
+            .await;
         ids.retain(|id| !id.starts_with("c13-"));
         scene.expect(&ids).await;
         scene.until_rows(6, "status = 'dead'").await;
@@ -67,13 +69,12 @@ on_each_database_tiered!(
         let mut ids = ids(10, 1);
         scene.store(IN_BATCHES, &ids).await;
         let gate = Gate::default();
-        let running = start(
-            scene
-                .worker(IN_BATCHES)
-                .concurrency(1)
-                .on_fail_point(gate.at(FailPoint::BeforeClaim)),
-        )
-        .await;
+        let running = scene
+            .worker(IN_BATCHES)
+            .concurrency(1)
+            .on_fail_point(gate.at(FailPoint::BeforeClaim))
+            .start()
+            .await;
         gate.until_reached().await;
         scene.lease_to_a_stranger(&ids.remove(4), 3600).await;
         drop(gate);

@@ -1,25 +1,25 @@
 //! Leases resume where the last one ended, so they do not slow down with history, and they still find every message.
 
-use inbox_guarantees::{TestDatabase as _, eventually, on_each_server};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually, on_each_server};
 use sqlx::{Executor as _, Postgres};
 
-use crate::scene::{HOUR, ORDERED, STORED, Scene, ids, several_polls, start};
+use crate::scene::{HOUR, ORDERED, STORED, Scene, ids, several_polls};
 
 on_each_server!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_becomes_due_behind_the_last_lease_is_processed() {
         let scene = Scene::<Db>::new().await;
-        let due_in = async |seconds| {
-            let time = Db::in_seconds(seconds);
-            scene
-                .run(&format!(
+        let due_in =
+            async |seconds| {
+                let time = Db::in_seconds(seconds);
+                scene.sandbox.run(&format!(
                     "UPDATE inbox_messages SET next_attempt_at = {time} WHERE message_id = 'late'"
                 ))
                 .await;
-        };
+            };
         scene.store(STORED, &["late"]).await;
         due_in(3600).await;
-        let running = start(scene.inbox(STORED)).await;
+        let running = scene.inbox(STORED).start().await;
         several_polls().await;
         scene.publish(&["a-1"]);
         scene.expect(&["a-1"]).await;
@@ -44,13 +44,14 @@ async fn leases_behind_an_old_transaction_do_not_read_the_finished_rows_again() 
         "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \
          SELECT 'billing', n, 'past', '', '', now() - interval '1 hour' FROM generate_series(1, {FINISHED}) AS n"
     );
-    scene.run(&history).await;
+    scene.sandbox.run(&history).await;
     scene
+        .sandbox
         .run("UPDATE inbox_messages SET status = 'done' WHERE source = 'past'")
         .await;
 
     let worker = scene.worker(ORDERED).poll_interval(HOUR);
-    let running = start(worker.report_interval(None)).await;
+    let running = worker.report_interval(None).start().await;
     scene.expect_in_order(&ids).await;
     running.stop().await;
     old.rollback().await.unwrap();
@@ -58,11 +59,11 @@ async fn leases_behind_an_old_transaction_do_not_read_the_finished_rows_again() 
     let updates = "SELECT n_tup_upd FROM pg_stat_user_tables WHERE relname = 'inbox_messages'";
     // Each message is updated by `store`, and when it becomes the head, is leased, ends and advances its key.
     eventually("the server has counted the leases", || async {
-        scene.number(updates).await >= FINISHED + 5 * 39
+        scene.sandbox.number(updates).await >= FINISHED + 5 * 39
     })
     .await;
     let read =
         "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_messages_due'";
-    let read = scene.number(read).await;
+    let read = scene.sandbox.number(read).await;
     assert!(read < 10 * FINISHED, "{read} index entries were read");
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::{Running, TestDatabase, on_each_database, on_each_server};
+use inbox_guarantees::{BuilderExt as _, Running, TestDatabase, on_each_database, on_each_server};
 use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::handler::Isolation;
@@ -10,7 +10,7 @@ use inbox_runtime::testing::FailPoint;
 use sqlx::{Database as _, Postgres};
 use tokio::time::sleep;
 
-use crate::scene::{Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls, start};
+use crate::scene::{Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls};
 
 const LEASE: Duration = Duration::from_secs(2);
 
@@ -37,17 +37,17 @@ on_each_database!(
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|_| true);
         let impatient = scene
+            .sandbox
             .broker
             .queue("orders")
             .with_capabilities(Capabilities::new().settle_window(HOUR / 30));
-        let running = start(
-            scene
-                .builder(STORED)
-                .source("orders", impatient)
-                .lease(LEASE)
-                .shutdown_timeout(HOUR),
-        )
-        .await;
+        let running = scene
+            .builder(STORED)
+            .source("orders", impatient)
+            .lease(LEASE)
+            .shutdown_timeout(HOUR)
+            .start()
+            .await;
         let rival = scene.worker(STORED).lease(LEASE).build().await.unwrap();
         scene.deliver(&["a-1"]).await;
         hold.until_it_has(1).await;
@@ -71,12 +71,16 @@ on_each_database!(
         let ids = ids(6, 2);
         scene.store(ORDERED, &ids).await;
         let hold = scene.clerk.hold(|_| true);
-        let running = start(scene.worker(ORDERED).shutdown_timeout(Duration::ZERO)).await;
+        let running = scene
+            .worker(ORDERED)
+            .shutdown_timeout(Duration::ZERO)
+            .start()
+            .await;
         hold.until_it_has(1).await;
         running.stop().await;
         assert_eq!(scene.rows("claimed_at IS NOT NULL").await, 0);
         drop(hold);
-        let running = start(scene.worker(ORDERED)).await;
+        let running = scene.worker(ORDERED).start().await;
         scene.expect_in_order(&ids).await;
         assert!(scene.clerk.runs().iter().all(|run| run.attempt == 1));
         running.stop().await;
@@ -87,12 +91,11 @@ on_each_database!(
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2"]).await;
         let gate = Gate::default();
-        let running = start(
-            scene
-                .worker(ORDERED)
-                .on_fail_point(gate.at(FailPoint::BeforeClaim)),
-        )
-        .await;
+        let running = scene
+            .worker(ORDERED)
+            .on_fail_point(gate.at(FailPoint::BeforeClaim))
+            .start()
+            .await;
         gate.until_reached().await;
         scene.lease_to_a_stranger("a-1", 3600).await;
         drop(gate);
@@ -118,7 +121,7 @@ mod beside_a_handler {
             let ids = ["books", "fails", "rejects"];
             for id in ids {
                 let hold = scene.clerk.hold(|_| true);
-                let running = start(scene.inbox(ORDERED)).await;
+                let running = scene.inbox(ORDERED).start().await;
                 scene.deliver(&[id]).await;
                 hold.until_it_has(1).await;
                 scene.lease_to_a_stranger(id, 3600).await;
@@ -133,13 +136,14 @@ mod beside_a_handler {
         async fn a_worker_does_not_renew_a_lease_that_it_has_lost() {
             let scene = Scene::<Db>::new().await;
             let hold = scene.clerk.hold(|_| true);
-            let _running = start(scene.inbox(STORED).lease(LEASE)).await;
+            let _running = scene.inbox(STORED).lease(LEASE).start().await;
             scene.deliver(&["kept", "lost"]).await;
             hold.until_it_has(2).await;
             scene.lease_to_a_stranger("lost", 3600).await;
             // One statement renews all leases of a process.
             let long_ago = Db::in_seconds(-3600);
             scene
+                .sandbox
                 .run(&format!(
                     "UPDATE inbox_messages SET claimed_at = {long_ago} WHERE message_id = 'kept'"
                 ))
@@ -157,11 +161,11 @@ mod beside_a_handler {
         async fn a_message_takes_effect_once_if_its_lease_expires_while_the_handler_runs() {
             let scene = Scene::<Db>::new().await;
             let hold = scene.clerk.hold(|_| true);
-            let loser = start(scene.inbox(ORDERED)).await;
+            let loser = scene.inbox(ORDERED).start().await;
             scene.deliver(&["a-1", "a-2"]).await;
             hold.until_it_has(1).await;
             scene.lease_to_a_stranger("a-1", -1).await;
-            let winner = start(scene.worker(ORDERED).lease(SECOND)).await;
+            let winner = scene.worker(ORDERED).lease(SECOND).start().await;
             scene
                 .until_rows(1, "status = 'processing' AND lost_leases > 0")
                 .await;
@@ -181,7 +185,11 @@ mod beside_a_handler {
                 let scene = Scene::<Db>::new().await;
                 let ids = ids(3, 1);
                 let hold = scene.clerk.hold(|_| true);
-                let running = start(scene.inbox(ORDERED.isolation(isolation)).lease(LEASE)).await;
+                let running = scene
+                    .inbox(ORDERED.isolation(isolation))
+                    .lease(LEASE)
+                    .start()
+                    .await;
                 scene.deliver(&ids).await;
                 hold.until_it_has(3).await;
                 scene.deliver(&["c0-2"]).await;
@@ -212,9 +220,9 @@ mod beside_a_handler {
             let ids = ids(4, 1);
             scene.store(ORDERED, &ids).await;
             let hold = scene.clerk.hold(|_| true);
-            let one = start(scene.worker(ORDERED).concurrency(2)).await;
+            let one = scene.worker(ORDERED).concurrency(2).start().await;
             hold.until_it_has(2).await;
-            let other = start(scene.worker(ORDERED).concurrency(2)).await;
+            let other = scene.worker(ORDERED).concurrency(2).start().await;
             hold.until_it_has(4).await;
             drop(hold);
             scene.expect(&ids).await;

@@ -1,36 +1,36 @@
 //! Inline and stored handlers share deliveries, workers and message ids.
 
-use inbox_guarantees::{all_acked, eventually, on_each_database_tiered, on_each_server_tiered};
+use inbox_guarantees::{
+    BuilderExt as _, eventually, on_each_database_tiered, on_each_server_tiered,
+};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::{HandlerError, RetryPolicy};
 use sqlx::Sqlite;
 
-use crate::scene::{
-    AUDIT, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start, watch,
-};
+use crate::scene::{AUDIT, INLINE, ORDERED, SECOND, STORED, Scene, ids, message, several_polls};
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delivery_is_acked_once_when_one_consumer_has_stored_it_and_the_other_processed_it() {
         let scene = Scene::<Db>::new().await;
         let hold = scene.clerk.hold(|run| run.consumer == "audit");
-        let (running, monitor) = watch(
-            scene
-                .inbox(STORED)
-                .register(scene.clerk.handler::<Db>(AUDIT)),
-        )
-        .await;
+        let running = scene
+            .inbox(STORED)
+            .register(scene.clerk.handler::<Db>(AUDIT))
+            .start()
+            .await;
+        let monitor = running.monitor();
         scene.publish(&["a-1"]);
         hold.until_it_has(1).await;
         several_polls().await;
-        assert_eq!(scene.broker.settled(), []);
+        assert_eq!(scene.sandbox.broker.settled(), []);
         drop(hold);
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         scene.expect(&["a-1"]).await;
         running.stop().await;
         assert_eq!(scene.booked("audit").await, ["a-1"]);
-        assert_eq!(scene.broker.settled().len(), 1);
+        assert_eq!(scene.sandbox.broker.settled().len(), 1);
         assert_eq!((monitor.total().stored, monitor.total().processed), (1, 2));
     }
 
@@ -39,7 +39,8 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         let ids = ids(1, 4);
         for (known, spec) in [INLINE, ORDERED, ORDERED, INLINE].into_iter().enumerate() {
-            let (running, monitor) = watch(scene.inbox(spec)).await;
+            let running = scene.inbox(spec).start().await;
+            let monitor = running.monitor();
             scene.deliver(&ids[..=known]).await;
             scene.expect(&ids[..=known]).await;
             running.stop().await;
@@ -67,14 +68,20 @@ on_each_database_tiered!(
     async fn a_finished_row_that_outlives_its_claim_is_not_taken_for_a_parked_copy() {
         let scene = Scene::<Db>::new().await;
         scene.store(STORED, &["a-1"]).await;
-        scene.run("UPDATE inbox_messages SET status = 'done'").await;
-        scene.broker.publish_redelivered("orders", message("a-1"));
+        scene
+            .sandbox
+            .run("UPDATE inbox_messages SET status = 'done'")
+            .await;
+        scene
+            .sandbox
+            .broker
+            .publish_redelivered("orders", message("a-1"));
         scene
             .inbox(INLINE)
             .build()
             .await
             .unwrap()
-            .run_until(all_acked(&scene.broker))
+            .run_until(scene.sandbox.until_acked())
             .await;
         assert_eq!(scene.booked("billing").await, ["a-1"]);
     }
@@ -88,6 +95,7 @@ on_each_database_tiered!(
             .fail(|run| (run.id.ends_with("-2") && run.attempt == 1).then(|| "not yet".into()));
         // The old instance parks failed messages.
         let without_delays = scene
+            .sandbox
             .broker
             .queue("old")
             .with_capabilities(Capabilities::new());
@@ -100,10 +108,10 @@ on_each_database_tiered!(
                     .max_delay(SECOND / 10)
                     .max_delay_in_memory(SECOND / 1000),
             );
-        let (old, new) = tokio::join!(start(old), start(scene.inbox(ORDERED)));
+        let (old, new) = tokio::join!(old.start(), scene.inbox(ORDERED).start());
         for some in ids.chunks(4) {
             for id in some {
-                scene.broker.publish("old", message(id));
+                scene.sandbox.broker.publish("old", message(id));
             }
             scene.deliver(some).await;
         }
@@ -119,10 +127,13 @@ on_each_database_tiered!(
         let ids = ids(2, 4);
         scene.store(ORDERED, &ids).await;
         // A redelivery does not jump the queue.
-        scene.broker.publish_redelivered("orders", message("c0-4"));
-        let running = start(scene.inbox(INLINE)).await;
+        scene
+            .sandbox
+            .broker
+            .publish_redelivered("orders", message("c0-4"));
+        let running = scene.inbox(INLINE).start().await;
         scene.expect_in_order(&ids).await;
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         running.stop().await;
     }
 
@@ -133,16 +144,22 @@ on_each_database_tiered!(
             .clerk
             .fail(|_| Some(HandlerError::retry_after(600 * SECOND, "not yet")));
         let without_delays = scene
+            .sandbox
             .broker
             .queue("orders")
             .with_capabilities(Capabilities::new());
-        let old = start(scene.builder(INLINE).source("orders", without_delays)).await;
+        let old = scene
+            .builder(INLINE)
+            .source("orders", without_delays)
+            .start()
+            .await;
         scene.deliver(&["a-1"]).await;
         old.stop().await;
         scene.clerk.repair();
-        let new = start(scene.inbox(ORDERED)).await;
+        let new = scene.inbox(ORDERED).start().await;
         scene.deliver(&["a-1"]).await;
         scene
+            .sandbox
             .run("UPDATE inbox_messages SET next_attempt_at = stored_at")
             .await;
         scene.expect(&["a-1"]).await;
@@ -167,7 +184,8 @@ mod with_an_inline_consumer {
                 .inbox(STORED)
                 .register(shipping)
                 .register(scene.clerk.handler::<Db>(AUDIT));
-            let (running, monitor) = watch(inbox.concurrency(4).prefetch(8)).await;
+            let running = inbox.concurrency(4).prefetch(8).start().await;
+            let monitor = running.monitor();
             scene.deliver(&ids[..10]).await;
             hold.until_it_has(3).await;
             scene.deliver(&ids[10..]).await;
@@ -186,7 +204,7 @@ mod with_an_inline_consumer {
         async fn a_copy_of_an_in_flight_message_is_acked_without_waiting_for_it() {
             let scene = Scene::<Db>::new().await;
             let hold = scene.clerk.hold(|_| true);
-            let running = start(scene.inbox(ORDERED).concurrency(1)).await;
+            let running = scene.inbox(ORDERED).concurrency(1).start().await;
             scene.publish(&["a-1"]);
             hold.until_it_has(1).await;
             scene.deliver(&["a-1", "a-2"]).await;
@@ -203,16 +221,16 @@ mod with_an_inline_consumer {
         scene.store(STORED, &["a-1", "b-1", "c-1"]).await;
         let first = scene.clerk.hold(|run| run.id == "a-1");
         let others = scene.clerk.hold(|run| run.id != "a-1");
-        let running = start(scene.inbox(STORED)).await;
+        let running = scene.inbox(STORED).start().await;
         first.until_it_has(1).await;
         scene.publish(&["d-1"]);
         eventually("it is delivered", || async {
-            scene.broker.queue_state("orders").outstanding == 1
+            scene.sandbox.broker.queue_state("orders").outstanding == 1
         })
         .await;
         several_polls().await;
         drop(first);
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         drop(others);
         scene.expect(&["a-1", "b-1", "c-1", "d-1"]).await;
         running.stop().await;

@@ -1,15 +1,13 @@
 //! A problem with one version, message or consumer does not affect the others.
 
-use inbox_guarantees::{TestDatabase as _, all_acked};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
 use inbox_runtime::handler::Mode;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Inbox, SourceConfig};
 use sqlx::{Postgres, Sqlite};
 
 use crate::clerk::Clerk;
-use crate::scene::{
-    AUDIT, Gate, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,
-};
+use crate::scene::{AUDIT, Gate, ORDERED, SECOND, STORED, Scene, ids, message, several_polls};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_takes_the_handler_of_the_source_that_delivered() {
@@ -23,7 +21,7 @@ async fn a_worker_takes_the_handler_of_the_source_that_delivered() {
         .register(stranger.handler::<Postgres>(STORED.from(&["refunds"])))
         .register(scene.clerk.handler::<Postgres>(STORED.from(&["orders"])))
         .register(stranger.handler::<Postgres>(STORED.from(&["returns"])));
-    let running = start(builder.concurrency(1)).await;
+    let running = builder.concurrency(1).start().await;
     scene.expect(&["a-1"]).await;
     running.stop().await;
     assert_eq!(stranger.runs().len(), 0);
@@ -40,11 +38,19 @@ async fn the_last_attempt_of_an_inline_message_does_not_wait_for_a_stored_handle
     let inline = scene
         .clerk
         .handler::<Postgres>(AUDIT.on(&["Inline"]).max_attempts(2));
-    let running = start(scene.inbox(STORED.on(&["Slow"])).register(inline)).await;
-    scene.deliver_one(message("a-1").message_type("Slow")).await;
+    let running = scene
+        .inbox(STORED.on(&["Slow"]))
+        .register(inline)
+        .start()
+        .await;
+    scene
+        .sandbox
+        .deliver(message("a-1").message_type("Slow"))
+        .await;
     slow.until_it_has(1).await;
     scene
-        .deliver_one(message("b-1").message_type("Inline"))
+        .sandbox
+        .deliver(message("b-1").message_type("Inline"))
         .await;
     assert_eq!(scene.booked("audit").await, ["b-1"]);
     drop(slow);
@@ -56,7 +62,8 @@ async fn an_inline_ack_does_not_wait_for_a_stored_handler() {
     for is_duplicate in [true, false] {
         let (scene, gate) = (Scene::<Postgres>::new().await, Gate::default());
         if is_duplicate {
-            scene.run("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('b-1', 'audit')").await;
+            let sql = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('b-1', 'audit')";
+            scene.sandbox.run(sql).await;
         }
         let slow = scene.clerk.hold(|run| run.consumer == "billing");
         let inline = scene.clerk.handler::<Postgres>(AUDIT.on(&["Inline"]));
@@ -64,20 +71,19 @@ async fn an_inline_ack_does_not_wait_for_a_stored_handler() {
             .inbox(STORED.on(&["Slow"]))
             .register(inline)
             .concurrency(1);
-        let running = start(inbox.on_fail_point(gate.at(FailPoint::BeforeClaim))).await;
-        scene
-            .broker
-            .publish("orders", message("b-1").message_type("Inline"));
+        let running = inbox
+            .on_fail_point(gate.at(FailPoint::BeforeClaim))
+            .start()
+            .await;
+        scene.sandbox.publish(message("b-1").message_type("Inline"));
         gate.until_reached().await;
         // Ensures that the stored message is queued when the inline one finishes.
-        scene
-            .broker
-            .publish("orders", message("a-1").message_type("Slow"));
+        scene.sandbox.publish(message("a-1").message_type("Slow"));
         scene.until_rows(1, "status = 'processing'").await;
         several_polls().await;
         drop(gate);
         slow.until_it_has(1).await;
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         drop(slow);
         running.stop().await;
     }
@@ -90,8 +96,11 @@ async fn deliveries_that_run_no_handler_are_acked_while_every_worker_is_busy() {
     let inline = scene.clerk.handler::<Postgres>(AUDIT.on(&["Inline"]));
     let inbox = scene.inbox(STORED.on(&["Slow"])).register(inline);
     let inbox = inbox.ignore(["Noise"]);
-    let running = start(inbox.concurrency(1).prefetch(2)).await;
-    scene.deliver_one(message("a-1").message_type("Slow")).await;
+    let running = inbox.concurrency(1).prefetch(2).start().await;
+    scene
+        .sandbox
+        .deliver(message("a-1").message_type("Slow"))
+        .await;
     slow.until_it_has(1).await;
     for id in ids(3, 1) {
         for envelope in [
@@ -99,10 +108,13 @@ async fn deliveries_that_run_no_handler_are_acked_while_every_worker_is_busy() {
             message(&id).message_type("Unknown"),
             Envelope::new("{}").message_type("Inline"),
         ] {
-            scene.broker.publish("orders", envelope);
+            scene.sandbox.publish(envelope);
         }
     }
-    scene.deliver_one(message("b-1").message_type("Slow")).await;
+    scene
+        .sandbox
+        .deliver(message("b-1").message_type("Slow"))
+        .await;
     assert_eq!(scene.rows("message_id = 'b-1'").await, 1);
     assert_eq!(
         scene.sandbox.dead_letters().await,
@@ -117,11 +129,19 @@ async fn deliveries_that_run_no_handler_are_acked_while_every_worker_is_busy() {
 async fn an_ignored_type_is_acked_while_a_handler_holds_the_write_lock_on_sqlite() {
     let scene = Scene::<Sqlite>::new().await;
     let slow = scene.clerk.hold(|_| true);
-    let running = start(scene.inbox(STORED.on(&["Slow"])).ignore(["Noise"])).await;
-    scene.deliver_one(message("a-1").message_type("Slow")).await;
+    let running = scene
+        .inbox(STORED.on(&["Slow"]))
+        .ignore(["Noise"])
+        .start()
+        .await;
+    scene
+        .sandbox
+        .deliver(message("a-1").message_type("Slow"))
+        .await;
     slow.until_it_has(1).await;
     scene
-        .deliver_one(message("b-1").message_type("Noise"))
+        .sandbox
+        .deliver(message("b-1").message_type("Noise"))
         .await;
     drop(slow);
     scene.expect(&["a-1"]).await;
@@ -132,15 +152,15 @@ async fn an_ignored_type_is_acked_while_a_handler_holds_the_write_lock_on_sqlite
 async fn messages_without_a_key_among_good_ones_neither_open_the_breaker_nor_stop_anything() {
     let scene = Scene::<Postgres>::new().await;
     let slow = scene.clerk.hold(|_| true);
-    let running = start(
-        scene
-            .inbox(ORDERED)
-            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2)),
-    )
-    .await;
+    let running = scene
+        .inbox(ORDERED)
+        .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
+        .start()
+        .await;
     for id in ids(1, 3) {
         scene
-            .deliver_one(Envelope::new("{}").id(format!("{id}-bad")))
+            .sandbox
+            .deliver(Envelope::new("{}").id(format!("{id}-bad")))
             .await;
         scene.deliver(&[id]).await;
     }
@@ -162,7 +182,7 @@ async fn a_consumer_whose_lock_is_held_elsewhere_keeps_no_other_from_storing() {
     let builder = scene
         .inbox(ORDERED)
         .register(scene.clerk.handler::<Postgres>(other));
-    let running = start(builder.claim_timeout(SECOND / 4)).await;
+    let running = builder.claim_timeout(SECOND / 4).start().await;
     scene.publish(&ids(20, 1));
     Postgres::until_one_waits(&scene.sandbox.pool).await;
     scene.publish(&["late"]);
@@ -170,7 +190,7 @@ async fn a_consumer_whose_lock_is_held_elsewhere_keeps_no_other_from_storing() {
         .until_rows(21, "consumer_name = 'audit' AND status = 'done'")
         .await;
     frozen.rollback().await.unwrap();
-    all_acked(&scene.broker).await;
+    scene.sandbox.until_acked().await;
     scene.until_rows(42, "status = 'done'").await;
     running.stop().await;
 }
@@ -180,9 +200,10 @@ async fn a_row_delayed_until_infinity_does_not_break_polling_on_postgres() {
     let scene = Scene::<Postgres>::new().await;
     scene.store(STORED, &["aside", "a-1"]).await;
     scene
+        .sandbox
         .run("UPDATE inbox_messages SET next_attempt_at = 'infinity' WHERE message_id = 'aside'")
         .await;
-    let running = start(scene.worker(STORED)).await;
+    let running = scene.worker(STORED).start().await;
     scene.expect(&["a-1"]).await;
     running.stop().await;
 }
@@ -193,9 +214,9 @@ async fn a_process_whose_messages_turn_slow_leaves_the_rest_to_others() {
     let ids = [ids(60, 1), (0..8).map(|n| format!("slow{n}")).collect()].concat();
     scene.store(STORED, &ids).await;
     let slow = scene.clerk.hold(|run| run.id.starts_with("slow"));
-    let first = start(scene.worker(STORED).lease(3 * SECOND)).await;
+    let first = scene.worker(STORED).lease(3 * SECOND).start().await;
     slow.until_it_has(4).await;
-    let second = start(scene.worker(STORED)).await;
+    let second = scene.worker(STORED).start().await;
     slow.until_it_has(8).await;
     drop(slow);
     scene.expect(&ids).await;

@@ -1,13 +1,15 @@
 //! Messages with the same ordering key run in the order in which they were stored, without blocking other keys.
 
-use inbox_guarantees::{TestDatabase as _, on_each_database_tiered, on_each_server_tiered};
-use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_guarantees::{
+    BuilderExt as _, TestDatabase as _, on_each_database_tiered, on_each_server_tiered,
+};
+use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter};
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, HandlerError, Place, Tables};
+use inbox_runtime::{Envelope, HandlerError, Place};
 
 use crate::scene::{
-    AUDIT, Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start,
+    AUDIT, Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls,
 };
 
 on_each_database_tiered!(
@@ -15,16 +17,14 @@ on_each_database_tiered!(
     async fn a_replayed_message_runs_before_a_newer_head_that_is_pending_or_blocked() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.reject("a-2");
-        let running = start(scene.inbox(ORDERED)).await;
+        let running = scene.inbox(ORDERED).start().await;
         scene.publish(&["a-1", "a-2", "b-1"]);
         scene.until_rows(3, "status IN ('done', 'stopped')").await;
         running.stop().await;
         scene.clerk.repair();
         scene.store(ORDERED, &["b-2"]).await;
 
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap();
+        let admin = scene.sandbox.admin().await;
         let request = ReplayRequest {
             id: "fix",
             by: "ada",
@@ -43,7 +43,7 @@ on_each_database_tiered!(
             .entries[0]
             .head;
         admin.messages().resume(head, "ada").await.unwrap();
-        let running = start(scene.worker(ORDERED)).await;
+        let running = scene.worker(ORDERED).start().await;
         scene
             .expect_in_order(&["a-1", "a-1", "a-2", "b-1", "b-1", "b-2"])
             .await;
@@ -65,7 +65,11 @@ on_each_database_tiered!(
                 .mode(Mode::Stored)
                 .order_by(const { &Place::payload("/customer") }),
         );
-        let running = start(scene.inbox(ORDERED.max_attempts(2)).register(audit)).await;
+        let running = scene
+            .inbox(ORDERED.max_attempts(2))
+            .register(audit)
+            .start()
+            .await;
         scene.deliver(&["a-1", "a-2", "a-3", "b-1", "c-1"]).await;
         scene.until_rows(2, "status = 'stopped'").await;
         scene.deliver(&["a-2", "a-4", "b-2", "c-2"]).await;
@@ -75,7 +79,7 @@ on_each_database_tiered!(
         running.stop().await;
 
         scene.clerk.repair();
-        let restarted = start(scene.worker(ORDERED)).await;
+        let restarted = scene.worker(ORDERED).start().await;
         several_polls().await;
         scene.expect_in_order(&["a-1", "c-1", "c-2"]).await;
         assert_eq!(scene.sandbox.dead_letters().await.len(), 2);
@@ -86,7 +90,10 @@ on_each_database_tiered!(
     async fn a_dead_lettered_head_does_not_block_its_ordering_key_if_so_configured() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.reject("a-2");
-        let running = start(scene.inbox(ORDERED.on_dead_letter(OnDeadLetter::Continue))).await;
+        let running = scene
+            .inbox(ORDERED.on_dead_letter(OnDeadLetter::Continue))
+            .start()
+            .await;
         scene.publish(&["a-1", "a-2", "a-3", "a-4"]);
         scene.expect_in_order(&["a-1", "a-3", "a-4"]).await;
         assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
@@ -113,11 +120,15 @@ on_each_database_tiered!(
                 .starts_with("head")
                 .then(|| HandlerError::reject("not for us"))
         });
-        let running = start(scene.inbox(STORED.order_by(&Place::KeyProperty))).await;
+        let running = scene
+            .inbox(STORED.order_by(&Place::KeyProperty))
+            .start()
+            .await;
         for (n, (key, other)) in alike.into_iter().enumerate() {
             for (name, key) in [("head", key), ("behind", key), ("c0", other)] {
                 scene
-                    .deliver_one(message(&format!("{name}-{}", n + 1)).key(key))
+                    .sandbox
+                    .deliver(message(&format!("{name}-{}", n + 1)).key(key))
                     .await;
             }
         }
@@ -132,12 +143,11 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_missing_key_is_a_dead_letter_that_names_the_pointer() {
         let scene = Scene::<Db>::new().await;
-        let running = start(
-            scene
-                .inbox(ORDERED)
-                .register(scene.clerk.handler::<Db>(AUDIT)),
-        )
-        .await;
+        let running = scene
+            .inbox(ORDERED)
+            .register(scene.clerk.handler::<Db>(AUDIT))
+            .start()
+            .await;
         for payload in [
             "{}",
             r#"{"customer":null}"#,
@@ -145,12 +155,15 @@ on_each_database_tiered!(
             "no JSON",
             "{}",
         ] {
-            scene.deliver_one(Envelope::new(payload).id(payload)).await;
+            scene
+                .sandbox
+                .deliver(Envelope::new(payload).id(payload))
+                .await;
         }
         scene.deliver(&["a-1"]).await;
         scene.expect(&["a-1"]).await;
         // A message that was already processed is never dead-lettered.
-        scene.deliver_one(Envelope::new("{}").id("a-1")).await;
+        scene.sandbox.deliver(Envelope::new("{}").id("a-1")).await;
         assert_eq!(scene.sandbox.dead_letters().await, ["no_ordering_key"; 4]);
         for text in scene.sandbox.dead_letter_texts().await {
             assert!(text.contains("/customer"), "{text}");
@@ -169,15 +182,17 @@ on_each_database_tiered!(
             scene
                 .clerk
                 .fail(|_| (fastrand::u8(..5) == 0).then(|| "bad luck".into()));
-            let alone = start(scene.inbox(ORDERED)).await;
-            let sharing = start(
-                scene
-                    .worker(ORDERED.messages_per_transaction(16))
-                    .skip_slow_start(),
-            )
-            .await;
+            let alone = scene.inbox(ORDERED).start().await;
+            let sharing = scene
+                .worker(ORDERED.messages_per_transaction(16))
+                .skip_slow_start()
+                .start()
+                .await;
             for some in ids.chunks(40) {
-                let passing = start(scene.worker(ORDERED.batch(BatchLimits::new(4)))).await;
+                let passing = scene
+                    .worker(ORDERED.batch(BatchLimits::new(4)))
+                    .start()
+                    .await;
                 for few in some.chunks(3) {
                     scene.deliver(few).await;
                 }
@@ -203,7 +218,7 @@ mod races {
                     (run.id == "e-1" && run.attempt == 1)
                         .then(|| HandlerError::retry_after(SECOND / 2, "not yet"))
                 });
-                let running = start(scene.inbox(spec).concurrency(2)).await;
+                let running = scene.inbox(spec).concurrency(2).start().await;
                 scene.deliver(&["e-1", "e-2", "e-3"]).await;
                 hold.until_it_has(1).await;
                 scene.deliver(&["f-1"]).await;
@@ -223,12 +238,11 @@ mod races {
             let scene = Scene::<Db>::new().await;
             scene.store(ORDERED, &["a-1"]).await;
             let (hold, gate) = (scene.clerk.hold(|_| true), Gate::default());
-            let running = start(
-                scene
-                    .inbox(ORDERED)
-                    .on_fail_point(gate.at(FailPoint::BeforeStore)),
-            )
-            .await;
+            let running = scene
+                .inbox(ORDERED)
+                .on_fail_point(gate.at(FailPoint::BeforeStore))
+                .start()
+                .await;
             hold.until_it_has(1).await;
             scene.publish(&["a-2"]);
             gate.until_reached().await;
@@ -245,21 +259,20 @@ mod races {
             let scene = Scene::<Db>::new().await;
             let lock = "UPDATE accounts SET balance = 1 WHERE id = 'acc-2'";
             scene.with_the_receipt_of("a-1", lock).await;
-            let one = start(scene.inbox(ORDERED).claim_timeout(HOUR / 60)).await;
-            let other = start(
-                scene
-                    .builder(ORDERED)
-                    .source("orders", scene.broker.queue("other")),
-            )
-            .await;
+            let one = scene.inbox(ORDERED).claim_timeout(HOUR / 60).start().await;
+            let other = scene
+                .builder(ORDERED)
+                .source("orders", scene.sandbox.broker.queue("other"))
+                .start()
+                .await;
             let mut holder = scene.sandbox.pool.begin().await.unwrap();
             sqlx::raw_sql(lock).execute(&mut *holder).await.unwrap();
             scene.publish(&["a-1"]);
             Db::until_one_waits(&scene.sandbox.pool).await;
-            scene.broker.publish("other", message("a-2"));
+            scene.sandbox.broker.publish("other", message("a-2"));
             several_polls().await;
             assert_eq!(scene.rows("TRUE").await, 0);
-            assert_eq!(scene.broker.settled(), []);
+            assert_eq!(scene.sandbox.broker.settled(), []);
             holder.rollback().await.unwrap();
             scene.expect_in_order(&["a-1", "a-2"]).await;
             tokio::join!(one.stop(), other.stop());

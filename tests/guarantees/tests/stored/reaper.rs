@@ -1,9 +1,9 @@
 //! Any running process releases expired leases completely.
 
-use inbox_guarantees::{eventually, on_each_database_tiered};
+use inbox_guarantees::{BuilderExt as _, eventually, on_each_database_tiered};
 use sqlx::{Database as _, Postgres};
 
-use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene, start};
+use crate::scene::{AUDIT, ORDERED, SECOND, STORED, Scene};
 
 const RELEASED: &str = "status = 'pending' AND claimed_at IS NULL AND claimed_by IS NULL AND claim_token IS NULL \
                         AND lost_leases = 1";
@@ -17,7 +17,7 @@ on_each_database_tiered!(
         scene.lease_to_a_stranger("a-1", 1).await;
         // This lease is older than the reaper's own lease duration, but has not expired.
         scene.lease_to_a_stranger("b-1", 3600).await;
-        let reaper = start(scene.inbox(AUDIT).lease(SECOND)).await;
+        let reaper = scene.inbox(AUDIT).lease(SECOND).start().await;
         scene.until_rows(1, RELEASED).await;
         reaper.stop().await;
         assert_eq!(
@@ -27,7 +27,7 @@ on_each_database_tiered!(
             1
         );
 
-        let running = start(scene.worker(ORDERED)).await;
+        let running = scene.worker(ORDERED).start().await;
         scene.expect_in_order(&["a-1", "a-2"]).await;
         assert_eq!(scene.clerk.attempts("a-1"), [2]);
         assert_eq!(scene.clerk.attempts("a-2"), [1]);
@@ -44,13 +44,13 @@ on_each_database_tiered!(
             scene.lease_to_a_stranger("a-1", -1).await;
             let same = "consumer_name, source, status, headers, payload, received_at, next_attempt_at, claimed_at, \
                         claimed_by, claim_token";
-            scene.run(&format!(
+            scene.sandbox.run(&format!(
                 "INSERT INTO inbox_messages (message_id, {same}) \
                  WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 700) \
                  SELECT concat(a.i, '-', b.i), {same} FROM inbox_messages, n a, n b WHERE b.i <= 100"
             ))
             .await;
-            let (one, other) = tokio::join!(start(scene.inbox(AUDIT)), start(scene.inbox(AUDIT)));
+            let (one, other) = tokio::join!(scene.inbox(AUDIT).start(), scene.inbox(AUDIT).start());
             eventually("all are released", || async {
                 // Counting them takes the server a while.
                 tokio::time::sleep(SECOND / 2).await;
@@ -60,7 +60,10 @@ on_each_database_tiered!(
             tokio::join!(one.stop(), other.stop());
             // Only PostgreSQL shows which transaction wrote a row.
             if Db::NAME == Postgres::NAME {
-                let most = scene.number("SELECT count(*) FROM inbox_messages GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1").await;
+                let most = scene
+                    .sandbox
+                    .count("inbox_messages GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1")
+                    .await;
                 assert!(most <= 10_000, "{most} rows in one transaction");
             }
         }

@@ -1,10 +1,10 @@
 //! A delivery is acked only after the whole message is stored, exactly once.
 
-use inbox_guarantees::{all_acked, eventually, on_each_database};
+use inbox_guarantees::{BuilderExt as _, eventually, on_each_database};
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, Place};
 
-use crate::scene::{Gate, ORDERED, STORED, Scene, ids, message, several_polls, start, watch};
+use crate::scene::{Gate, ORDERED, STORED, Scene, ids, message, several_polls};
 
 fn another_payload(id: &str) -> Envelope {
     Envelope::new("another").id(id)
@@ -14,7 +14,10 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_handler_gets_the_message_byte_for_byte() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox(STORED.order_by(&Place::KeyProperty))).await;
+        let running = scene
+            .inbox(STORED.order_by(&Place::KeyProperty))
+            .start()
+            .await;
         let sent = [
             Envelope::new(Vec::from_iter(0..=u8::MAX))
                 .id("bytes")
@@ -35,7 +38,7 @@ on_each_database!(
             Envelope::new(vec![0xfe; 1 << 20]).id("large").key("k"),
         ];
         for envelope in &sent {
-            scene.deliver_one(envelope.clone()).await;
+            scene.sandbox.deliver(envelope.clone()).await;
         }
         let ids = sent.clone().map(|envelope| envelope.id.unwrap());
         scene.expect(&ids).await;
@@ -52,7 +55,7 @@ on_each_database!(
             1
         );
 
-        scene.deliver_one(message("a\0b").key("k")).await;
+        scene.sandbox.deliver(message("a\0b").key("k")).await;
         assert_eq!(scene.sandbox.dead_letters().await, ["invalid_id"]);
         running.stop().await;
     }
@@ -65,7 +68,11 @@ on_each_database!(
             (FailPoint::AfterStore, "a-2", 1),
         ] {
             let gate = Gate::default();
-            let running = start(scene.inbox(STORED).on_fail_point(gate.at(point))).await;
+            let running = scene
+                .inbox(STORED)
+                .on_fail_point(gate.at(point))
+                .start()
+                .await;
             scene.publish(&[id]);
             gate.until_reached().await;
             several_polls().await;
@@ -75,12 +82,12 @@ on_each_database!(
                 "{point:?}"
             );
             assert_eq!(
-                scene.broker.queue_state("orders").outstanding,
+                scene.sandbox.broker.queue_state("orders").outstanding,
                 1,
                 "{point:?}"
             );
             drop(gate);
-            all_acked(&scene.broker).await;
+            scene.sandbox.until_acked().await;
             running.stop().await;
         }
     }
@@ -89,22 +96,22 @@ on_each_database!(
     async fn waiting_messages_are_stored_by_one_insert() {
         let scene = Scene::<Db>::new().await;
         let (gate, ids) = (Gate::default(), ids(5, 8));
-        let running = start(
-            scene
-                .inbox(ORDERED)
-                .prefetch(64)
-                .on_fail_point(gate.at(FailPoint::BeforeStore)),
-        )
-        .await;
+        let running = scene
+            .inbox(ORDERED)
+            .prefetch(64)
+            .on_fail_point(gate.at(FailPoint::BeforeStore))
+            .start()
+            .await;
         scene.publish(&ids);
         eventually("all wait", || async {
-            scene.broker.queue_state("orders").outstanding == ids.len()
+            scene.sandbox.broker.queue_state("orders").outstanding == ids.len()
         })
         .await;
         drop(gate);
         scene.expect_in_order(&ids).await;
         // One insert for the messages at the gate, one for those queued behind it, and one for a possible straggler.
         let inserts = scene
+            .sandbox
             .number("SELECT count(DISTINCT received_at) FROM inbox_messages")
             .await;
         assert!(inserts <= 3, "{inserts} inserts");
@@ -116,18 +123,23 @@ on_each_database!(
         for spec in [STORED, ORDERED] {
             let scene = Scene::<Db>::new().await;
             let ids = ids(10, 3);
-            let one = start(scene.inbox(spec)).await;
-            let other = start(
-                scene
-                    .builder(spec)
-                    .source("orders", scene.broker.queue("backwards")),
-            )
-            .await;
+            let one = scene.inbox(spec).start().await;
+            let other = scene
+                .builder(spec)
+                .source("orders", scene.sandbox.broker.queue("backwards"))
+                .start()
+                .await;
             for (id, from_behind) in ids.iter().zip(ids.iter().rev()) {
-                scene.broker.publish_copies("orders", message(id), 2);
-                scene.broker.publish("backwards", message(from_behind));
+                scene
+                    .sandbox
+                    .broker
+                    .publish_copies("orders", message(id), 2);
+                scene
+                    .sandbox
+                    .broker
+                    .publish("backwards", message(from_behind));
             }
-            all_acked(&scene.broker).await;
+            scene.sandbox.until_acked().await;
             scene.until_rows(0, "status <> 'done'").await;
             scene.expect(&ids).await;
             tokio::join!(one.stop(), other.stop());
@@ -139,19 +151,20 @@ on_each_database!(
         let scene = Scene::<Db>::new().await;
         scene.store(STORED, &["done", "open"]).await;
         scene.lease_to_a_stranger("open", 3600).await;
-        let (running, monitor) = watch(scene.inbox(STORED)).await;
+        let running = scene.inbox(STORED).start().await;
+        let monitor = running.monitor();
         scene.expect(&["done"]).await;
         for id in ["done", "open"] {
             scene.deliver(&[id]).await;
-            scene.deliver_one(another_payload(id)).await;
+            scene.sandbox.deliver(another_payload(id)).await;
         }
         running.stop().await;
         assert_eq!(monitor.total().collisions, 2);
         assert_eq!(scene.sandbox.dead_letters().await, [""; 0]);
 
-        let running = start(scene.inbox(STORED).dead_letter_collisions()).await;
+        let running = scene.inbox(STORED).dead_letter_collisions().start().await;
         for id in ["done", "open"] {
-            scene.deliver_one(another_payload(id)).await;
+            scene.sandbox.deliver(another_payload(id)).await;
         }
         assert_eq!(scene.sandbox.dead_letters().await, ["collision"; 2]);
         assert_eq!(
@@ -163,7 +176,7 @@ on_each_database!(
         running.stop().await;
 
         scene.lease_to_a_stranger("open", -1).await;
-        let running = start(scene.worker(STORED)).await;
+        let running = scene.worker(STORED).start().await;
         scene.expect(&["done", "open"]).await;
         assert_eq!(
             scene.clerk.runs_of("open")[0].envelope.payload,
@@ -176,20 +189,19 @@ on_each_database!(
     async fn two_payloads_under_one_id_collide_within_one_receipt_too() {
         let scene = Scene::<Db>::new().await;
         let gate = Gate::default();
-        let running = start(
-            scene
-                .inbox(STORED)
-                .dead_letter_collisions()
-                .on_fail_point(gate.at(FailPoint::BeforeStore)),
-        )
-        .await;
+        let running = scene
+            .inbox(STORED)
+            .dead_letter_collisions()
+            .on_fail_point(gate.at(FailPoint::BeforeStore))
+            .start()
+            .await;
         scene.publish(&["a-1"]);
         gate.until_reached().await;
         scene.publish(&["a-2"]);
-        scene.broker.publish("orders", another_payload("a-2"));
+        scene.sandbox.publish(another_payload("a-2"));
         several_polls().await;
         drop(gate);
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         scene.expect(&["a-1", "a-2"]).await;
         assert_eq!(scene.clerk.runs_of("a-2")[0].envelope, message("a-2"));
         assert_eq!(scene.sandbox.dead_letters().await, ["collision"]);
@@ -200,13 +212,13 @@ on_each_database!(
     async fn a_dead_letter_deduplicates_its_copies_but_not_a_different_payload() {
         let scene = Scene::<Db>::new().await;
         scene.clerk.reject("a-1");
-        let running = start(scene.inbox(STORED)).await;
+        let running = scene.inbox(STORED).start().await;
         scene.publish(&["a-1"]);
         scene.until_rows(1, "status = 'dead'").await;
         scene.clerk.repair();
         scene.deliver(&["a-1"]).await;
         assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
-        scene.deliver_one(another_payload("a-1")).await;
+        scene.sandbox.deliver(another_payload("a-1")).await;
         assert_eq!(scene.sandbox.dead_letters().await, ["rejected", "blocked"]);
         several_polls().await;
         running.stop().await;
@@ -226,7 +238,8 @@ on_each_database!(
             )
             .await;
         scene.publish(&["a-1", "b-1", "a-2", "b-2", "a-3", "b-3"]);
-        let (running, monitor) = watch(scene.inbox(ORDERED).prefetch(16)).await;
+        let running = scene.inbox(ORDERED).prefetch(16).start().await;
+        let monitor = running.monitor();
         scene.expect_in_order(&["a-1", "b-1", "b-2", "b-3"]).await;
         scene.publish(&["a-4", "b-4"]);
         scene
@@ -234,11 +247,14 @@ on_each_database!(
             .await;
         assert!(monitor.total().infrastructure > 0);
 
-        scene.run("DELETE FROM accounts WHERE id = 'acc-2'").await;
+        scene
+            .sandbox
+            .run("DELETE FROM accounts WHERE id = 'acc-2'")
+            .await;
         scene
             .expect_in_order(&["a-1", "a-2", "a-3", "a-4", "b-1", "b-2", "b-3", "b-4"])
             .await;
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         running.stop().await;
     }
 );

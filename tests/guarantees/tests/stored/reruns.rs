@@ -4,14 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use inbox_guarantees::{OrderPlaced, TestDatabase, eventually, on_each_database, order};
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
+};
 use inbox_runtime::admin::{Filter, RecordKind, ReplayOutcome, ReplayRequest};
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Admin, Envelope, FailedMessage, HandlerError, Inbox, State, Tables, Tx, inbox_handler,
+    Admin, Envelope, FailedMessage, HandlerError, State, Tables, Tx, inbox_handler,
 };
 
-use crate::scene::{Gate, INLINE, ORDERED, SECOND, STORED, Scene, start};
+use crate::scene::{Gate, INLINE, ORDERED, SECOND, STORED, Scene};
 
 const UNFINISHED: &str = "status IN ('waiting', 'pending', 'processing')";
 
@@ -38,7 +40,7 @@ async fn rerun<Db: TestDatabase>(admin: &Admin<Db>, id: &str) -> u64 {
 /// Waits until no message is left to run, and returns the number of ledger rows.
 async fn bookings<Db: TestDatabase>(scene: &Scene<Db>) -> i64 {
     scene.until_rows(0, UNFINISHED).await;
-    scene.number("SELECT count(*) FROM ledger").await
+    scene.sandbox.count("ledger").await
 }
 
 async fn is_processed<Db: TestDatabase>(admin: &Admin<Db>) -> bool {
@@ -63,7 +65,7 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_canceled_and_discarded_rerun_leaves_its_message_processed() {
         let (scene, admin) = opened::<Db>().await;
-        let running = start(scene.inbox(ORDERED)).await;
+        let running = scene.inbox(ORDERED).start().await;
         scene.deliver(&["a-1"]).await;
         assert_eq!(bookings(&scene).await, 1);
         running.stop().await;
@@ -71,7 +73,10 @@ on_each_database!(
         rerun(&admin, "mistaken").await;
         admin
             .messages()
-            .dead_letter(scene.number("SELECT id FROM inbox_messages").await, "ada")
+            .dead_letter(
+                scene.sandbox.number("SELECT id FROM inbox_messages").await,
+                "ada",
+            )
             .await
             .unwrap();
         admin
@@ -79,7 +84,7 @@ on_each_database!(
             .discard(open_letter(&admin).await, "ada")
             .await
             .unwrap();
-        let _running = start(scene.inbox(ORDERED)).await;
+        let _running = scene.inbox(ORDERED).start().await;
         scene.deliver(&["a-1"]).await;
         assert_eq!(bookings(&scene).await, 1);
         assert!(is_processed(&admin).await);
@@ -88,7 +93,10 @@ on_each_database!(
         assert_eq!(bookings(&scene).await, 2);
 
         // The claim can expire before the stored message.
-        scene.run("DELETE FROM inbox_processed_messages").await;
+        scene
+            .sandbox
+            .run("DELETE FROM inbox_processed_messages")
+            .await;
         scene.clerk.reject("a-1");
         rerun(&admin, "after the purge").await;
         assert_eq!(bookings(&scene).await, 2);
@@ -124,28 +132,28 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rejected_rerun_runs_no_hook_and_continues_when_it_is_replayed() {
         let (scene, is_shipped) = (Scene::on(Db::fresh(8).await), Arc::<AtomicBool>::default());
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap();
-        let inbox = Inbox::builder(scene.sandbox.pool.clone())
+        let admin = scene.sandbox.admin().await;
+        let inbox = scene
+            .sandbox
+            .builder()
             .register(ship::handler().dead_letter_hook(refund))
             .circuit_breaker(None);
-        let _running = start(
-            scene.receiving(
+        let _running = scene
+            .receiving(
                 inbox
                     .state(Arc::clone(&is_shipped))
                     .poll_interval(SECOND / 20),
-            ),
-        )
-        .await;
-        scene.deliver_one(order("a-1")).await;
+            )
+            .start()
+            .await;
+        scene.sandbox.deliver(order("a-1")).await;
         assert_eq!(bookings(&scene).await, 1);
 
         rerun(&admin, "ticket-1").await;
         assert_eq!(bookings(&scene).await, 1, "the order was refunded");
         assert!(is_processed(&admin).await);
         is_shipped.store(false, SeqCst);
-        scene.deliver_one(order("a-1")).await;
+        scene.sandbox.deliver(order("a-1")).await;
         assert_eq!(bookings(&scene).await, 1);
 
         let letter = open_letter(&admin).await;
@@ -160,6 +168,7 @@ on_each_database!(
         // Inline and serializable handlers leave the row to the ack, so a crash can bring it back.
         is_shipped.store(false, SeqCst);
         scene
+            .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
         assert_eq!(bookings(&scene).await, 2);
@@ -169,10 +178,14 @@ on_each_database!(
     async fn a_forced_replay_that_fails_leaves_the_first_message_processed() {
         for spec in [INLINE, STORED] {
             let (scene, admin) = opened::<Db>().await;
-            let _running = start(scene.inbox(spec.max_attempts(2)).dead_letter_collisions()).await;
+            let _running = scene
+                .inbox(spec.max_attempts(2))
+                .dead_letter_collisions()
+                .start()
+                .await;
             scene.deliver(&["a-1"]).await;
             assert_eq!(bookings(&scene).await, 1);
-            scene.deliver_one(collision()).await;
+            scene.sandbox.deliver(collision()).await;
 
             scene.clerk.fail(|_| Some("no".into()));
             admin
@@ -203,9 +216,9 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_inline_rerun_that_was_canceled_after_losing_its_lease_does_not_commit() {
         let (scene, admin) = opened::<Db>().await;
-        let running = start(scene.inbox(INLINE).dead_letter_collisions()).await;
+        let running = scene.inbox(INLINE).dead_letter_collisions().start().await;
         scene.deliver(&["a-1"]).await;
-        scene.deliver_one(collision()).await;
+        scene.sandbox.deliver(collision()).await;
         running.stop().await;
         admin
             .dead_letters()
@@ -219,17 +232,26 @@ on_each_database!(
             Arc::<AtomicBool>::default(),
         );
         let seen = Arc::clone(&has_claimed);
-        let running = start(scene.inbox(INLINE).on_fail_point(move |point, id| {
-            wait(point, id);
-            seen.fetch_or(point == FailPoint::AfterClaim, SeqCst);
-        }))
-        .await;
+        let running = scene
+            .inbox(INLINE)
+            .on_fail_point(move |point, id| {
+                wait(point, id);
+                seen.fetch_or(point == FailPoint::AfterClaim, SeqCst);
+            })
+            .start()
+            .await;
         gate.until_reached().await;
         let later = Db::in_seconds(3600);
-        scene.run(&format!("UPDATE inbox_messages SET status = 'pending', claim_token = NULL, next_attempt_at = {later}")).await;
+        let sql = format!(
+            "UPDATE inbox_messages SET status = 'pending', claim_token = NULL, next_attempt_at = {later}"
+        );
+        scene.sandbox.run(&sql).await;
         admin
             .messages()
-            .dead_letter(scene.number("SELECT id FROM inbox_messages").await, "ada")
+            .dead_letter(
+                scene.sandbox.number("SELECT id FROM inbox_messages").await,
+                "ada",
+            )
             .await
             .unwrap();
         drop(gate);

@@ -1,11 +1,11 @@
 //! A row runs only in a handler of its consumer that matches its source and type, whichever versions are running.
 
-use inbox_guarantees::{TestDatabase, all_acked, eventually, on_each_database_tiered};
+use inbox_guarantees::{BuilderExt as _, TestDatabase, eventually, on_each_database_tiered};
 use inbox_runtime::admin::{Filter, Reassignment};
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::{Admin, HandlerError, InboxBuilder, Place, SourceConfig};
 
-use crate::scene::{AUDIT, DUE, HOUR, INLINE, ORDERED, SECOND, STORED, Scene, message, start};
+use crate::scene::{AUDIT, DUE, HOUR, INLINE, ORDERED, SECOND, STORED, Scene, message};
 
 const REFUND: HandlerSpec = HandlerSpec::new("billing", "refund").mode(Mode::Stored);
 
@@ -28,7 +28,7 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Returns an inbox whose transform finds the type `a` in the message `a-1`.
     fn transforming(&self, specs: &[HandlerSpec], transform: Transform) -> InboxBuilder<Db> {
-        let source = SourceConfig::new(self.broker.queue("orders"))
+        let source = SourceConfig::new(self.sandbox.broker.queue("orders"))
             .id([Place::IdProperty])
             .transform(move |envelope| async move {
                 let name = envelope.text_at("/customer").unwrap();
@@ -43,7 +43,7 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Parks messages before their ids and types are known.
     async fn park(&self, specs: &[HandlerSpec], ids: &[&str]) {
-        let running = start(self.transforming(specs, Transform::Down)).await;
+        let running = self.transforming(specs, Transform::Down).start().await;
         self.deliver(ids).await;
         running.stop().await;
         self.make_overdue().await;
@@ -51,8 +51,10 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Delivers `a-1` to an inbox that has no handler for its type.
     async fn dead_letter(&self, inbox: InboxBuilder<Db>) {
-        let running = start(inbox).await;
-        self.deliver_one(message("a-1").message_type("New")).await;
+        let running = inbox.start().await;
+        self.sandbox
+            .deliver(message("a-1").message_type("New"))
+            .await;
         running.stop().await;
     }
 
@@ -71,12 +73,15 @@ impl<Db: TestDatabase> Scene<Db> {
 
     async fn make_overdue(&self) {
         let due = Db::in_seconds(-3600);
-        self.run(&format!("UPDATE inbox_messages SET not_before = NULL, next_attempt_at = {due} WHERE status <> 'done'")).await;
+        let sql = format!(
+            "UPDATE inbox_messages SET not_before = NULL, next_attempt_at = {due} WHERE status <> 'done'"
+        );
+        self.sandbox.run(&sql).await;
     }
 
     /// Runs an inbox until exactly `rows` unfinished rows are left.
     async fn run_until_left(&self, inbox: InboxBuilder<Db>, rows: i64) {
-        let running = start(inbox).await;
+        let running = inbox.start().await;
         self.until_rows(rows, "status <> 'done'").await;
         running.stop().await;
         assert_eq!(self.rows("status <> 'done'").await, rows);
@@ -92,17 +97,19 @@ on_each_database_tiered!(
             REFUND.from(&["it's $1"]).not_before(DUE),
         ];
         let newer = || {
-            let refunds = SourceConfig::new(scene.broker.queue("refunds")).id_scope("refunds");
+            let refunds =
+                SourceConfig::new(scene.sandbox.broker.queue("refunds")).id_scope("refunds");
             scene
                 .receiving(scene.with_handlers(&specs))
                 .source("it's $1", refunds)
         };
         let store = async |queue, id| {
-            let running = start(newer()).await;
+            let running = newer().start().await;
             scene
+                .sandbox
                 .broker
                 .publish(queue, message(id).header("due", "2100-01-01T00:00:00Z"));
-            all_acked(&scene.broker).await;
+            scene.sandbox.until_acked().await;
             running.stop().await;
         };
         let older = [
@@ -117,11 +124,10 @@ on_each_database_tiered!(
             scene.run_until_left(older, 1).await;
             scene.run_until_left(newer(), 0).await;
         }
-        let refunds = Db::texts(
-            &scene.sandbox.pool,
-            "SELECT msg_id FROM ledger WHERE amount < 0 ORDER BY id",
-        )
-        .await;
+        let refunds = scene
+            .sandbox
+            .texts("SELECT msg_id FROM ledger WHERE amount < 0 ORDER BY id")
+            .await;
         assert_eq!(refunds, ["refunds/a-1", "refunds/b-1", "refunds/c-1"]);
         assert_eq!(scene.booked("billing").await.len(), 6);
     }
@@ -131,6 +137,7 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         scene.store(ORDERED, &["a-1", "a-2", "b-1", "c-1"]).await;
         scene
+            .sandbox
             .run("UPDATE inbox_messages SET message_type = NULLIF(ordering_key, 'b')")
             .await;
         scene
@@ -179,13 +186,12 @@ on_each_database_tiered!(
         let moved = scene.receiving(
             scene.with_handlers(&[ORDERED.from(&["invoices"]), AUDIT.from(&["orders"])]),
         );
-        let running = start(
-            moved
-                .source("invoices", scene.broker.queue("invoices"))
-                .report_interval(SECOND),
-        )
-        .await;
-        scene.broker.publish("invoices", message("b-1"));
+        let running = moved
+            .source("invoices", scene.sandbox.broker.queue("invoices"))
+            .report_interval(SECOND)
+            .start()
+            .await;
+        scene.sandbox.broker.publish("invoices", message("b-1"));
         scene.expect(&["b-1"]).await;
         let admin = scene.admin().await;
         let command =
@@ -252,7 +258,7 @@ on_each_database_tiered!(
         audited.sort();
         assert_eq!(audited, ["audit-1", "both-1"]);
         let dead = "SELECT message_id FROM inbox_dead_letters WHERE consumer_name IS NULL";
-        assert_eq!(Db::texts(&scene.sandbox.pool, dead).await, ["unknown-1"]);
+        assert_eq!(scene.sandbox.texts(dead).await, ["unknown-1"]);
         assert_eq!(scene.sandbox.dead_letters().await, ["unknown_type"]);
 
         // The replay also asks the role that declined first.
@@ -273,11 +279,12 @@ on_each_database_tiered!(
         scene
             .clerk
             .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
-        let running = start(scene.transforming(&[INLINE], Transform::Up)).await;
+        let running = scene.transforming(&[INLINE], Transform::Up).start().await;
         scene.until_rows(0, "message_id IS NULL").await;
         scene.clerk.repair();
 
         let row = scene
+            .sandbox
             .number("SELECT id FROM inbox_messages WHERE message_type = 'a'")
             .await;
         scene
@@ -300,6 +307,7 @@ on_each_database_tiered!(
             .run_until_left(scene.receiving(scene.with_handlers(&[STORED, AUDIT])), 0)
             .await;
         scene
+            .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
         let (messages, from) = (
@@ -348,6 +356,7 @@ on_each_database_tiered!(
         let scene = Scene::<Db>::new().await;
         scene.park(&[INLINE, AUDIT], &["a-1"]).await;
         scene
+            .sandbox
             .run(&format!(
                 "UPDATE inbox_messages SET delayed_since = {}",
                 Db::in_seconds(-7200)
@@ -364,7 +373,7 @@ on_each_database_tiered!(
             "SELECT count(*) FROM inbox_dead_letters WHERE first_failed_at < {}",
             Db::in_seconds(-3600)
         );
-        assert_eq!(scene.number(&old).await, 1);
+        assert_eq!(scene.sandbox.number(&old).await, 1);
 
         scene.replay_all().await;
         scene
@@ -383,13 +392,19 @@ on_each_database_tiered!(
         scene
             .clerk
             .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
-        let running = start(scene.transforming(&[STORED.on(&["a"])], Transform::Up)).await;
+        let running = scene
+            .transforming(&[STORED.on(&["a"])], Transform::Up)
+            .start()
+            .await;
         scene.deliver(&["a-1"]).await;
         scene.until_rows(1, "delayed_since IS NOT NULL").await;
         running.stop().await;
         scene.clerk.repair();
         scene.make_overdue().await;
-        let running = start(scene.transforming(&spec, Transform::Rejecting)).await;
+        let running = scene
+            .transforming(&spec, Transform::Rejecting)
+            .start()
+            .await;
         scene.until_rows(1, "status = 'dead'").await;
         running.stop().await;
 
@@ -401,6 +416,7 @@ on_each_database_tiered!(
 
         // Now that the message has a claim, the same failure makes its row a duplicate.
         scene
+            .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
         scene
@@ -408,7 +424,8 @@ on_each_database_tiered!(
             .await;
         assert_eq!(
             scene
-                .number("SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL")
+                .sandbox
+                .count("inbox_dead_letters WHERE replayed_at IS NULL")
                 .await,
             0
         );
@@ -433,7 +450,7 @@ on_each_database_tiered!(
     async fn a_worker_leaves_a_replay_to_a_process_that_knows_its_ids() {
         let scene = Scene::<Db>::new().await;
         scene.dead_letter(scene.scoped(STORED.on(&["Old"]))).await;
-        let running = start(scene.scoped(STORED)).await;
+        let running = scene.scoped(STORED).start().await;
         scene.deliver(&["a-1"]).await;
         scene.until_rows(1, "status = 'done'").await;
         running.stop().await;
@@ -441,6 +458,7 @@ on_each_database_tiered!(
 
         // The worker finds this row and the replay in the same poll.
         scene
+            .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
         scene.run_until_left(scene.worker(STORED), 1).await;
@@ -454,7 +472,7 @@ on_each_database_tiered!(
         scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
         scene.store(ORDERED, &["b-1", "b-2"]).await;
         scene.replay_all().await;
-        let running = start(scene.scoped(AUDIT)).await;
+        let running = scene.scoped(AUDIT).start().await;
         scene.deliver(&["b-1"]).await;
 
         let renamed = Reassignment::new("billing", "orders").to_consumer("audit");

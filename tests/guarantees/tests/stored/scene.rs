@@ -1,4 +1,4 @@
-//! A database, a broker and the clerk, shared by inboxes that simulate separate processes.
+//! A sandbox and the clerk, shared by inboxes that simulate separate processes.
 //!
 //! The message `a-2` is the second with the ordering key `a`.
 
@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use inbox_guarantees::{Running, Sandbox, TestDatabase, all_acked, eventually, wait_for};
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase, eventually, wait_for};
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, Inbox, InboxBuilder, Monitor, Place, RetryPolicy, SourceConfig};
+use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, RetryPolicy, SourceConfig};
 use sqlx::Pool;
 
 use crate::clerk::Clerk;
@@ -46,19 +45,8 @@ pub(crate) async fn several_polls() {
     tokio::time::sleep(6 * POLL).await;
 }
 
-pub(crate) async fn start<Db: TestDatabase>(builder: InboxBuilder<Db>) -> Running {
-    watch(builder).await.0
-}
-
-pub(crate) async fn watch<Db: TestDatabase>(builder: InboxBuilder<Db>) -> (Running, Monitor) {
-    let inbox = builder.build().await.unwrap();
-    let monitor = inbox.monitor();
-    (Running::start(inbox), monitor)
-}
-
 pub(crate) struct Scene<Db: TestDatabase> {
     pub(crate) sandbox: Sandbox<Db>,
-    pub(crate) broker: MemoryBroker,
     pub(crate) clerk: Clerk,
 }
 
@@ -70,7 +58,6 @@ impl<Db: TestDatabase> Scene<Db> {
     pub(crate) fn on(sandbox: Sandbox<Db>) -> Self {
         Self {
             sandbox,
-            broker: MemoryBroker::new(),
             clerk: Clerk::default(),
         }
     }
@@ -82,12 +69,12 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Returns an inbox whose source has the id scope `eu`.
     pub(crate) fn scoped(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
-        let source = SourceConfig::new(self.broker.queue("orders")).id_scope("eu");
+        let source = SourceConfig::new(self.sandbox.broker.queue("orders")).id_scope("eu");
         self.builder(spec).source("orders", source)
     }
 
     pub(crate) fn receiving(&self, worker: InboxBuilder<Db>) -> InboxBuilder<Db> {
-        worker.source("orders", self.broker.queue("orders"))
+        worker.source("orders", self.sandbox.broker.queue("orders"))
     }
 
     /// Returns an inbox that only processes the messages that others have stored.
@@ -98,9 +85,7 @@ impl<Db: TestDatabase> Scene<Db> {
 
     /// Returns an inbox without a source.
     pub(crate) fn builder(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
-        let address = Clone::clone(&*self.sandbox.pool.connect_options());
-        let options = self.sandbox.pool.options().clone().max_connections(8);
-        self.builder_on(options.connect_lazy_with(address), spec)
+        self.builder_on(self.sandbox.lazy_pool(8), spec)
     }
 
     /// Leases never expire here, so the reaper cannot hide a missing release.
@@ -115,49 +100,44 @@ impl<Db: TestDatabase> Scene<Db> {
 
     pub(crate) fn publish(&self, ids: &[impl AsRef<str>]) {
         for id in ids {
-            self.broker.publish("orders", message(id.as_ref()));
+            self.sandbox.publish(message(id.as_ref()));
         }
     }
 
     /// Publishes, and waits for the acks.
     pub(crate) async fn deliver(&self, ids: &[impl AsRef<str>]) {
         self.publish(ids);
-        all_acked(&self.broker).await;
-    }
-
-    pub(crate) async fn deliver_one(&self, envelope: Envelope) {
-        self.broker.publish("orders", envelope);
-        all_acked(&self.broker).await;
+        self.sandbox.until_acked().await;
     }
 
     /// Stores messages without processing them, like a process that exits right after receiving them.
     pub(crate) async fn store(&self, spec: HandlerSpec, ids: &[impl AsRef<str>]) {
         for id in ids {
             let envelope = message(id.as_ref()).header("due", "2100-01-01T00:00:00Z");
-            self.broker.publish("orders", envelope);
+            self.sandbox.publish(envelope);
         }
-        let running = start(self.inbox(spec.not_before(DUE))).await;
-        all_acked(&self.broker).await;
+        let running = self.inbox(spec.not_before(DUE)).start().await;
+        self.sandbox.until_acked().await;
         running.stop().await;
-        self.run("UPDATE inbox_messages SET not_before = NULL, next_attempt_at = received_at WHERE not_before IS NOT NULL")
-            .await;
+        let sql = "UPDATE inbox_messages SET not_before = NULL, next_attempt_at = received_at WHERE not_before IS NOT NULL";
+        self.sandbox.run(sql).await;
     }
 
     /// Leases a message to a nonexistent process. The lease expires in `seconds`.
     pub(crate) async fn lease_to_a_stranger(&self, id: &str, seconds: i64) {
         let (began, ends) = (Db::in_seconds(-2), Db::in_seconds(seconds));
-        self.run(&format!(
+        let sql = format!(
             "UPDATE inbox_messages SET status = 'processing', claimed_by = 'stranger', claim_token = 'strange', \
              claimed_at = {began}, next_attempt_at = {ends} WHERE message_id = '{id}' AND consumer_name = 'billing'"
-        ))
-        .await;
+        );
+        self.sandbox.run(&sql).await;
     }
 
     /// Adds a statement to the transaction that stores one message. On PostgreSQL, it runs at COMMIT.
     pub(crate) async fn with_the_receipt_of(&self, id: &str, statement: &str) {
         let trigger = "TRIGGER extra AFTER INSERT ON inbox_messages";
         let is_it = format!("new.message_id = '{id}'");
-        self.run(&match <Db as sqlx::Database>::NAME {
+        self.sandbox.run(&match <Db as sqlx::Database>::NAME {
             "PostgreSQL" => format!(
                 "CREATE FUNCTION extra() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {statement}; RETURN new; END $$; \
                  CREATE CONSTRAINT {trigger} INITIALLY DEFERRED FOR EACH ROW WHEN ({is_it}) EXECUTE FUNCTION extra()"
@@ -168,31 +148,22 @@ impl<Db: TestDatabase> Scene<Db> {
         .await;
     }
 
-    pub(crate) async fn run(&self, sql: &str) {
-        Db::run(&self.sandbox.pool, sql).await;
-    }
-
-    pub(crate) async fn number(&self, sql: &str) -> i64 {
-        Db::number(&self.sandbox.pool, sql).await
-    }
-
     /// Counts the rows of `inbox_messages` that match `condition`.
     pub(crate) async fn rows(&self, condition: &str) -> i64 {
-        let sql = format!("SELECT count(*) FROM inbox_messages WHERE {condition}");
-        self.number(&sql).await
+        self.sandbox
+            .count(&format!("inbox_messages WHERE {condition}"))
+            .await
     }
 
     pub(crate) async fn until_rows(&self, count: i64, condition: &str) {
-        eventually(&format!("{count} rows with {condition}"), || async {
-            self.rows(condition).await == count
-        })
-        .await;
+        let rows = format!("inbox_messages WHERE {condition}");
+        self.sandbox.until_count(count, &rows).await;
     }
 
     /// Returns the ids in a consumer's ledger, in order.
     pub(crate) async fn booked(&self, consumer: &str) -> Vec<String> {
         let sql = format!("SELECT msg_id FROM ledger WHERE account = '{consumer}' ORDER BY id");
-        Db::texts(&self.sandbox.pool, &sql).await
+        self.sandbox.texts(&sql).await
     }
 
     /// Waits until "billing" has processed exactly these messages, once each.

@@ -1,11 +1,13 @@
 //! `build()` rejects invalid configurations of stored mode, and the configurations that it accepts work.
 
-use inbox_guarantees::{TestDatabase, environment, on_each_database_tiered, workers};
+use inbox_guarantees::{
+    BuilderExt as _, TestDatabase, environment, on_each_database_tiered, workers,
+};
 use inbox_runtime::InboxBuilder;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{MySql, PgPool, Postgres, Sqlite};
 
-use crate::scene::{ORDERED, SECOND, STORED, Scene, ids, start, watch};
+use crate::scene::{ORDERED, SECOND, STORED, Scene, ids};
 
 async fn assert_refused<Db: TestDatabase>(inbox: InboxBuilder<Db>, words: &[&str]) {
     let refusal = inbox.build().await.unwrap_err();
@@ -52,7 +54,8 @@ async fn postgres_behind_a_pooler_stores_retries_reaps_and_keeps_the_order() {
     scene
         .clerk
         .fail(|run| (run.id.ends_with("-3") && run.attempt == 1).then(|| "not yet".into()));
-    let (running, monitor) = watch(behind_pgbouncer(&scene)).await;
+    let running = behind_pgbouncer(&scene).start().await;
+    let monitor = running.monitor();
     scene.deliver(&ids).await;
     scene.expect_in_order(&ids).await;
     running.stop().await;
@@ -77,7 +80,7 @@ on_each_database_tiered!(
         .await;
 
         let pool = scene.sandbox.another_pool(needed).await;
-        let running = start(on(pool.clone())).await;
+        let running = on(pool.clone()).start().await;
         scene.publish(&ids);
         scene.expect_in_order(&ids).await;
         running.stop().await;

@@ -2,12 +2,14 @@
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use inbox_guarantees::{Running, TestDatabase as _, eventually, on_each_database_tiered};
+use inbox_guarantees::{
+    BuilderExt as _, Running, TestDatabase as _, eventually, on_each_database_tiered,
+};
 use sqlx::postgres::PgListener;
 use sqlx::{AssertSqlSafe, Executor as _, Postgres};
 
 use crate::clerk::Hold;
-use crate::scene::{DUE, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls, start};
+use crate::scene::{DUE, HOUR, ORDERED, SECOND, STORED, Scene, ids, message, several_polls};
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
@@ -17,7 +19,7 @@ on_each_database_tiered!(
         scene
             .clerk
             .fail(|run| (run.id == "c0-2" && run.attempt < 3).then(|| "not yet".into()));
-        let running = start(scene.inbox(ORDERED).poll_interval(HOUR)).await;
+        let running = scene.inbox(ORDERED).poll_interval(HOUR).start().await;
         several_polls().await;
         scene.publish(&ids);
         scene.expect_in_order(&ids).await;
@@ -27,7 +29,11 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delayed_message_and_its_ordering_key_wait_until_it_is_due() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox(ORDERED.not_before(DUE)).poll_interval(HOUR)).await;
+        let running = scene
+            .inbox(ORDERED.not_before(DUE))
+            .poll_interval(HOUR)
+            .start()
+            .await;
         let (began, now) = (
             Instant::now(),
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap(),
@@ -41,7 +47,7 @@ on_each_database_tiered!(
             message("c-1").header("due", "2100-01-01T00:00:00+02:00"),
             message("c-2"),
         ] {
-            scene.broker.publish("orders", envelope);
+            scene.sandbox.publish(envelope);
         }
         scene.expect_in_order(&["a-1", "a-2", "a-3", "b-1"]).await;
         for id in ["a-2", "b-1"] {
@@ -56,13 +62,13 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_invalid_due_time_is_dead_lettered_with_the_header_name() {
         let scene = Scene::<Db>::new().await;
-        let running = start(scene.inbox(STORED.not_before(DUE))).await;
+        let running = scene.inbox(STORED.not_before(DUE)).start().await;
         for (id, time) in [
             ("a-1", &b"tomorrow"[..]),
             ("a-2", b"\xff\0"),
             ("a-3", b"99999999999999999999999"),
         ] {
-            scene.deliver_one(message(id).header("due", time)).await;
+            scene.sandbox.deliver(message(id).header("due", time)).await;
         }
         assert_eq!(scene.sandbox.dead_letters().await, ["invalid_time"; 3]);
         for text in scene.sandbox.dead_letter_texts().await {
@@ -71,7 +77,8 @@ on_each_database_tiered!(
         // This time is out of the column's range. Whether stored or dead-lettered, the message is acked and does not
         // run.
         scene
-            .deliver_one(message("b-1").header("due", "9999-12-31T23:59:59-12:00"))
+            .sandbox
+            .deliver(message("b-1").header("due", "9999-12-31T23:59:59-12:00"))
             .await;
         several_polls().await;
         running.stop().await;
@@ -86,7 +93,7 @@ const LISTENERS: &str =
 async fn busy_receiver(scene: &Scene<Postgres>) -> (Running, Hold) {
     let hold = scene.clerk.hold(|run| run.id == "busy");
     let inbox = scene.inbox(STORED).concurrency(1).prefetch(64);
-    let running = start(inbox.listen_notify()).await;
+    let running = inbox.listen_notify().start().await;
     scene.deliver(&["busy"]).await;
     hold.until_it_has(1).await;
     (running, hold)
@@ -94,7 +101,11 @@ async fn busy_receiver(scene: &Scene<Postgres>) -> (Running, Hold) {
 
 async fn until_listening(scene: &Scene<Postgres>, processes: i64) {
     eventually("each process listens on one connection", || async {
-        scene.number(&format!("SELECT count(*) {LISTENERS}")).await == processes
+        scene
+            .sandbox
+            .number(&format!("SELECT count(*) {LISTENERS}"))
+            .await
+            == processes
     })
     .await;
 }
@@ -103,14 +114,19 @@ async fn until_listening(scene: &Scene<Postgres>, processes: i64) {
 async fn postgres_wakes_another_process_also_after_its_listener_was_cut_off() {
     let scene = Scene::new().await;
     let (receiver, hold) = busy_receiver(&scene).await;
-    let worker = start(scene.worker(STORED).poll_interval(HOUR).listen_notify()).await;
+    let worker = scene
+        .worker(STORED)
+        .poll_interval(HOUR)
+        .listen_notify()
+        .start()
+        .await;
     let ids = ids(1, 3);
     for (index, is_cut_off) in [false, true, false].into_iter().enumerate() {
         until_listening(&scene, 2).await;
         several_polls().await;
         if is_cut_off {
             let cut = format!("SELECT pg_terminate_backend(pid) {LISTENERS}");
-            scene.run(&cut).await;
+            scene.sandbox.run(&cut).await;
         }
         scene.publish(&[&ids[index]]);
         scene.expect(&ids[..=index]).await;
@@ -133,14 +149,14 @@ async fn postgres_gets_one_notification_for_a_commit_at_most() {
 
     scene.deliver(&ids(100, 1)).await;
     several_polls().await;
-    scene.run("NOTIFY the_end").await;
+    scene.sandbox.run("NOTIFY the_end").await;
     let mut heard = 0;
     while listener.recv().await.unwrap().channel() != "the_end" {
         heard += 1;
     }
     let commits =
         "SELECT count(DISTINCT received_at) FROM inbox_messages WHERE message_id <> 'busy'";
-    let commits = scene.number(commits).await;
+    let commits = scene.sandbox.number(commits).await;
     assert!((1..=commits).contains(&heard), "{heard} for {commits}");
     drop(hold);
     receiver.stop().await;

@@ -3,12 +3,12 @@
 use inbox_guarantees::outage::{Host, Hosted};
 use inbox_guarantees::proxy::Proxied as _;
 use inbox_guarantees::servers::OwnServer;
-use inbox_guarantees::{TestDatabase, all_acked, on_each_server};
+use inbox_guarantees::{BuilderExt as _, TestDatabase, on_each_server};
 use inbox_runtime::InboxBuilder;
 use sqlx::Pool;
 use tokio::task::block_in_place;
 
-use crate::scene::{ORDERED, SECOND, Scene, ids, start};
+use crate::scene::{ORDERED, SECOND, Scene, ids};
 
 async fn on_its_own_server<Db: Hosted>() -> (OwnServer, Scene<Db>) {
     let (Host::Server(server), sandbox) = Db::alone(3).await else {
@@ -25,7 +25,7 @@ async fn survives_a_crash<Db: TestDatabase>(
 ) {
     let ids = ids(10, 12);
     let hold = scene.clerk.hold(|run| run.id == "c0-3");
-    let running = start(inbox.lease(2 * SECOND)).await;
+    let running = inbox.lease(2 * SECOND).start().await;
     scene.deliver(&ids[..50]).await;
     hold.until_it_has(1).await;
     scene.deliver(&ids[50..100]).await;
@@ -34,7 +34,7 @@ async fn survives_a_crash<Db: TestDatabase>(
     scene.publish(&ids[100..]);
     block_in_place(|| server.again());
     scene.expect_in_order(&ids).await;
-    all_acked(&scene.broker).await;
+    scene.sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(scene.rows("status <> 'done'").await, 0);
 }
@@ -52,7 +52,7 @@ on_each_server!(
         let ids = ids(6, 20);
         let (proxy, address) = Db::proxy_to(&scene.sandbox).await;
         let inbox = scene.receiving(scene.builder_on(Pool::connect_lazy_with(address), ORDERED));
-        let running = start(inbox.lease(2 * SECOND)).await;
+        let running = inbox.lease(2 * SECOND).start().await;
         for some in ids.chunks(15) {
             scene.deliver(&some[..5]).await;
             scene.publish(&some[5..]);
@@ -60,7 +60,7 @@ on_each_server!(
             proxy.cut();
         }
         scene.expect_in_order(&ids).await;
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         running.stop().await;
     }
 );
