@@ -36,7 +36,7 @@ async fn seen_at_commit(
          CREATE CONSTRAINT TRIGGER watch AFTER INSERT ON entries DEFERRABLE INITIALLY DEFERRED
              FOR EACH ROW EXECUTE FUNCTION watch()"
     );
-    Postgres::run(&sandbox.pool, &watch).await;
+    sandbox.run(&watch).await;
     for (number, sql) in messages.iter().enumerate() {
         sandbox.publish(Envelope::json(sql).unwrap().id(format!("m-{number}")));
     }
@@ -46,7 +46,7 @@ async fn seen_at_commit(
         .concurrency(1)
         .start()
         .await;
-    let seen = || Postgres::texts(&sandbox.pool, "SELECT seen FROM entries ORDER BY id");
+    let seen = || sandbox.texts("SELECT seen FROM entries ORDER BY id");
     eventually("every message is booked", || async {
         seen().await.len() == messages.len()
     })

@@ -54,7 +54,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
     /// Returns the reasons of a message's dead letters.
     async fn reasons(&self, id: &str) -> Vec<String> {
         let sql = format!("SELECT reason FROM inbox_dead_letters WHERE message_id = '{id}'");
-        Db::texts(&self.sandbox.pool, &sql).await
+        self.sandbox.texts(&sql).await
     }
 
     /// Asserts the invariants of every trial: nothing was written outside the transaction, each delivery was settled
@@ -314,7 +314,7 @@ on_each_database!(
                          INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 100, 'm-1'); \
                          UPDATE accounts SET balance = balance + 100 WHERE id = 'acc-1'";
         // If the server refused the ROLLBACK, this waits until the handler times out.
-        Db::run(&trial.sandbox.pool, elsewhere).await;
+        trial.sandbox.run(elsewhere).await;
         is_committed.store(true, Ordering::SeqCst);
         trial.stage.deliver("m-2").await;
         assert_eq!(trial.runs(), 1);
@@ -452,7 +452,7 @@ mod on_postgres {
             CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
             IF nextval('tries') <= 2 THEN RAISE disk_full; END IF; RETURN new; END $$; \
             CREATE TRIGGER refuse BEFORE INSERT ON inbox_dead_letters FOR EACH ROW EXECUTE FUNCTION refuse()";
-        Postgres::run(&sandbox.pool, refuse).await;
+        sandbox.run(refuse).await;
         let script = Script::default().always("m-1", [run("COMMIT"), Step::Fail("half done")]);
         let trial = Trial::of(sandbox, script, charge::handler()).await;
         trial
@@ -539,12 +539,14 @@ mod on_postgres {
         eventually("m-2", || async { trial.stage.acks("m-2") == 1 }).await;
         let acked_meanwhile = trial.stage.acks("m-1");
         let counted = trial.sandbox.attempts("m-1").await;
-        let told = Postgres::texts(
-            &trial.sandbox.pool,
-            "SELECT last_failure FROM inbox_attempts",
-        )
-        .await;
-        Postgres::run(&trial.sandbox.pool, &format!("ROLLBACK PREPARED '{name}'")).await;
+        let told = trial
+            .sandbox
+            .texts("SELECT last_failure FROM inbox_attempts")
+            .await;
+        trial
+            .sandbox
+            .run(&format!("ROLLBACK PREPARED '{name}'"))
+            .await;
         all_acked(&trial.stage.broker).await;
         assert_eq!(acked_meanwhile, 0);
         assert_eq!(counted, 1, "waiting for a copy counts nothing");
@@ -852,7 +854,7 @@ mod on_sqlite {
         let sandbox = Sqlite::fresh(4).await;
         let trigger = "CREATE TRIGGER refuse BEFORE INSERT ON ledger WHEN NEW.msg_id = 'poison' \
                        BEGIN SELECT RAISE(ROLLBACK, 'poisoned'); END";
-        Sqlite::run(&sandbox.pool, trigger).await;
+        sandbox.run(trigger).await;
         let poison = "INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-1', 1, 'poison')";
         let script = Script::default().always("m-1", [swallow(poison), swallow(LATE)]);
         let trial = Trial::of(sandbox, script, charge::handler()).await;

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, order, wait_for,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, eventually, order, wait_for,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::testing::storage::max_concurrency;
@@ -35,24 +34,22 @@ where
     H::Db: TestDatabase,
 {
     let sandbox = H::Db::fresh(12).await;
-    let broker = MemoryBroker::new();
     let levels = Levels::default();
     for number in 0..20 {
-        broker.publish_copies("orders", order(&format!("m-{number}")), 4);
+        sandbox
+            .broker
+            .publish_copies("orders", order(&format!("m-{number}")), 4);
     }
     let mut running = Vec::new();
     for _ in 0..2 {
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox()
             .serve(handler())
             .state(levels.clone())
-            .retry(retry().max_conflict_runs(200))
-            .build()
-            .await
-            .unwrap();
-        running.push(Running::start(inbox));
+            .retry(retry().max_conflict_runs(200));
+        running.push(inbox.start().await);
     }
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     for inbox in running {
         inbox.stop().await;
     }
@@ -61,7 +58,7 @@ where
     }
     assert_eq!(sandbox.balance("acc-1").await, 2000);
     assert!(sandbox.dead_letters().await.is_empty());
-    let counted = H::Db::number(&sandbox.pool, "SELECT count(*) FROM inbox_attempts");
+    let counted = sandbox.count("inbox_attempts");
     assert_eq!(counted.await, 0, "a conflict counts nothing");
     let levels = levels.0.lock().unwrap().clone();
     assert_eq!(levels, BTreeSet::from([told.to_owned()]));
@@ -85,13 +82,12 @@ async fn kept_while_waiting<H: Handler>(
             "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
              VALUES ('{dead}', 'billing', 9, '')"
         );
-        H::Db::run(&sandbox.pool, &counted).await;
+        sandbox.run(&counted).await;
     }
-    let broker = MemoryBroker::new();
     let is_claimed = Arc::new(AtomicBool::new(false));
     let may_go_on = Arc::new(AtomicBool::new(false));
     let keeping = Inbox::builder(sandbox.another_pool(3).await)
-        .source("orders", broker.queue("of the older version"))
+        .source("orders", sandbox.broker.queue("of the older version"))
         .register(keeper)
         .concurrency(1)
         .on_fail_point({
@@ -106,8 +102,8 @@ async fn kept_while_waiting<H: Handler>(
         .build()
         .await
         .unwrap();
-    let waiting = Inbox::builder(sandbox.another_pool(3).await)
-        .source("orders", broker.queue("orders"))
+    let waiting = sandbox
+        .inbox_on(sandbox.another_pool(3).await)
         .register(handler)
         .state(Levels::default())
         .concurrency(1)
@@ -118,9 +114,11 @@ async fn kept_while_waiting<H: Handler>(
         .unwrap();
     // Only a redelivery reads earlier failures.
     if is_forgotten {
-        broker.publish_redelivered("of the older version", order(dead));
+        sandbox
+            .broker
+            .publish_redelivered("of the older version", order(dead));
     } else {
-        broker.publish("of the older version", order(dead));
+        sandbox.broker.publish("of the older version", order(dead));
     }
     let keeping = Running::start(keeping);
     eventually("the older version has the claim", || {
@@ -128,13 +126,13 @@ async fn kept_while_waiting<H: Handler>(
     })
     .await;
     if is_forgotten {
-        H::Db::run(&sandbox.pool, "DELETE FROM inbox_attempts").await;
+        sandbox.run("DELETE FROM inbox_attempts").await;
     }
-    broker.publish_redelivered("orders", order(dead));
+    sandbox.broker.publish_redelivered("orders", order(dead));
     let waiting = Running::start(waiting);
     H::Db::until_one_waits(&sandbox.pool).await;
     may_go_on.store(true, Ordering::SeqCst);
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     for inbox in [keeping, waiting] {
         inbox.stop().await;
     }

@@ -146,7 +146,7 @@ async fn copies(
 /// The driver mistakes the responses to earlier statements for those to the fence and the COMMIT.
 async fn shifted(ignored: &str) {
     let sandbox = Postgres::fresh(2).await;
-    Postgres::run(&sandbox.pool, CHILD).await;
+    sandbox.run(CHILD).await;
     let script = Script::default().always("m-1", [swallow(ignored)]);
     let stage = stage(&sandbox, script, copies::handler()).await;
     for id in ["m-1", "m-2", "m-3"] {
@@ -331,7 +331,7 @@ where
 {
     let sandbox = H::Db::fresh(2).await;
     let stage = stage(&sandbox, Script::default(), handler).await;
-    H::Db::run(&sandbox.pool, &swallows).await;
+    sandbox.run(&swallows).await;
     stage.publish("m-1");
     eventually("several tries", || async {
         stage.verdicts("m-1").len() >= 3
@@ -342,7 +342,7 @@ where
         0,
         "acked without a run and without a claim"
     );
-    H::Db::run(&sandbox.pool, no_more).await;
+    sandbox.run(no_more).await;
     all_acked(&stage.broker).await;
     sandbox.assert_stored_once("m-1").await;
     stage.stop().await;
@@ -381,7 +381,7 @@ where
     H::Db: TestDatabase,
 {
     let sandbox = H::Db::fresh(2).await;
-    H::Db::run(&sandbox.pool, &keeps).await;
+    sandbox.run(&keeps).await;
     let script = Script::default().always("m-1", [Step::Fail("out of stock")]);
     let stage = stage(&sandbox, script, handler).await;
     stage.publish("m-1");
@@ -394,7 +394,7 @@ where
         0,
         "a dead letter whose replay would be a duplicate"
     );
-    H::Db::run(&sandbox.pool, no_more).await;
+    sandbox.run(no_more).await;
     all_acked(&stage.broker).await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
     assert_eq!(sandbox.claims("m-1").await, 0);

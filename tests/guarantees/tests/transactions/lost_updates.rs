@@ -5,27 +5,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, eventually, on_each_server, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_server, order,
     with_placeholders,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::Handler;
-use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, State, Tx, inbox_handler};
 
 /// How often the balance was read.
 type Reads = Arc<AtomicU32>;
 
 async fn both_updates_count<H: Handler<Db: TestDatabase>>(handler: H) {
-    let (sandbox, broker) = (H::Db::fresh(8).await, MemoryBroker::new());
-    let inbox = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
-        .register(handler)
-        .state(Reads::default());
-    let running = Running::start(inbox.build().await.unwrap());
+    let sandbox = H::Db::fresh(8).await;
+    let inbox = sandbox.inbox().register(handler).state(Reads::default());
+    let running = inbox.start().await;
     for id in ["m-1", "m-2"] {
-        broker.publish("orders", order(id));
+        sandbox.publish(order(id));
     }
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(sandbox.balance("acc-1").await, 200, "an update was lost");
     assert_eq!(sandbox.dead_letters().await, [""; 0]);

@@ -2,9 +2,8 @@
 
 use inbox_guarantees::script::{Script, Step, swallow};
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, eventually, on_each_database, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{
     Batch, Envelope, Handled, HandlerCall, HandlerError, Inbox, MessageId, Outcome, State, Steps,
@@ -86,7 +85,7 @@ on_each_database!(
                 );
             }
         }
-        let rows = Db::texts(&sandbox.pool, "SELECT msg_id FROM ledger ORDER BY id").await;
+        let rows = sandbox.ledger().await;
         assert_eq!(
             rows.join(" "),
             "before inner plain after before steps after before after"
@@ -170,8 +169,7 @@ async fn assert_each_tenant_gets_its_own(handler: HandlerFn<Postgres>) {
         "GRANT ALL ON accounts TO {role}; ALTER TABLE accounts ENABLE ROW LEVEL SECURITY;
          CREATE POLICY own ON accounts USING (id = current_setting('app.tenant'))"
     );
-    Postgres::run(&sandbox.pool, &secure).await;
-    let broker = MemoryBroker::new();
+    sandbox.run(&secure).await;
     for (amount, tenant) in [
         ("1", "acc-1"),
         ("2", "acc-1"),
@@ -179,21 +177,18 @@ async fn assert_each_tenant_gets_its_own(handler: HandlerFn<Postgres>) {
         ("{", "acc-1"),
         ("4", "acc-1"),
     ] {
-        broker.publish(
-            "orders",
-            Envelope::new(amount).id(amount).header("x-tenant", tenant),
-        );
+        sandbox.publish(Envelope::new(amount).id(amount).header("x-tenant", tenant));
     }
-    broker.publish("orders", Envelope::new("20").id("20"));
-    let builder = Inbox::builder(sandbox.pool.clone())
-        .source("orders", broker.queue("orders"))
+    sandbox.publish(Envelope::new("20").id("20"));
+    let builder = sandbox
+        .inbox()
         .register(handler.max_attempts(1))
         .middleware(with_tenant)
         .state(role)
         .concurrency(1)
         .skip_slow_start();
-    let running = Running::start(builder.build().await.unwrap());
-    all_acked(&broker).await;
+    let running = builder.start().await;
+    sandbox.until_acked().await;
     eventually("all messages are finished", || async {
         sandbox.claims_total().await + sandbox.dead_letters().await.len() as i64 == 6
     })

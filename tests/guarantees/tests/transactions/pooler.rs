@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::recorded::Recorded;
 use inbox_guarantees::{
-    EventLog, OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, bill, environment,
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase as _, bill, environment,
     eventually, order,
 };
 use inbox_runtime::adapter::Capabilities;
@@ -77,7 +77,7 @@ fn pool(options: PgConnectOptions) -> PgPool {
 fn builder(pool: PgPool) -> InboxBuilder<Postgres> {
     Inbox::builder(pool)
         .concurrency(CLIENTS as usize - 1)
-        .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
+        .fast_retries()
 }
 
 /// Asserts that neither server session has leftover state.
@@ -112,14 +112,15 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
     let old = "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) \
                SELECT 'old-' || n, 'billing', now() - interval '20 days' FROM generate_series(1, 100) n";
-    Postgres::run(&sandbox.pool, old).await;
-    let broker = MemoryBroker::new();
-    let (source, record) = Recorded::new(broker.queue("orders"));
+    sandbox.run(old).await;
+    let (source, record) = Recorded::new(sandbox.broker.queue("orders"));
     for n in 1..=450 {
         let copies = if n % 9 == 0 { 2 } else { 1 };
-        broker.publish_copies("orders", order(&format!("c14-{n}")), copies);
+        sandbox
+            .broker
+            .publish_copies("orders", order(&format!("c14-{n}")), copies);
     }
-    let inbox = builder(pool.clone())
+    let running = builder(pool.clone())
         .source("orders", source)
         .serve(charge::handler())
         .behind_transaction_pooler()
@@ -130,10 +131,8 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
                     .interval(Duration::from_secs(1)),
             ),
         )
-        .build()
-        .await
-        .unwrap();
-    let running = Running::start(inbox);
+        .start()
+        .await;
     // Other clients get a session even while the inbox has a backlog.
     eventually("the first ack", || {
         std::future::ready(!record.acks().is_empty())
@@ -145,7 +144,7 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
         record.acks().len() < 450,
         "another client waited for the backlog"
     );
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     eventually("expired rows are purged", || async {
         sandbox.claims_total().await == 450
     })
@@ -169,9 +168,9 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
 async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
-    let broker = MemoryBroker::new();
     // The broker has no delays, so failed messages are parked.
-    let source = broker
+    let source = sandbox
+        .broker
         .queue("orders")
         .with_capabilities(Capabilities::new().counts_nacks(false));
     let inbox = builder(pool.clone())
@@ -190,23 +189,18 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
         .await
         .unwrap();
     for n in 0..20 {
-        broker.publish("orders", order(&format!("m-{n}")));
-        broker.publish("orders", order(&format!("flaky-{n}")).message_type("Flaky"));
+        sandbox.publish(order(&format!("m-{n}")));
+        sandbox.publish(order(&format!("flaky-{n}")).message_type("Flaky"));
     }
-    broker.publish("orders", order("escaping").message_type("Escaping"));
+    sandbox.publish(order("escaping").message_type("Escaping"));
     let running = Running::start(inbox);
-    all_acked(&broker).await;
-    broker.publish("orders", order("escaping").message_type("Escaping"));
-    all_acked(&broker).await;
-    eventually("the failed message is retried", || async {
-        sandbox.ledger_total().await == 41
-    })
-    .await;
-    let waiting = "SELECT count(*) FROM inbox_messages";
-    eventually("nothing waits", || async {
-        Postgres::number(&sandbox.pool, waiting).await == 0
-    })
-    .await;
+    sandbox.until_acked().await;
+    sandbox
+        .deliver(order("escaping").message_type("Escaping"))
+        .await;
+    sandbox.until_count(41, "ledger").await;
+    let waiting = "inbox_messages";
+    sandbox.until_count(0, waiting).await;
     running.stop().await;
     for n in 0..20 {
         sandbox.assert_stored_once(&format!("m-{n}")).await;
@@ -248,25 +242,24 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
         .unwrap();
     let letters = admin.dead_letters();
 
-    let broker = MemoryBroker::new();
     let start = async |is_repaired: bool| {
         let builder = builder(pool.clone())
             .concurrency(2)
-            .source("orders", broker.queue("orders"))
-            .poll_interval(Duration::from_millis(20))
+            .source("orders", sandbox.broker.queue("orders"))
+            .fast_polls()
             .behind_transaction_pooler();
         let builder = if is_repaired {
             builder.serve(charge::handler())
         } else {
             builder.serve(reject::handler())
         };
-        Running::start(builder.build().await.unwrap())
+        builder.start().await
     };
     let running = start(false).await;
     for n in 0..LETTERS {
-        broker.publish("orders", order(&format!("m-{n}")));
+        sandbox.publish(order(&format!("m-{n}")));
     }
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(sandbox.dead_letters().await, ["rejected"; LETTERS]);
 
@@ -329,8 +322,7 @@ async fn an_undeclared_pooler_loses_no_message() {
         .max_connections(CLIENTS)
         .after_release(|_, _| Box::pin(std::future::ready(Ok(false))))
         .connect_lazy_with(direct.statement_cache_capacity(0));
-    let broker = MemoryBroker::new();
-    let (source, record) = Recorded::new(broker.queue("orders"));
+    let (source, record) = Recorded::new(sandbox.broker.queue("orders"));
     let inbox = builder(pool.clone())
         .source("orders", source)
         .serve(charge::handler())
@@ -341,12 +333,16 @@ async fn an_undeclared_pooler_loses_no_message() {
     let running = Running::start(inbox);
     // A backlog, and then single messages for an idle worker that still has a session.
     for n in 1..=40 {
-        broker.publish_copies("orders", order(&format!("many-{n}")), 2);
+        sandbox
+            .broker
+            .publish_copies("orders", order(&format!("many-{n}")), 2);
     }
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     for n in 1..=5 {
-        broker.publish_copies("orders", order(&format!("one-{n}")), 2);
-        all_acked(&broker).await;
+        sandbox
+            .broker
+            .publish_copies("orders", order(&format!("one-{n}")), 2);
+        sandbox.until_acked().await;
     }
     running.stop().await;
     assert_eq!(sandbox.ledger_total().await, 45);
@@ -359,12 +355,11 @@ async fn an_undeclared_pooler_loses_no_message() {
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_incompatible_with_a_pooler_are_rejected_with_a_fix() {
     let sandbox = Postgres::fresh(CLIENTS).await;
-    let broker = MemoryBroker::new();
     let pooled = through_pooler(&sandbox);
     let uncached = pooled.clone().statement_cache_capacity(0);
     let build = |pool: PgPool| {
         builder(pool)
-            .source("orders", broker.queue("orders"))
+            .source("orders", sandbox.broker.queue("orders"))
             .register(charge::handler())
     };
     for (refused, remedy) in [
@@ -407,16 +402,15 @@ async fn sleep_on_the_server(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx
 #[tokio::test]
 async fn statements_that_outlast_their_handlers_are_ended_and_counted() {
     let sandbox = Postgres::fresh(2).await;
-    let broker = MemoryBroker::new();
     for id in ["m-1", "m-2"] {
-        broker.publish("orders", order(id));
+        sandbox.publish(order(id));
     }
     let inbox = builder(pool(through_pooler(&sandbox).statement_cache_capacity(0)))
-        .source("orders", broker.queue("orders"))
+        .source("orders", sandbox.broker.queue("orders"))
         .register(sleep_on_the_server::handler())
         .behind_transaction_pooler();
-    let running = Running::start(inbox.build().await.unwrap());
-    all_acked(&broker).await;
+    let running = inbox.start().await;
+    sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"; 2]);
 }
@@ -437,20 +431,21 @@ async fn call_and_publish(order: OrderPlaced, steps: Steps<Postgres>) -> Result<
 async fn steps_outbox_and_relay_work_and_leave_the_sessions_untouched() {
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
-    let (broker, next) = (MemoryBroker::new(), MemoryBroker::new());
+    let next = MemoryBroker::new();
     for n in 1..=10 {
-        broker.publish_copies("orders", order(&format!("m-{n}")), 2);
+        sandbox
+            .broker
+            .publish_copies("orders", order(&format!("m-{n}")), 2);
     }
     let inbox = builder(pool.clone())
         .concurrency(3)
-        .source("orders", broker.queue("orders"))
+        .source("orders", sandbox.broker.queue("orders"))
         .register(call_and_publish::handler())
         .relay(next.clone())
         .behind_transaction_pooler();
-    let inbox = inbox.build().await.unwrap();
-    let monitor = inbox.monitor();
-    let running = Running::start(inbox);
-    all_acked(&broker).await;
+    let running = inbox.start().await;
+    let monitor = running.monitor();
+    sandbox.until_acked().await;
     eventually("all are sent", || async {
         monitor.relay().unwrap().sent == 10
     })

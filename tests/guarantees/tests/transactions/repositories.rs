@@ -2,8 +2,7 @@
 
 use inbox_guarantees::{TestDatabase, on_each_database};
 use inbox_runtime::{
-    Batch, Envelope, HandlerError, Inbox, Outcome, Publish as _, State, Steps, Tables, Tx,
-    inbox_handler,
+    Batch, Envelope, HandlerError, Outcome, Publish as _, State, Steps, Tables, Tx, inbox_handler,
 };
 use sqlx::{Acquire, Pool, Postgres, Transaction};
 
@@ -49,7 +48,8 @@ on_each_database!(
         let sandbox = Db::fresh(5).await;
         let mut runs = Vec::new();
         for handler in [charge::handler(), charge_after_steps::handler()] {
-            let builder = Inbox::builder(sandbox.pool.clone())
+            let builder = sandbox
+                .builder()
                 .tables(Tables::default().prefix("own"))
                 .migrate_on_start();
             let inbox = builder
@@ -69,9 +69,9 @@ on_each_database!(
             );
             assert_eq!(sandbox.balance("acc-1").await, 2);
             let ids = "SELECT DISTINCT message_id FROM own_outbox WHERE headers LIKE '%acme%' AND headers NOT LIKE '%secret%' ORDER BY 1";
-            runs.push(Db::texts(&sandbox.pool, ids).await);
+            runs.push(sandbox.texts(ids).await);
             let restore = "DELETE FROM own_outbox; DELETE FROM own_processed; DELETE FROM own_dead_letters; UPDATE accounts SET balance = 0";
-            Db::run(&sandbox.pool, restore).await;
+            sandbox.run(restore).await;
         }
         assert_eq!(runs[0].len(), 3);
         assert_eq!(runs[0], runs[1]);
@@ -97,7 +97,8 @@ async fn without_cause(_: Batch<()>, tx: &mut Tx<Postgres>) -> sqlx::Result<()> 
 #[tokio::test]
 async fn another_transaction_inherits_no_headers_and_a_batch_cannot_lose_them() {
     let sandbox = Postgres::fresh(5).await;
-    let builder = Inbox::builder(sandbox.pool.clone())
+    let builder = sandbox
+        .builder()
         .register(elsewhere::handler())
         .register(without_cause::handler())
         .state(sandbox.pool.clone())
@@ -106,7 +107,7 @@ async fn another_transaction_inherits_no_headers_and_a_batch_cannot_lose_them() 
     let outcome = builder.build().await.unwrap().process(message).await;
     assert_eq!(outcome, Ok(Outcome::DeadLettered));
     assert!(sandbox.dead_letter_texts().await[0].contains("caused_by"));
-    let published = Postgres::texts(&sandbox.pool, "SELECT headers FROM inbox_outbox").await;
+    let published = sandbox.texts("SELECT headers FROM inbox_outbox").await;
     assert!(
         matches!(&*published, [one] if !one.contains("acme")),
         "{published:?}"

@@ -7,10 +7,10 @@ use std::time::Duration;
 use inbox_guarantees::round_trips::{RoundTrip, RoundTrips};
 use inbox_guarantees::tap::Tap;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase as _, all_acked, bill, eventually, order,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase as _, bill, eventually, order,
 };
-use inbox_runtime::brokers::{LostAck, MemoryBroker};
-use inbox_runtime::{HandlerError, Inbox, MessageId, Retention, State, Tx, inbox_handler};
+use inbox_runtime::brokers::LostAck;
+use inbox_runtime::{HandlerError, MessageId, Retention, State, Tx, inbox_handler};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::sync::Semaphore;
@@ -36,7 +36,6 @@ async fn charge(
 /// One worker behind a proxy, warmed up so that all statements are prepared.
 struct Scene {
     sandbox: Sandbox<Postgres>,
-    broker: MemoryBroker,
     gate: Gate,
     trips: RoundTrips,
     running: Running,
@@ -59,10 +58,9 @@ impl Scene {
         let pool = PgPoolOptions::new()
             .max_connections(2)
             .connect_lazy_with(direct.port(tap.address().port()));
-        let broker = MemoryBroker::new();
         let gate = Gate(Arc::new(Semaphore::new(0)));
-        let inbox = Inbox::builder(pool)
-            .source("orders", broker.queue("orders"))
+        let inbox = sandbox
+            .inbox_on(pool)
             .register(charge::handler().messages_per_transaction(messages_per_transaction))
             .state(gate.clone())
             .concurrency(1)
@@ -71,12 +69,11 @@ impl Scene {
             .poll_interval(Duration::from_secs(60 * 60))
             .report_interval(None)
             .retention(Retention::forever());
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         let version = "SELECT current_setting('server_version_num')::bigint";
-        let version = Postgres::number(&sandbox.pool, version).await;
+        let version = sandbox.number(version).await;
         let scene = Self {
             sandbox,
-            broker,
             gate,
             trips,
             running,
@@ -103,25 +100,25 @@ impl Scene {
 
     fn publish<S: AsRef<str>>(&self, ids: impl IntoIterator<Item = S>) {
         for id in ids {
-            self.broker.publish("orders", order(id.as_ref()));
+            self.sandbox.publish(order(id.as_ref()));
         }
     }
 
     /// Returns the round trips until all messages are acked.
     async fn asked(&self) -> Vec<RoundTrip> {
-        all_acked(&self.broker).await;
+        self.sandbox.until_acked().await;
         self.trips.take()
     }
 
     /// Queues these messages behind a blocked one, and returns the round trips from the moment that it is released.
     async fn under_backlog(&self, ids: Vec<String>) -> Vec<RoundTrip> {
-        let before = self.broker.queue_state("orders").outstanding;
+        let before = self.sandbox.broker.queue_state("orders").outstanding;
         assert_eq!(before, 0);
         let gate = format!("gate-{}", ids[0]);
         self.publish([&gate]);
         self.publish(&ids);
         eventually("all messages are queued", || async {
-            self.broker.queue_state("orders").outstanding == ids.len() + 1
+            self.sandbox.broker.queue_state("orders").outstanding == ids.len() + 1
         })
         .await;
         eventually("the first one is in its handler", || async {
@@ -328,7 +325,7 @@ mod slow {
                 for _ in 0..2 {
                     let ids = ids(if later { 300 } else { 50 });
                     scene.publish(ids.iter().map(|id| format!("{id}-{later}")));
-                    all_acked(&scene.broker).await;
+                    scene.sandbox.until_acked().await;
                 }
                 Postgres::run(pool, "ANALYZE inbox_processed_messages").await;
             }
@@ -355,9 +352,12 @@ mod slow {
         let scene = Scene::with(1).await;
         let pool = &scene.sandbox.pool;
         Postgres::run(pool, "ANALYZE inbox_attempts, inbox_dead_letters").await;
-        scene.broker.lose_next_acks("orders", 20, LostAck::Silent);
+        scene
+            .sandbox
+            .broker
+            .lose_next_acks("orders", 20, LostAck::Silent);
         scene.publish(ids(20));
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         scene.running.stop().await;
         let scans = "SELECT idx_scan FROM pg_stat_user_tables WHERE relname = 'inbox_dead_letters'";
         eventually("each redelivery has used the index", || async {

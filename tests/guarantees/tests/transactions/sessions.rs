@@ -167,7 +167,7 @@ where
     stage.stop().await;
     sandbox.assert_stored_exactly(IDS.map(String::from)).await;
     let expired = "SELECT count(*) FROM inbox_processed_messages WHERE received_at < '2000-01-01'";
-    assert_eq!(Db::number(&sandbox.pool, expired).await, 0, "{leak}");
+    assert_eq!(sandbox.number(expired).await, 0, "{leak}");
 }
 
 /// The server closes a session that is idle in its transaction for too long. SQLite has no server.
@@ -235,7 +235,7 @@ mod on_postgres {
             let sandbox = Postgres::fresh(2).await;
             let elsewhere = "CREATE SCHEMA elsewhere; \
                 CREATE TABLE elsewhere.inbox_processed_messages (LIKE public.inbox_processed_messages INCLUDING ALL)";
-            Postgres::run(&sandbox.pool, elsewhere).await;
+            sandbox.run(elsewhere).await;
             let leak = leak.replace("{role}", &sandbox.role().await);
             survives(&sandbox, charge::handler(), &leak).await;
         }
@@ -248,7 +248,7 @@ mod on_postgres {
         let grant = format!(
             "GRANT ALL ON SCHEMA public TO {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
         );
-        Postgres::run(&sandbox.pool, &grant).await;
+        sandbox.run(&grant).await;
         let set = format!(
             "SET search_path = public, elsewhere; SET application_name = 'the shop''s'; SET app.region = 'eu'; \
              SET lock_timeout = '4321ms'; SET synchronous_commit = local; SET ROLE {role}"
@@ -287,7 +287,7 @@ mod on_postgres {
                 RETURN NULL; END $$; \
             CREATE CONSTRAINT TRIGGER watch AFTER INSERT ON ledger DEFERRABLE INITIALLY DEFERRED \
                 FOR EACH ROW EXECUTE FUNCTION watch()";
-        Postgres::run(&sandbox.pool, watch).await;
+        sandbox.run(watch).await;
         let script = Script::default()
             .always("m-1", [run("SET synchronous_commit = off")])
             .always("m-3", [run("SET LOCAL synchronous_commit = off")]);
@@ -295,10 +295,8 @@ mod on_postgres {
         for id in ["m-1", "m-2", "m-3", "m-4"] {
             stage.deliver(id).await;
         }
-        let commits = Postgres::texts(
-            &sandbox.pool,
-            "SELECT msg_id || ' ' || durability FROM commits ORDER BY msg_id",
-        );
+        let commits =
+            sandbox.texts("SELECT msg_id || ' ' || durability FROM commits ORDER BY msg_id");
         assert_eq!(commits.await, ["m-1 on", "m-2 on", "m-3 on", "m-4 on"]);
         stage.stop().await;
     }
@@ -358,7 +356,7 @@ mod on_postgres {
         }
         let new = "SELECT count(*) FROM accounts WHERE id LIKE 'new-%'";
         drop(held);
-        assert_eq!(Postgres::number(&sandbox.pool, new).await, 2);
+        assert_eq!(sandbox.number(new).await, 2);
         stage.stop().await;
     }
 }

@@ -1,17 +1,12 @@
 //! A handler is still a function that a unit test can call.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
-use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, bill, on_each_database, order,
-};
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, bill, on_each_database, order};
 use inbox_runtime::handler::{ConsumerName, FromDelivery, Incoming, StateMap};
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Headers, IdempotencyKey, Inbox, MessageId, RetryPolicy, State,
-    Tx, inbox_handler,
+    Attempt, Envelope, HandlerError, Headers, IdempotencyKey, MessageId, State, Tx, inbox_handler,
 };
 
 #[derive(Clone, Default)]
@@ -108,20 +103,16 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn every_extractor_passes_its_part_of_the_message_to_the_handler() {
         let sandbox = Db::fresh(10).await;
-        let broker = MemoryBroker::new();
         let log = Log::default();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            .source("orders", broker.queue("orders"))
+        let running = sandbox
+            .inbox()
             .serve(take_everything::handler())
             .state(log.clone())
             .namespace("shop")
-            .retry(RetryPolicy::default().first_delay(Duration::from_millis(20)))
-            .build()
-            .await
-            .unwrap();
-        let running = Running::start(inbox);
-        broker.publish("orders", order("m-1").header("tenant", "acme"));
-        all_acked(&broker).await;
+            .fast_retries()
+            .start()
+            .await;
+        sandbox.deliver(order("m-1").header("tenant", "acme")).await;
         running.stop().await;
         let expected: Vec<_> = (1..=3)
             .map(|attempt| format!("{attempt} m-1 acme OrderPlaced 32 true"))

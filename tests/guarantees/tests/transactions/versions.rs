@@ -52,7 +52,7 @@ async fn a_new_account_that_can_only_read_and_write_rows_is_enough_on_mysql() {
     let create = format!(
         "CREATE USER {user} IDENTIFIED BY 'secret'; GRANT SELECT, INSERT, UPDATE, DELETE ON * TO {user}"
     );
-    MySql::run(&sandbox.pool, &create).await;
+    sandbox.run(&create).await;
     let options = MySqlConnectOptions::clone(&sandbox.pool.connect_options());
     let pool = mysql_pool(options.username(&user).password("secret"), 4).await;
     // Without its locks, the session can be found only in the process list.
@@ -79,7 +79,7 @@ async fn a_statement_with_odd_bytes_in_another_session_holds_nothing_up_on_mysql
     let work = async {
         let is_running = format!("SELECT IS_USED_LOCK('{started}')");
         eventually("the statement runs", || async {
-            MySql::number(&sandbox.pool, &is_running).await > 0
+            sandbox.number(&is_running).await > 0
         })
         .await;
         let stage = Stage::start(
@@ -109,7 +109,7 @@ async fn an_in_flight_claim_does_not_block_the_purge_on_mysql() {
         let rows: Vec<_> = (0..expired)
             .map(|n| format!("('old-{n}', 'billing', {long_ago})"))
             .collect();
-        MySql::run(&sandbox.pool, &format!("{insert} {}", rows.join(","))).await;
+        sandbox.run(&format!("{insert} {}", rows.join(","))).await;
         let mut in_work = sandbox.pool.begin().await.unwrap();
         let claim = format!("{insert} ('old-1 has a neighbor', 'billing', DEFAULT)");
         in_work.execute(AssertSqlSafe(claim)).await.unwrap();
