@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_guarantees::redis::TestStream;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, eventually, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
@@ -33,10 +33,6 @@ fn builder<Db: Served>(pool: &Pool<Db>) -> InboxBuilder<Db> {
 fn billing<Db: Served>(pool: &Pool<Db>, orders: impl Source) -> InboxBuilder<Db> {
     let [charge, _] = Db::handlers();
     builder(pool).source("orders", orders).register(charge)
-}
-
-async fn start<Db: Served>(builder: InboxBuilder<Db>) -> Running {
-    Running::start(builder.build().await.unwrap())
 }
 
 /// Waits until exactly `count` alerts contain `text`.
@@ -69,15 +65,19 @@ on_each_database_tiered!(
     async fn each_long_wait_raises_an_alert_that_names_its_message() {
         let scene = Scene::<Db>::new().await;
         let pool = &scene.sandbox.pool;
-        scene.broker.publish(
+        scene.sandbox.broker.publish(
             "bills",
             order("ok-4")
                 .key("eve")
                 .header("due", "2062-01-01T00:00:00Z"),
         );
-        scene.broker.publish("bills", order("slow-2").key("joe"));
         scene
-            .until(
+            .sandbox
+            .broker
+            .publish("bills", order("slow-2").key("joe"));
+        scene
+            .sandbox
+            .until_count(
                 1,
                 "inbox_messages WHERE message_id = 'slow-2' AND delayed_since IS NOT NULL",
             )
@@ -89,7 +89,10 @@ on_each_database_tiered!(
         .await;
         until_alerts(pool, 0, "inbox waiting show").await;
 
-        scene.broker.publish("bills", order("ok-5").key("eve"));
+        scene
+            .sandbox
+            .broker
+            .publish("bills", order("ok-5").key("eve"));
         update(
             pool,
             format!("inbox_messages SET delayed_since = {LONG_AGO} WHERE message_id = 'slow-2'"),
@@ -131,7 +134,8 @@ on_each_database_tiered!(
         )
         .await;
         scene
-            .until(
+            .sandbox
+            .until_count(
                 1,
                 "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'",
             )
@@ -149,7 +153,7 @@ on_each_database_tiered!(
         let mut processes = Vec::new();
         for broker in &brokers {
             let inbox = billing(&sandbox.pool, broker.queue("orders"));
-            processes.push(start(inbox.circuit_breaker(breaker)).await);
+            processes.push(inbox.circuit_breaker(breaker).start().await);
         }
         // The second round shows that a command takes effect only once.
         for round in 0..2 {
@@ -190,7 +194,7 @@ on_each_database_tiered!(
                 .shared_id_space(["late", "on-time"]);
             inbox.source("on-time", hourly("a", hours))
         };
-        let first = start(settlement(4).source("late", hourly("b", 1))).await;
+        let first = settlement(4).source("late", hourly("b", 1)).start().await;
         let claims = "SELECT count(*) FROM inbox_processed_messages";
         eventually("the ticks ran", || async {
             Db::number(pool, claims).await >= 5
@@ -205,7 +209,7 @@ on_each_database_tiered!(
             format!("inbox_processed_messages SET received_at = {LONG_AGO}"),
         )
         .await;
-        let second = start(settlement(2).source("late", hourly("b", 2))).await;
+        let second = settlement(2).source("late", hourly("b", 2)).start().await;
         until_alerts(pool, 1, "`late` has missed messages: the tick at").await;
         until_alerts(pool, 0, "`on-time`").await;
         second.stop().await;
@@ -216,9 +220,12 @@ on_each_database_tiered!(
 async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {
     let (sandbox, eu, us) = tokio::join!(Postgres::fresh(10), TestStream::new(), TestStream::new());
     let (pool, url) = (&sandbox.pool, &url_of(&sandbox));
-    let _on_another_queue = start(billing(pool, us.source())).await;
-    let old = start(billing(pool, eu.source())).await;
-    let new = start(billing(pool, eu.source()).register(audit::handler())).await;
+    let _on_another_queue = billing(pool, us.source()).start().await;
+    let old = billing(pool, eu.source()).start().await;
+    let new = billing(pool, eu.source())
+        .register(audit::handler())
+        .start()
+        .await;
     until_alerts(pool, 1, "run the consumer `audit`").await;
     old.stop().await;
     until_alerts(pool, 0, "only some processes").await;
@@ -233,8 +240,8 @@ async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_releases_a_source_that_a_transform_holds() {
-    let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
-    let bills = SourceConfig::new(broker.queue("bills"))
+    let sandbox = Postgres::fresh(10).await;
+    let bills = SourceConfig::new(sandbox.broker.queue("bills"))
         .id([Place::IdProperty])
         .max_hold(HOUR)
         .transform(|envelope| async {
@@ -245,16 +252,13 @@ async fn an_operator_releases_a_source_that_a_transform_holds() {
         });
     let [_, invoice] = Postgres::handlers();
     let inbox = builder(&sandbox.pool).source("bills", bills);
-    let running = start(inbox.register(invoice)).await;
+    let running = inbox.register(invoice).start().await;
     for id in ["ok-1", "ok-2", "ok-3"] {
-        broker.publish("bills", order(id).key("ada"));
+        sandbox.broker.publish("bills", order(id).key("ada"));
     }
     // Each command releases one message.
     for billed in [0, 1] {
-        eventually("the next hold", || async {
-            sandbox.ledger_total().await == billed
-        })
-        .await;
+        sandbox.until_count(billed, "ledger").await;
         until_alerts(&sandbox.pool, 1, "`bills` is held").await;
         asked(&sandbox.url, "consumers close-breaker invoices --yes", 0).await;
     }
@@ -293,39 +297,32 @@ async fn a_pause_that_ends_before_every_delivery_is_nacked_keeps_the_order() {
         reached(&stage.0, 4).await;
         Ok(())
     }
-    let (sandbox, broker, stage) = (
-        Postgres::fresh(10).await,
-        MemoryBroker::new(),
-        Stage::new(0),
-    );
+    let (sandbox, stage) = (Postgres::fresh(10).await, Stage::new(0));
     let pool = &sandbox.pool;
     let service = builder(pool)
         .concurrency(2)
         .state(stage.clone())
-        .source("orders", broker.queue("orders"))
+        .source("orders", sandbox.broker.queue("orders"))
         .register(bill::handler())
         .register(keep_unsettled::handler());
-    let running = start(service).await;
-    broker.publish("orders", order("1").key("ada"));
+    let running = service.start().await;
+    sandbox.publish(order("1").key("ada"));
     reached(&stage, 1).await;
-    broker.publish("orders", order("2").key("ada").message_type("Audited"));
-    broker.publish("orders", order("3").key("ada"));
+    sandbox.publish(order("2").key("ada").message_type("Audited"));
+    sandbox.publish(order("3").key("ada"));
     reached(&stage, 2).await;
 
     inbox(&sandbox.url, "consumers pause billing --yes", 0).await;
     until_alerts(pool, 1, "`billing` is paused").await;
     stage.send_replace(3);
     eventually("3 is nacked", || async {
-        broker.queue_state("orders").ready == 1
+        sandbox.broker.queue_state("orders").ready == 1
     })
     .await;
     inbox(&sandbox.url, "consumers resume billing", 0).await;
     until_alerts(pool, 0, "`billing` is paused").await;
     stage.send_replace(4);
-    eventually("all are billed", || async {
-        sandbox.ledger_total().await == 3
-    })
-    .await;
+    sandbox.until_count(3, "ledger").await;
     let billed = Postgres::texts(pool, "SELECT msg_id FROM ledger ORDER BY id").await;
     assert_eq!(billed, ["1", "2", "3"]);
     running.stop().await;
@@ -339,7 +336,7 @@ async fn entries_that_were_trimmed_unread_raise_an_alert_and_the_rest_are_proces
         .run("XREADGROUP GROUP $group me COUNT 1 NOACK STREAMS $key >")
         .await;
     stream.run("XTRIM $key MAXLEN 1").await;
-    let running = start(billing(&sandbox.pool, stream.source())).await;
+    let running = billing(&sandbox.pool, stream.source()).start().await;
     until_alerts(&sandbox.pool, 1, "read them (at least 2)").await;
     eventually("m-4 is billed", || async {
         sandbox.ledger_rows("m-4").await == 1
@@ -357,17 +354,16 @@ async fn lasting_conflicts_are_not_infrastructure_faults() {
             .await?;
         Ok(())
     }
-    let (sandbox, broker) = (Postgres::fresh(10).await, MemoryBroker::new());
-    let inbox = builder(&sandbox.pool)
-        .source("orders", broker.queue("orders"))
+    let sandbox = Postgres::fresh(10).await;
+    let running = builder(&sandbox.pool)
+        .source("orders", sandbox.broker.queue("orders"))
         .register(conflict::handler())
         .retry(RetryPolicy::default().max_conflict_runs(2))
-        .build()
-        .await
-        .unwrap();
-    let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+        .start()
+        .await;
+    let monitor = running.monitor();
     for n in 0..10 {
-        broker.publish("orders", order(&format!("m-{n}")));
+        sandbox.publish(order(&format!("m-{n}")));
     }
     until_alerts(&sandbox.pool, 1, "is failing on every message").await;
     assert_eq!(monitor.total().infrastructure, 0);
@@ -385,7 +381,7 @@ mod slow {
         let service = || billing(&sandbox.pool, stream.source());
         let admin = service().build().await.unwrap().admin();
         admin.pause("billing", "ada").await.unwrap();
-        let running = start(service()).await;
+        let running = service().start().await;
         stream.publish(&["m-1", "m-2", "m-3"]).await;
         stream.run("XTRIM $key MAXLEN 1").await;
         until_alerts(&sandbox.pool, 1, "read them (at least 2)").await;
@@ -395,8 +391,11 @@ mod slow {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_operator_pauses_and_resumes_a_consumer() {
         let (sandbox, browser) = tokio::join!(Postgres::fresh(10), Browser::start());
-        let (pool, broker) = (&sandbox.pool, MemoryBroker::new());
-        let running = start(billing(pool, broker.queue("orders")).register(audit::handler())).await;
+        let pool = &sandbox.pool;
+        let running = billing(pool, sandbox.broker.queue("orders"))
+            .register(audit::handler())
+            .start()
+            .await;
         until_alerts(pool, 0, "no inbox is running").await;
         look_at(&browser, &serve(pool).await, &["consumers"]).await;
         browser.click("Pause", "billing").await;

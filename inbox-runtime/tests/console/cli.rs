@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, Running, Sandbox, TestDatabase, eventually, on_each_database_tiered,
+    BuilderExt as _, DROP_INBOX_TABLES, Sandbox, TestDatabase, eventually, on_each_database_tiered,
 };
 use inbox_runtime::{Inbox, Retention, SourceConfig};
 use serde_json::{Value, json};
@@ -122,7 +122,8 @@ on_each_database_tiered!(
             1
         );
         scene
-            .until(
+            .sandbox
+            .until_count(
                 1,
                 "inbox_outbox WHERE status = 'dead' AND failure LIKE '%letters%'",
             )
@@ -174,8 +175,11 @@ on_each_database_tiered!(
             1
         );
         inbox(url, "outbox retry --all --yes", 0).await;
-        scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
-        scene.until(7, "ledger").await;
+        scene
+            .sandbox
+            .until_count(1, "inbox_outbox WHERE status = 'sent'")
+            .await;
+        scene.sandbox.until_count(7, "ledger").await;
         let replayed = scene
             .id("inbox_dead_letters WHERE message_id = 'bad-1'")
             .await;
@@ -189,7 +193,10 @@ on_each_database_tiered!(
             .assert_stored_exactly(booked.map(str::to_owned))
             .await;
 
-        scene.until(3, "inbox_messages WHERE status = 'done'").await;
+        scene
+            .sandbox
+            .until_count(3, "inbox_messages WHERE status = 'done'")
+            .await;
         assert_eq!(
             asked(url, "stored list --limit 1 --message-id ok-2", 0).await["stored"][0]["consumer"],
             "invoices"
@@ -211,7 +218,10 @@ on_each_database_tiered!(
             let replay = "stored replay --consumer invoices --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --reason vat --yes";
             assert_eq!(asked(url, replay, 0).await["changed"], changed);
         }
-        scene.until(2, "ledger WHERE msg_id = 'ok-2'").await;
+        scene
+            .sandbox
+            .until_count(2, "ledger WHERE msg_id = 'ok-2'")
+            .await;
         eventually("all is well", || async {
             command(url, "status")
                 .output()
@@ -253,9 +263,13 @@ on_each_database_tiered!(
                 .await
         );
         inbox(url, &replay, 0).await;
-        scene.until(1, "ledger WHERE msg_id = 'bad-1'").await;
         scene
-            .until(0, "inbox_messages WHERE message_id = 'bad-1'")
+            .sandbox
+            .until_count(1, "ledger WHERE msg_id = 'bad-1'")
+            .await;
+        scene
+            .sandbox
+            .until_count(0, "inbox_messages WHERE message_id = 'bad-1'")
             .await;
         Db::run(
             pool,
@@ -264,12 +278,15 @@ on_each_database_tiered!(
         .await;
         assert!(inbox(url, &replay, 2).await.contains("--force"));
         inbox(url, &format!("{replay} --force --yes"), 0).await;
-        scene.until(2, "ledger WHERE msg_id = 'bad-1'").await;
+        scene
+            .sandbox
+            .until_count(2, "ledger WHERE msg_id = 'bad-1'")
+            .await;
         scene.running.stop().await;
 
         let scoped = || {
             let [charge, _] = Db::handlers();
-            let orders = SourceConfig::new(scene.broker.queue("orders")).id_scope("eu");
+            let orders = SourceConfig::new(scene.sandbox.broker.queue("orders")).id_scope("eu");
             Inbox::builder(pool.clone())
                 .source("orders", orders)
                 .register(charge)
@@ -341,14 +358,12 @@ on_each_database_tiered!(
         );
 
         let [charge, _] = Db::handlers();
-        let keeper = Inbox::builder(pool.clone())
-            .source("orders", scene.broker.queue("orders"))
-            .register(charge);
+        let keeper = scene.sandbox.inbox_on(pool.clone()).register(charge);
         let keeper = keeper
             .state(scene.world)
             .retention(Retention::forever())
             .report_interval(Duration::from_millis(200));
-        let running = Running::start(keeper.build().await.unwrap());
+        let running = keeper.start().await;
         assert_eq!(
             asked(url, "purge --all-consumers --yes", 0).await["changed"],
             0
@@ -379,7 +394,7 @@ on_each_database_tiered!(
     async fn check_reports_missing_tables_and_both_migration_methods_create_them() {
         let sandbox = Db::fresh(2).await;
         let url = &url_of(&sandbox);
-        Db::run(&sandbox.pool, DROP_INBOX_TABLES).await;
+        sandbox.run(DROP_INBOX_TABLES).await;
         assert!(inbox(url, "check", 1).await.contains("inbox_dead_letters"));
         inbox(url, "status", 2).await;
         inbox(url, "migrate", 0).await;
@@ -389,11 +404,9 @@ on_each_database_tiered!(
             url.split(':').next().unwrap(),
             "--prefix mine --processed-table claims",
         );
-        Db::run(
-            &sandbox.pool,
-            &inbox(&format!("{kind}:"), &format!("migrate --print {names}"), 0).await,
-        )
-        .await;
+        sandbox
+            .run(&inbox(&format!("{kind}:"), &format!("migrate --print {names}"), 0).await)
+            .await;
         inbox(url, &format!("migrate {names}"), 0).await;
         assert_eq!(
             asked(url, &format!("size {names}"), 0).await["tables"][0]["table"],

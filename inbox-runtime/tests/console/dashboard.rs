@@ -126,7 +126,7 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     );
     let unscoped = format!("token={token}&action=discard-all&sure=yes");
     assert_eq!(client.post(&url, &[cookie], unscoped).await.status, 400);
-    scene.until(4, "inbox_dead_letters").await;
+    scene.sandbox.until_count(4, "inbox_dead_letters").await;
     let done = client.post(&url, &[cookie], form(token)).await;
     assert_eq!(done.status, 303);
     let result = format!("{url}{}", done.header("location").unwrap());
@@ -137,7 +137,8 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     })
     .await;
     scene
-        .until(0, "inbox_dead_letters WHERE discarded_at IS NULL")
+        .sandbox
+        .until_count(0, "inbox_dead_letters WHERE discarded_at IS NULL")
         .await;
     scene.running.stop().await;
 }
@@ -180,7 +181,10 @@ mod slow {
         // The page refreshes automatically.
         browser.click("Overview", "").await;
         browser.sees("replay dead letter").await;
-        scene.broker.publish_copies("orders", order("ok-1"), 76);
+        scene
+            .sandbox
+            .broker
+            .publish_copies("orders", order("ok-1"), 76);
         browser.sees("\t77\t").await;
 
         // The remaining actions must work without JavaScript.
@@ -197,15 +201,22 @@ mod slow {
         ] {
             browser.click(button, row).await;
             scene
-                .until(1, &format!("ledger WHERE msg_id = '{booked}'"))
+                .sandbox
+                .until_count(1, &format!("ledger WHERE msg_id = '{booked}'"))
                 .await;
         }
         browser.click("Skip", "bad-3").await;
         browser.click("Confirm", "").await;
-        scene.until(1, "ledger WHERE msg_id = 'ok-3'").await;
+        scene
+            .sandbox
+            .until_count(1, "ledger WHERE msg_id = 'ok-3'")
+            .await;
         browser.click("Outbox", "").await;
         browser.click("Retry", "receipts").await;
-        scene.until(1, "inbox_outbox WHERE status = 'sent'").await;
+        scene
+            .sandbox
+            .until_count(1, "inbox_outbox WHERE status = 'sent'")
+            .await;
 
         // A dead letter that appears between the prompt and the confirmation is not discarded.
         browser.click("Dead letters", "").await;
@@ -217,11 +228,12 @@ mod slow {
             .sees("The audit log will show ada as the operator")
             .await;
         let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
-        Postgres::run(&scene.sandbox.pool, fails_again).await;
+        scene.sandbox.run(fails_again).await;
         browser.click("Confirm", "").await;
         browser.sees("2 changed").await;
         scene
-            .until(
+            .sandbox
+            .until_count(
                 1,
                 "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'bad-1'",
             )
@@ -234,7 +246,7 @@ mod slow {
         let sandbox = Postgres::fresh(2).await;
         let fill = "INSERT INTO inbox_dead_letters (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload) \
                     SELECT int4send(n), 'orders', 'billing', 'm-' || n, 'rejected', 'no', 1, '{}', '' FROM generate_series(1, 200000) n";
-        Postgres::run(&sandbox.pool, fill).await;
+        sandbox.run(fill).await;
         let (url, client) = (serve(&sandbox.pool).await, Client::default());
         for (view, says, rows) in [
             ("dead-letters", "10,000+ dead letters", 50),

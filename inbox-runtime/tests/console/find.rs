@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase, all_acked, eventually, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::{
-    AdminError, Envelope, HandlerError, Inbox, MessageId, Outcome, Partitions, Place,
-    ProcessRequest, Response, Retention, SourceConfig, State, Steps, Tables, Tx, inbox_handler,
+    AdminError, Envelope, HandlerError, MessageId, Outcome, Partitions, Place, ProcessRequest,
+    Response, Retention, SourceConfig, State, Steps, Tables, Tx, inbox_handler,
 };
 use serde_json::Value;
 use sqlx::Postgres;
@@ -49,7 +48,7 @@ async fn leaks<Db: Served>(scene: &Scene<Db>, tenant: &str) -> Vec<&'static str>
         };
         let condition = Vec::from_iter(columns.split(' ').map(has_secret)).join(" OR ");
         let select = format!("SELECT count(*) FROM inbox_{table} WHERE {condition}");
-        tables.extend((Db::number(&scene.sandbox.pool, &select).await > 0).then_some(table));
+        tables.extend((scene.sandbox.number(&select).await > 0).then_some(table));
     }
     tables
 }
@@ -99,11 +98,15 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_senders_id_selects_a_scoped_message_but_never_two() {
-        let (sandbox, broker) = (Db::fresh(10).await, MemoryBroker::new());
-        let mut builder =
-            Inbox::builder(sandbox.pool.clone()).source("plain", broker.queue("plain"));
+        let sandbox = Db::fresh(10).await;
+        let mut builder = sandbox
+            .builder()
+            .source("plain", sandbox.broker.queue("plain"));
         for name in ["bank", "shop"] {
-            builder = builder.source(name, SourceConfig::new(broker.queue(name)).id_scope(name));
+            builder = builder.source(
+                name,
+                SourceConfig::new(sandbox.broker.queue(name)).id_scope(name),
+            );
         }
         for (queue, id) in [
             ("bank", "1"),
@@ -112,13 +115,10 @@ on_each_database_tiered!(
             ("bank", "3"),
             ("plain", "3"),
         ] {
-            broker.publish(queue, order(id));
+            sandbox.broker.publish(queue, order(id));
         }
-        let running = Running::start(builder.register(scoped::handler()).build().await.unwrap());
-        eventually("all are booked", || async {
-            sandbox.ledger_total().await == 5
-        })
-        .await;
+        let running = builder.register(scoped::handler()).start().await;
+        sandbox.until_count(5, "ledger").await;
         let url = &url_of(&sandbox);
 
         assert_eq!(found(url, "1").await, ["scoped/processed", "scoped/stored"]);
@@ -140,7 +140,7 @@ on_each_database_tiered!(
         let erased = "SELECT count(*) FROM inbox_messages WHERE length(payload) = 0";
         for condition in ["TRUE", "message_id IN ('bank/1', '3')"] {
             assert_eq!(
-                Db::number(&sandbox.pool, &format!("{erased} AND {condition}")).await,
+                sandbox.number(&format!("{erased} AND {condition}")).await,
                 2
             );
         }
@@ -148,15 +148,16 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_tenant_is_found_and_erased_and_nothing_runs_twice() {
-        let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
+        let (sandbox, world) = (Db::fresh(10).await, World::default());
         let calls = Arc::new(AtomicU32::new(0));
         let api = Webhook::idempotent("/", |_| Some("ada".to_owned())).keep_header("tenant");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}/", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, api.router()).into_future());
-        let service = Inbox::builder(sandbox.pool.clone())
+        let service = sandbox
+            .builder()
             .tenant(Place::Header("tenant".into()))
-            .source("cards", broker.queue("cards"))
+            .source("cards", sandbox.broker.queue("cards"))
             .source("api", api)
             .register(charge::handler())
             .register(pay::handler())
@@ -169,7 +170,6 @@ on_each_database_tiered!(
         let admin = service.admin();
         let scene = Scene {
             sandbox,
-            broker,
             world,
             running: Running::start(service),
         };
@@ -195,10 +195,13 @@ on_each_database_tiered!(
             ("acme", "bad-10"),
             ("zeta", "loud-1"),
         ] {
-            scene.broker.publish("cards", secret(tenant, id));
+            scene.sandbox.broker.publish("cards", secret(tenant, id));
         }
-        scene.until(2, "inbox_dead_letters").await;
-        scene.until(2, "inbox_outbox WHERE status = 'dead'").await;
+        scene.sandbox.until_count(2, "inbox_dead_letters").await;
+        scene
+            .sandbox
+            .until_count(2, "inbox_outbox WHERE status = 'dead'")
+            .await;
         assert_eq!(request().await, 201);
 
         assert_eq!(found(url, "loud-1").await.len(), 8);
@@ -229,8 +232,14 @@ on_each_database_tiered!(
         ] {
             inbox(url, &format!("{command} --all --all-consumers --yes"), 0).await;
         }
-        scene.until(3, "inbox_messages WHERE status = 'done'").await;
-        scene.until(2, "inbox_outbox WHERE status = 'sent'").await;
+        scene
+            .sandbox
+            .until_count(3, "inbox_messages WHERE status = 'done'")
+            .await;
+        scene
+            .sandbox
+            .until_count(2, "inbox_outbox WHERE status = 'sent'")
+            .await;
         let failed = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
                       VALUES ('lost\x1Facme\x1F', 'cards', 1, 'acme-secret')";
         Db::run(pool, failed).await;
@@ -277,19 +286,21 @@ on_each_database_tiered!(
         )
         .await;
         for id in ["loud-1", "bad-1", "bad-10"] {
-            scene.broker.publish("cards", secret("acme", id));
+            scene.sandbox.broker.publish("cards", secret("acme", id));
         }
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         scene
-            .until(
+            .sandbox
+            .until_count(
                 1,
                 "inbox_attempts WHERE last_failure LIKE '%operator erased%'",
             )
             .await;
         scene
-            .until(0, "inbox_dead_letters WHERE reason = 'collision'")
+            .sandbox
+            .until_count(0, "inbox_dead_letters WHERE reason = 'collision'")
             .await;
-        scene.until(4, "ledger").await;
+        scene.sandbox.until_count(4, "ledger").await;
         assert_eq!(calls.load(SeqCst), 4);
 
         assert!(
@@ -297,8 +308,8 @@ on_each_database_tiered!(
                 .await
                 .contains("in any tenant")
         );
-        scene.broker.publish("cards", order("stray"));
-        all_acked(&scene.broker).await;
+        scene.sandbox.broker.publish("cards", order("stray"));
+        scene.sandbox.until_acked().await;
         assert_eq!(
             found(url, "stray").await,
             ["cards/dead-lettered/invalid_tenant"]
@@ -315,7 +326,8 @@ on_each_database_tiered!(
         )
         .await;
         scene
-            .until(2, "inbox_dead_letters WHERE reason = 'invalid_tenant'")
+            .sandbox
+            .until_count(2, "inbox_dead_letters WHERE reason = 'invalid_tenant'")
             .await;
         scene.running.stop().await;
     }
@@ -337,18 +349,23 @@ on_each_database_tiered!(
         }
         inbox(url, "purge --all-consumers --yes", 0).await;
         scene
-            .until(1, "inbox_dead_letters WHERE length(payload) = 0")
+            .sandbox
+            .until_count(1, "inbox_dead_letters WHERE length(payload) = 0")
             .await;
         let id = scene
             .id("inbox_dead_letters WHERE length(payload) = 0")
             .await;
-        scene.broker.publish("orders", order("bad-1"));
+        scene.sandbox.publish(order("bad-1"));
         scene
-            .until(3, "inbox_dead_letters WHERE replayed_at IS NULL")
+            .sandbox
+            .until_count(3, "inbox_dead_letters WHERE replayed_at IS NULL")
             .await;
         scene.world.fix();
         inbox(url, &format!("dead-letters replay {id}"), 0).await;
-        scene.until(1, "ledger WHERE msg_id = 'bad-1'").await;
+        scene
+            .sandbox
+            .until_count(1, "ledger WHERE msg_id = 'bad-1'")
+            .await;
         scene.running.stop().await;
 
         // Without a consumer, the replay waits under another id.
@@ -368,10 +385,17 @@ on_each_database_tiered!(
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
     let scene = Scene::<Postgres>::new().await;
-    scene.broker.publish("bills", order("ok-8").key("8"));
-    scene.broker.publish("bills", order("ok-9").key("9"));
     scene
-        .until(2, "inbox_messages WHERE done_at IS NOT NULL")
+        .sandbox
+        .broker
+        .publish("bills", order("ok-8").key("8"));
+    scene
+        .sandbox
+        .broker
+        .publish("bills", order("ok-9").key("9"));
+    scene
+        .sandbox
+        .until_count(2, "inbox_messages WHERE done_at IS NOT NULL")
         .await;
     scene.running.stop().await;
     let pool = &scene.sandbox.pool;
@@ -426,7 +450,7 @@ async fn timed(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), sqlx::
 async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
     let sandbox = Postgres::fresh(8).await;
     let retention = Retention::default().processed(Duration::from_hours(72));
-    let builder = Inbox::builder(sandbox.pool.clone()).register(timed::handler());
+    let builder = sandbox.builder().register(timed::handler());
     let service = builder
         .retention(retention.partitioned(Partitions::Daily))
         .build()
@@ -435,11 +459,9 @@ async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
     let message = order("ok-1").header("created-at", jiff::Timestamp::now().to_string());
     let outcome = service.process(ProcessRequest::new(message)).await;
     assert_eq!(outcome.unwrap(), Outcome::Processed);
-    Postgres::run(
-        &sandbox.pool,
-        "UPDATE inbox_partitioned_claims SET response = 'secret'",
-    )
-    .await;
+    sandbox
+        .run("UPDATE inbox_partitioned_claims SET response = 'secret'")
+        .await;
     let output = inbox(&sandbox.url, "erase --all-consumers ok-1 --yes", 0).await;
     assert!(!output.contains("tenant"), "{output}");
     assert_eq!(
@@ -451,10 +473,10 @@ async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
     let fill = "INSERT INTO inbox_partitioned_claims (created_at, message_id, consumer_name) \
                 SELECT now() - n % 2 * interval '24 hours', n, 'billing' FROM generate_series(1, 2000) AS n; \
                 ANALYZE inbox_partitioned_claims";
-    Postgres::run(&sandbox.pool, fill).await;
+    sandbox.run(fill).await;
     inbox(&sandbox.url, "purge --all-consumers --yes", 0).await;
     let indexed = "SELECT count(*) FROM pg_indexes WHERE indexname ~ '^inbox_billing_.*_id$'";
-    assert_eq!(Postgres::number(&sandbox.pool, indexed).await, 1);
+    assert_eq!(sandbox.number(indexed).await, 1);
 }
 
 mod slow {
@@ -480,7 +502,10 @@ mod slow {
         browser.click("Open", "dead-lettered").await;
         scene.world.fix();
         browser.click("Replay", "").await;
-        scene.until(1, "ledger WHERE msg_id = 'bad-1'").await;
+        scene
+            .sandbox
+            .until_count(1, "ledger WHERE msg_id = 'bad-1'")
+            .await;
         browser
             .go(&format!("{url}?view=find&message_id=bad-1"))
             .await;

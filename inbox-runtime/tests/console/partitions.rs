@@ -17,7 +17,7 @@ async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), sqlx:
 }
 
 async fn build(sandbox: &Sandbox<Postgres>, retention: Retention) -> Inbox<Postgres> {
-    let builder = Inbox::builder(sandbox.pool.clone()).register(charge::handler());
+    let builder = sandbox.builder().register(charge::handler());
     let builder = builder.retention(retention.processed(Duration::from_hours(72)));
     builder.build().await.unwrap()
 }
@@ -59,7 +59,7 @@ async fn a_consumer_is_moved_to_partitions_after_a_confirmation() {
 
     let admin = build(&sandbox, Retention::default()).await.admin();
     let name = &admin.partitions().await.unwrap()[0].name;
-    Postgres::run(&sandbox.pool, &format!("DROP TABLE {name}")).await;
+    sandbox.run(&format!("DROP TABLE {name}")).await;
     let accept = "partitions accept-loss billing";
     assert!(inbox(url, accept, 1).await.contains("permanently"));
     assert_eq!(

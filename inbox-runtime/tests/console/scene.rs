@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_guarantees::{OrderPlaced, Running, Sandbox, TestDatabase, eventually, order};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, order};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
+use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, State, Tx};
+use inbox_runtime::{Envelope, HandlerError, MessageId, Retention, State, Tx};
 
 /// Unescaped, this text would clear a terminal, reverse the text direction and run a script in a browser.
 pub(crate) const HOSTILE: &str = "\x1b[2J\u{9b}\u{202e}<img src=x onerror=alert(1)>";
@@ -90,7 +90,6 @@ pub(crate) trait Served: TestDatabase {
 
 pub(crate) struct Scene<Db: Served> {
     pub(crate) sandbox: Sandbox<Db>,
-    pub(crate) broker: MemoryBroker,
     pub(crate) world: World,
     pub(crate) running: Running,
 }
@@ -99,17 +98,12 @@ impl<Db: Served> Scene<Db> {
     /// Sets up two booked orders, one of them delivered twice, and four dead letters, two of which block an ordering
     /// key. One message is waiting for a retry, and one outbox message is dead.
     pub(crate) async fn new() -> Self {
-        let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
+        let (sandbox, world) = (Db::fresh(10).await, World::default());
         let [charge, invoice] = Db::handlers();
-        let inbox = Inbox::builder(sandbox.pool.clone())
-            // This source cannot delay messages, so retries are parked in the database.
-            .source(
-                "orders",
-                broker
-                    .queue("orders")
-                    .with_capabilities(Capabilities::new()),
-            )
-            .source("bills", broker.queue("bills"))
+        // The source `orders` cannot delay messages, so retries are parked in the database.
+        let inbox = sandbox
+            .inbox_with(Capabilities::new())
+            .source("bills", sandbox.broker.queue("bills"))
             .register(charge)
             .register(invoice)
             .relay(world.clone())
@@ -117,17 +111,16 @@ impl<Db: Served> Scene<Db> {
             .retention(Retention::default().purge(None))
             .poll_interval(Duration::from_millis(100))
             .report_interval(Duration::from_millis(200));
-        let running = Running::start(inbox.build().await.unwrap());
+        let running = inbox.start().await;
         for id in ["ok-1", "ok-1", "bad-1", "slow-1", "loud-1"] {
-            broker.publish("orders", order(id).header("tenant", "eu"));
+            sandbox.publish(order(id).header("tenant", "eu"));
         }
         let hostile = Envelope::json(&OrderPlaced {
             account: HOSTILE.to_owned(),
             amount: 1,
         })
         .unwrap();
-        broker.publish(
-            "orders",
+        sandbox.publish(
             hostile
                 .id(format!("bad-{HOSTILE}"))
                 .header(HOSTILE, HOSTILE),
@@ -138,24 +131,29 @@ impl<Db: Served> Scene<Db> {
             ("bad-3", "bob"),
             ("ok-3", "bob"),
         ] {
-            broker.publish("bills", order(id).key(key));
+            sandbox.broker.publish("bills", order(id).key(key));
         }
         let scene = Self {
             sandbox,
-            broker,
             world,
             running,
         };
-        scene.until(4, "inbox_dead_letters").await;
+        scene.sandbox.until_count(4, "inbox_dead_letters").await;
         scene
-            .until(2, "inbox_messages WHERE status = 'waiting'")
+            .sandbox
+            .until_count(2, "inbox_messages WHERE status = 'waiting'")
             .await;
         scene
-            .until(1, "inbox_messages WHERE message_id = 'slow-1'")
+            .sandbox
+            .until_count(1, "inbox_messages WHERE message_id = 'slow-1'")
             .await;
-        scene.until(1, "inbox_outbox WHERE status = 'dead'").await;
         scene
-            .until(
+            .sandbox
+            .until_count(1, "inbox_outbox WHERE status = 'dead'")
+            .await;
+        scene
+            .sandbox
+            .until_count(
                 1,
                 "(SELECT DISTINCT kind FROM inbox_reports WHERE kind = 'process') AS kinds",
             )
@@ -163,17 +161,8 @@ impl<Db: Served> Scene<Db> {
         scene
     }
 
-    /// Waits until there are `count` rows. `rows` is the SQL that follows FROM.
-    pub(crate) async fn until(&self, count: i64, rows: &str) {
-        let select = format!("SELECT count(*) FROM {rows}");
-        eventually(&format!("{count} in {rows}"), || async {
-            Db::number(&self.sandbox.pool, &select).await == count
-        })
-        .await;
-    }
-
     /// Returns the id of a single row. `row` is the SQL that follows FROM.
     pub(crate) async fn id(&self, row: &str) -> i64 {
-        Db::number(&self.sandbox.pool, &format!("SELECT id FROM {row}")).await
+        self.sandbox.number(&format!("SELECT id FROM {row}")).await
     }
 }

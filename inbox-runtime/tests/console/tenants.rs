@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::{Running, TestDatabase as _, all_acked, on_each_database_tiered, order};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered, order};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, Filter};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{AdminError, Envelope, HandlerError, Inbox, Place, SourceConfig, Tables};
+use inbox_runtime::admin::Filter;
+use inbox_runtime::{AdminError, Envelope, HandlerError, Place, SourceConfig};
 use serde_json::Value;
 use sqlx::Postgres;
 
@@ -25,9 +24,10 @@ fn order_of(tenant: &str, id: &str) -> Envelope {
 
 /// Each tenant has two dead letters, a postponed message, a blocked key, and a key that waits for the year 2062.
 async fn incident<Db: Served>() -> Scene<Db> {
-    let (sandbox, broker, world) = (Db::fresh(10).await, MemoryBroker::new(), World::default());
+    let (sandbox, world) = (Db::fresh(10).await, World::default());
     let ([charge, invoice], vault) = (Db::handlers(), world.clone());
-    let queue = broker
+    let queue = sandbox
+        .broker
         .queue("orders")
         .with_capabilities(Capabilities::new());
     let orders = SourceConfig::new(queue).transform(move |envelope: Envelope| {
@@ -35,34 +35,36 @@ async fn incident<Db: Served>() -> Scene<Db> {
         let down = HandlerError::retry_after(Duration::from_hours(1), "the vault is down");
         std::future::ready(is_open.then_some(envelope).ok_or(down))
     });
-    let inbox = Inbox::builder(sandbox.pool.clone())
+    let inbox = sandbox
+        .builder()
         .tenant(Place::Header("tenant".into()))
         .source("orders", orders.id(Place::IdProperty))
-        .source("bills", broker.queue("bills"))
+        .source("bills", sandbox.broker.queue("bills"))
         .register(charge)
         .register(invoice)
         .state(world.clone())
         .poll_interval(Duration::from_millis(50));
-    let running = Running::start(inbox.build().await.unwrap());
+    let running = inbox.start().await;
     // One name ends with the other.
     for tenant in ["acme", "é_acme"] {
         for id in ["bad-1", "slow-1"] {
-            broker.publish("orders", order_of(tenant, id));
+            sandbox.publish(order_of(tenant, id));
         }
         let far = order_of(tenant, "far").header("due", "2062-01-01T00:00:00Z");
-        broker.publish("bills", far.key("bob"));
+        sandbox.broker.publish("bills", far.key("bob"));
         for (id, key) in [("ok-3", "bob"), ("bad-2", "ada"), ("ok-2", "ada")] {
-            broker.publish("bills", order_of(tenant, id).key(key));
+            sandbox
+                .broker
+                .publish("bills", order_of(tenant, id).key(key));
         }
     }
-    all_acked(&broker).await;
+    sandbox.until_acked().await;
     let scene = Scene {
         sandbox,
-        broker,
         world,
         running,
     };
-    scene.until(4, "inbox_dead_letters").await;
+    scene.sandbox.until_count(4, "inbox_dead_letters").await;
     scene
 }
 
@@ -93,9 +95,9 @@ async fn changed(url: &str, arguments: &str) -> Value {
 /// Waits until a tenant's ledger has exactly these ids, in any order.
 async fn booked<Db: Served>(scene: &Scene<Db>, tenant: &str, ids: &[&str]) {
     let rows = format!("ledger WHERE account = '{tenant}-1'");
-    scene.until(ids.len() as i64, &rows).await;
+    scene.sandbox.until_count(ids.len() as i64, &rows).await;
     let select = format!("SELECT msg_id FROM {rows} ORDER BY msg_id");
-    assert_eq!(Db::texts(&scene.sandbox.pool, &select).await, ids);
+    assert_eq!(scene.sandbox.texts(&select).await, ids);
 }
 
 on_each_database_tiered!(
@@ -107,13 +109,11 @@ on_each_database_tiered!(
             ["tenant", "message_id", "ordering_key"],
         );
         // This id begins like the stored form of another.
+        scene.sandbox.publish(order_of("é_acme", "bad-1\x1Facme"));
         scene
-            .broker
-            .publish("orders", order_of("é_acme", "bad-1\x1Facme"));
-        scene
-            .broker
-            .publish("orders", Envelope::new("{}").header("tenant", "acme"));
-        scene.until(6, "inbox_dead_letters").await;
+            .sandbox
+            .publish(Envelope::new("{}").header("tenant", "acme"));
+        scene.sandbox.until_count(6, "inbox_dead_letters").await;
         for (list, rows) in [
             (
                 "dead-letters list --message-id bad-1",
@@ -131,9 +131,7 @@ on_each_database_tiered!(
         ] {
             assert_eq!(listed(url, list, &columns).await, rows, "{list}");
         }
-        let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default())
-            .await
-            .unwrap();
+        let admin = scene.sandbox.admin().await;
         for count in [500, 2000] {
             let ids = Filter::new().message_ids((0..count).map(|n| format!("bad-{n}")));
             assert_eq!(admin.dead_letters().count(&ids).await.unwrap(), 4);
@@ -163,7 +161,10 @@ on_each_database_tiered!(
             .await,
             3
         );
-        scene.until(3, "inbox_messages WHERE status = 'done'").await;
+        scene
+            .sandbox
+            .until_count(3, "inbox_messages WHERE status = 'done'")
+            .await;
         assert_eq!(
             listed(url, "stored list --tenant é_acme", &columns).await,
             ["é_acme ok-2 null"]
@@ -177,11 +178,10 @@ on_each_database_tiered!(
     async fn dead_letters_are_replayed_by_cause_and_discarded_by_time() {
         let scene = incident::<Db>().await;
         let url = &url_of(&scene.sandbox);
-        scene.broker.publish(
-            "orders",
-            order_of("acme", "bad-3").with_body(r#"{"account":"main","amount":1}"#),
-        );
-        scene.until(5, "inbox_dead_letters").await;
+        scene
+            .sandbox
+            .publish(order_of("acme", "bad-3").with_body(r#"{"account":"main","amount":1}"#));
+        scene.sandbox.until_count(5, "inbox_dead_letters").await;
         assert_eq!(
             listed(
                 url,
@@ -217,11 +217,12 @@ on_each_database_tiered!(
             "first_failed_at = {0}, last_failed_at = {0}",
             Db::in_seconds(-3600)
         );
-        Db::run(
-            &scene.sandbox.pool,
-            &format!("UPDATE inbox_dead_letters SET {set} WHERE tenant <> 'acme'"),
-        )
-        .await;
+        scene
+            .sandbox
+            .run(&format!(
+                "UPDATE inbox_dead_letters SET {set} WHERE tenant <> 'acme'"
+            ))
+            .await;
         let cause = &asked(url, "dead-letters causes", 0).await["causes"][0];
         let [first, last] =
             ["first_failed", "last_failed"].map(|name| cause[name].as_str().unwrap());
@@ -271,8 +272,7 @@ on_each_database_tiered!(
             &format!("UPDATE inbox_messages SET {orphan} WHERE id = {removed}"),
         )
         .await;
-        scene.broker.publish("orders", order_of("acme", "sealed"));
-        all_acked(&scene.broker).await;
+        scene.sandbox.deliver(order_of("acme", "sealed")).await;
         let unrouted = async || {
             scene
                 .id("inbox_messages WHERE message_id IS NULL")
@@ -296,16 +296,18 @@ on_each_database_tiered!(
         }
         scene.world.fix();
         scene
+            .sandbox
             .broker
             .publish_redelivered("orders", order_of("acme", "slow-1"));
-        all_acked(&scene.broker).await;
+        scene.sandbox.until_acked().await;
         booked(&scene, "acme", &["ok-3"]).await;
         assert_eq!(
             changed(url, "dead-letters discard --all --consumer removed").await,
             1
         );
         scene
-            .until(
+            .sandbox
+            .until_count(
                 0,
                 "inbox_messages WHERE consumer_name = 'removed' OR message_id IS NULL",
             )
@@ -358,9 +360,7 @@ async fn a_message_that_is_leased_at_the_same_time_is_not_dead_lettered() {
         .await
         .parse()
         .unwrap();
-    let admin = Admin::open(sandbox.pool.clone(), &Tables::default())
-        .await
-        .unwrap();
+    let admin = sandbox.admin().await;
     let mut worker = sandbox.pool.begin().await.unwrap();
     let lease = sqlx::query("UPDATE inbox_messages SET status = 'processing' WHERE id = $1");
     lease.bind(id).execute(&mut *worker).await.unwrap();

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, environment, eventually, order,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{HandlerError, Inbox, InboxBuilder, MessageId, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::{MySql, Postgres};
 
 use crate::cli::inbox;
@@ -55,13 +54,12 @@ async fn processes_and_cancels<Db: TestDatabase>(
     waiting: &str,
     while_running: impl Future<Output = ()>,
 ) {
-    let broker = MemoryBroker::new();
     let builder = builder
-        .source("orders", broker.queue("orders"))
+        .source("orders", sandbox.broker.queue("orders"))
         .concurrency(1)
         .shutdown_timeout(Duration::ZERO);
-    let running = Running::start(builder.build().await.unwrap());
-    broker.publish("orders", order("m-1"));
+    let running = builder.start().await;
+    sandbox.publish(order("m-1"));
     eventually("it is billed", || async {
         sandbox.ledger_rows("m-1").await == 1
     })
@@ -70,8 +68,8 @@ async fn processes_and_cancels<Db: TestDatabase>(
 
     let holder = sandbox.another_pool(1).await;
     Db::run(&holder, "BEGIN; UPDATE accounts SET balance = 0").await;
-    broker.publish("orders", order("m-2"));
-    let waiting = async || Db::number(&sandbox.pool, waiting).await;
+    sandbox.publish(order("m-2"));
+    let waiting = async || sandbox.number(waiting).await;
     eventually("the handler waits", || async { waiting().await == 1 }).await;
     running.stop().await;
     eventually("it is canceled", || async { waiting().await == 0 }).await;
@@ -87,13 +85,12 @@ async fn every_connection_to_postgres_uses_the_certificates() {
     the_cli_verifies_both_sides(&url).await;
 
     let sandbox = Sandbox::on_server(&server.url("POSTGRES_ADMIN_URL"), &url, 6).await;
-    let builder = Inbox::builder(sandbox.pool.clone())
+    let builder = sandbox
+        .builder()
         .register(on_postgres::handler())
         .listen_notify();
-    let listeners = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'";
-    let listens = eventually("it listens", || async {
-        Postgres::number(&sandbox.pool, listeners).await == 1
-    });
+    let listeners = "pg_stat_activity WHERE query LIKE 'LISTEN%'";
+    let listens = sandbox.until_count(1, listeners);
     let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted";
     processes_and_cancels(&sandbox, builder, waiting, listens).await;
 }
@@ -108,7 +105,7 @@ async fn every_connection_to_mysql_uses_the_certificates() {
     the_cli_verifies_both_sides(&url).await;
 
     let sandbox = Sandbox::on_mysql_server(&url, 6).await;
-    let builder = Inbox::builder(sandbox.pool.clone()).register(on_mysql::handler());
+    let builder = sandbox.builder().register(on_mysql::handler());
     let waiting =
         "SELECT count(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE 'UPDATE accounts%'";
     processes_and_cancels(&sandbox, builder, waiting, async {}).await;
