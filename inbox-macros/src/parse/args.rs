@@ -137,15 +137,15 @@ impl Target for Args {
             "from" => self.from = Some(names::read(option, value)?),
             "id" => self.id = Some(IdFrom::read(option, value)?),
             "created_at" => self.created_at = Some(CreatedAt::read(option, value)?),
-            "timeout" => self.timeout = Some(duration::read(option, value, &duration::TIMEOUT)?),
+            "timeout" => self.timeout = Some(duration::read(option, value, "12h")?),
             "max_attempts" => {
-                self.max_attempts = Some(number::read(option, value, &number::ATTEMPTS)?)
+                self.max_attempts = Some(number::read(option, value, number::MAX_ATTEMPTS)?)
             }
             "isolation" => self.isolation = Some(Isolation::read(option, value)?),
             "order_by" => self.order_by = Some(OrderBy::read(option, value)?),
             "messages_per_transaction" => {
                 self.messages_per_transaction =
-                    Some(number::read(option, value, &number::MESSAGES)?)
+                    Some(number::read(option, value, number::MAX_MESSAGES)?)
             }
             "mode" => self.mode = Some(Mode::read(option, value)?),
             "on_dead_letter" => self.on_dead_letter = Some(OnDeadLetter::read(option, value)?),

@@ -2,7 +2,6 @@
 
 use super::options::{self, AttrOption, OPTIONS};
 use super::unknown;
-use super::values::literal;
 use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Group, Ident, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
@@ -74,10 +73,6 @@ impl SeenOptions {
         self.whole.map_or(OPTIONS, |whole| whole.parts)
     }
 
-    fn is_in(&self, name: &str) -> bool {
-        self.whole.is_some_and(|whole| whole.name == name)
-    }
-
     fn option(
         &mut self,
         input: ParseStream<'_>,
@@ -96,15 +91,12 @@ impl SeenOptions {
         let name = key.unraw().to_string();
         let Some(option) = options::named(self.options(), &name) else {
             let (written, name) = hyphenated(key, name, input);
-            let diagnostic = match self.whole {
-                None => Diagnostic::new(written, format!("unknown option `{name}`"))
-                    .help(unknown::remedy(&name)),
-                Some(whole) => Diagnostic::new(
-                    written,
-                    format!("unknown option `{name}` of `{}`", whole.name),
-                )
-                .help(unknown::remedy_within(whole, &name, count(input))),
+            let headline = match self.whole {
+                None => format!("unknown option `{name}`"),
+                Some(whole) => format!("unknown option `{name}` of `{}`", whole.name),
             };
+            let diagnostic =
+                Diagnostic::new(written, headline).help(unknown::remedy(self.options(), &name));
             self.unknown.push(name);
             return Err(diagnostic);
         };
@@ -127,33 +119,9 @@ impl SeenOptions {
             return Diagnostic::at(input.span(), "expected an option before `,`")
                 .help("remove the comma");
         }
-        let is_path = input.peek(syn::Ident::peek_any) && !input.peek(Lit);
-        let literal = input.fork().parse::<Lit>().ok();
-        let found = rest_of_option(input);
-        let what = match &literal {
-            Some(literal) => literal::article(literal),
-            None if is_path => "a path",
-            None => "something else",
-        };
-        let main = options::main(self.options());
-        let remedy = match (literal, main) {
-            (_, Some(main)) if self.seen.contains(&main.name) => {
-                "remove it, or say which option it is".to_owned()
-            }
-            (Some(Lit::Int(runs)), Some(main)) if self.is_in("retry") => format!(
-                "write `max_attempts = {}` after the parentheses, and `{}` in them",
-                runs.base10_digits(),
-                main.example
-            ),
-            (Some(Lit::Str(text)), Some(main)) if main.takes_text() => {
-                format!("`{} = {}`", main.name, text.to_token_stream())
-            }
-            (Some(Lit::Int(number)), Some(main)) if !main.takes_text() => {
-                format!("`{} = {}`", main.name, number.base10_digits())
-            }
-            (_, main) => format!("`{}`", main.map_or("option = value", |main| main.example)),
-        };
-        Diagnostic::new(found, format!("expected `option = value`, found {what}")).help(remedy)
+        let example = self.whole.or(OPTIONS.first()).map(AttrOption::hint);
+        Diagnostic::new(rest_of_option(input), "expected `option = value`")
+            .help(example.unwrap_or_default())
     }
 }
 
@@ -176,17 +144,17 @@ fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Exp
     let name = option.name;
     let ends = |input: ParseStream<'_>| input.is_empty() || input.peek(Token![,]);
     if ends(input) {
-        return Err(Diagnostic::new(key, format!("`{name}` needs a value"))
-            .help(format!("`{}`", option.example)));
+        return Err(Diagnostic::new(key, format!("`{name}` needs a value")).help(option.hint()));
     }
     if !input.peek(Token![=]) || input.peek(Token![==]) || input.peek(Token![=>]) {
-        return Err(not_assigned(option, input));
+        let headline = format!("`{name}` is written with `=`");
+        return Err(misshapen(option, key, headline, input));
     }
     let equals = input.parse::<Token![=]>().ok();
     if ends(input) {
         return Err(
             Diagnostic::new(quote!(#key #equals), format!("`{name}` needs a value"))
-                .help(format!("`{}`", option.example)),
+                .help(option.hint()),
         );
     }
     let ahead = input.fork();
@@ -205,80 +173,36 @@ fn value(option: &AttrOption, key: &Ident, input: ParseStream<'_>) -> Result<Exp
             Ok(value)
         }
         Err(_) => {
-            let given = rest_of_option(input);
-            let (headline, remedy) = match literal::unseparated(&given) {
-                Some(list) => (
-                    format!("the list in `{name}` needs commas"),
-                    format!("`{name} = {list}`"),
-                ),
-                None => (
-                    format!("`{name}` needs a value"),
-                    format!("`{}`", option.example),
-                ),
-            };
-            Err(Diagnostic::new(given, headline).help(remedy))
+            let headline = format!("the value of `{name}` is malformed");
+            Err(Diagnostic::new(rest_of_option(input), headline).help(option.hint()))
         }
     }
 }
 
-/// Reports `consumer("billing")`, `consumer: "billing"` or `consumer "billing"`.
-fn not_assigned(option: &AttrOption, input: ParseStream<'_>) -> Diagnostic {
-    let headline = format!("`{}` is written with `=`", option.name);
-    let is_list = input.peek(token::Paren);
-    let Ok(found) = input.parse::<TokenTree>() else {
-        return Diagnostic::at(input.span(), headline);
-    };
-    let (found, given) = signs(found, input);
-    let given = given.and_then(|given| match given {
-        TokenTree::Group(group) => is_list.then(|| literal::list(group.stream()))?,
-        given => Some(given.to_string()),
-    });
-    let remedy = match given {
-        Some(value) => format!("`{} = {value}`", option.name),
-        None => format!("`{}`", option.example),
-    };
-    Diagnostic::new(found, headline).help(remedy)
-}
-
-/// Returns the unexpected tokens, and the value inside or after them.
-///
-/// Input: `: "billing"`, `=> "billing"`, `("billing")` or `"billing"`.
-fn signs(found: TokenTree, input: ParseStream<'_>) -> (TokenStream, Option<TokenTree>) {
-    match found {
-        TokenTree::Group(_) | TokenTree::Literal(_) => (found.clone().into(), Some(found)),
-        other => {
-            let mut signs = other.into_token_stream();
-            while let Ok(sign) = input.parse::<proc_macro2::Punct>() {
-                sign.to_tokens(&mut signs);
-            }
-            let ahead = input.fork();
-            let is_value = ahead.peek(Lit) || ahead.peek(token::Paren);
-            (signs, is_value.then(|| ahead.parse().ok()).flatten())
-        }
-    }
-}
-
-/// Reads the parentheses of an option with nested options. `meant` suggests a fix for a value in another form.
+/// Reads the parentheses of an option with nested options.
 pub(crate) fn parentheses(
     option: &AttrOption,
     key: &Ident,
-    meant: fn(TokenTree) -> Option<String>,
     input: ParseStream<'_>,
 ) -> Result<Group, Diagnostic> {
-    let headline = format!("`{}` is written with parentheses", option.name);
-    if input.is_empty() || input.peek(Token![,]) {
-        return Err(Diagnostic::new(key, headline).help(format!("`{}`", option.example)));
+    if input.peek(token::Paren)
+        && let Ok(group) = input.parse()
+    {
+        return Ok(group);
     }
-    let in_parentheses = input.peek(token::Paren);
-    let (found, given) = match input.parse::<TokenTree>() {
-        Ok(TokenTree::Group(group)) if in_parentheses => return Ok(group),
-        Ok(found) => signs(found, input),
-        Err(_) => return Err(Diagnostic::at(input.span(), headline)),
-    };
-    let remedy = given
-        .and_then(meant)
-        .unwrap_or_else(|| format!("`{}`", option.example));
-    Err(Diagnostic::new(found, headline).help(remedy))
+    let headline = format!("`{}` is written with parentheses", option.name);
+    Err(misshapen(option, key, headline, input))
+}
+
+/// Reports an option with the wrong punctuation, such as `consumer: "billing"`, and underlines all of it.
+fn misshapen(
+    option: &AttrOption,
+    key: &Ident,
+    headline: String,
+    input: ParseStream<'_>,
+) -> Diagnostic {
+    let rest = rest_of_option(input);
+    Diagnostic::new(quote!(#key #rest), headline).help(option.hint())
 }
 
 fn comma(input: ParseStream<'_>) -> Result<(), Diagnostic> {
@@ -297,11 +221,10 @@ fn comma(input: ParseStream<'_>) -> Result<(), Diagnostic> {
     let found = next.to_string();
     rest_of_option(input);
     let _ = input.parse::<Token![,]>();
-    let remedy = match found.as_str() {
-        ";" => "write `,`".to_owned(),
-        _ => format!("remove `{found}`, or write `, option = value`"),
-    };
-    Err(Diagnostic::new(next, format!("expected `,`, found `{found}`")).help(remedy))
+    Err(
+        Diagnostic::new(next, format!("expected `,`, found `{found}`"))
+            .help("separate options with commas"),
+    )
 }
 
 /// Consumes the tokens before the next comma.
@@ -314,11 +237,4 @@ fn rest_of_option(input: ParseStream<'_>) -> TokenStream {
         token.to_tokens(&mut rest);
     }
     rest
-}
-
-/// Peeks at the integer after `=`, if there is one.
-fn count(input: ParseStream<'_>) -> Option<u32> {
-    let ahead = input.fork();
-    ahead.parse::<Token![=]>().ok()?;
-    ahead.parse::<syn::LitInt>().ok()?.to_string().parse().ok()
 }

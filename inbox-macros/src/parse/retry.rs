@@ -4,11 +4,11 @@ use super::options::AttrOption;
 use super::reader::{self, Target};
 use super::values::{duration, literal};
 use crate::diag::{Diagnostic, Diagnostics};
-use proc_macro2::{Ident, TokenTree};
-use quote::{ToTokens, quote};
+use proc_macro2::Ident;
+use quote::quote;
 use std::time::Duration;
 use syn::parse::ParseStream;
-use syn::{Expr, Lit, LitStr};
+use syn::{Expr, Lit};
 
 /// The delays after failures.
 #[derive(Default)]
@@ -24,11 +24,11 @@ struct Delay {
 
 impl Target for Retry {
     fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Diagnostic> {
-        let (delay, limits) = match part.name {
-            "first" => (&mut self.first, &duration::FIRST_DELAY),
-            _ => (&mut self.max_delay, &duration::MAX_DELAY),
+        let delay = match part.name {
+            "first" => &mut self.first,
+            _ => &mut self.max_delay,
         };
-        let duration = duration::read(part, value, limits)?;
+        let duration = duration::read(part, value, "24h")?;
         *delay = Some(Delay {
             duration,
             written: value.clone(),
@@ -54,7 +54,7 @@ impl Retry {
         input: ParseStream<'_>,
         diag: &mut Diagnostics,
     ) -> Result<(), Diagnostic> {
-        let parts = reader::parentheses(whole, key, meant, input)?;
+        let parts = reader::parentheses(whole, key, input)?;
         let read = reader::read(Some(whole), parts.stream(), self, diag);
         if read.lacks("first") && read.lacks("max_delay") {
             diag.push(
@@ -62,7 +62,7 @@ impl Retry {
                     quote!(#key #parts),
                     "`retry` needs `first` or `max_delay`, the delays between attempts",
                 )
-                .help(format!("`{}`", whole.example)),
+                .help(whole.hint()),
             );
         }
         diag.extend(self.contradiction());
@@ -96,29 +96,4 @@ impl Delay {
             _ => None,
         }
     }
-}
-
-/// Suggests `retry(first = "2s")` for `"2s"`, and parentheses for options in other brackets. A plain integer most
-/// likely means `max_attempts`.
-fn meant(given: TokenTree) -> Option<String> {
-    let text = match given {
-        TokenTree::Literal(number) if number.to_string().parse::<u32>().is_ok() => {
-            return Some(format!(
-                "`max_attempts = {number}`; the delays are `retry(first = \"200ms\", max_delay = \"5m\")`"
-            ));
-        }
-        TokenTree::Literal(text) => {
-            let text = syn::parse2::<LitStr>(text.into_token_stream())
-                .ok()?
-                .value();
-            let first = duration::meant(&text, &duration::FIRST_DELAY)?;
-            return Some(format!("`retry(first = \"{first}\")`"));
-        }
-        TokenTree::Group(group) => group.stream().to_string(),
-        _ => return None,
-    };
-    let is_option = ["first =", "max_delay ="].map(|option| text.starts_with(option));
-    is_option
-        .contains(&true)
-        .then(|| format!("`retry({})`", text.trim()))
 }

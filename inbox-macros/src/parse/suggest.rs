@@ -5,10 +5,11 @@ pub(crate) fn nearest<'c>(
     word: &str,
     candidates: impl IntoIterator<Item = &'c str>,
 ) -> Option<&'c str> {
+    let word = word.to_lowercase();
     let limit = (word.chars().count() / 3).max(2);
     candidates
         .into_iter()
-        .map(|candidate| (distance(word, candidate), candidate))
+        .map(|candidate| (distance(&word, candidate), candidate))
         // Otherwise a short candidate would match a word that shares no letter with it.
         .filter(|(distance, candidate)| *distance <= limit && *distance < candidate.chars().count())
         .min_by_key(|(distance, _)| *distance)
@@ -42,27 +43,4 @@ fn distance(from: &str, to: &str) -> usize {
         previous = Some(letter);
     }
     last.last().copied().unwrap_or_default()
-}
-
-/// Converts `maxAttempts`, `MaxAttempts` and `max-attempts` to `max_attempts`.
-pub(crate) fn snake_case(word: &str) -> String {
-    let mut snake = String::with_capacity(word.len());
-    for letter in word.chars() {
-        if letter.is_uppercase() && snake.ends_with(char::is_lowercase) {
-            snake.push('_');
-        }
-        match letter {
-            '-' => snake.push('_'),
-            other => snake.extend(other.to_lowercase()),
-        }
-    }
-    snake
-}
-
-/// Returns the word in lowercase, without separators.
-pub(crate) fn bare(word: &str) -> String {
-    word.to_lowercase()
-        .chars()
-        .filter(|letter| letter.is_alphanumeric())
-        .collect()
 }

@@ -1,106 +1,43 @@
 //! Suggestions for unknown options.
 
-use super::options::{AttrOption, OPTIONS, named};
-use super::suggest::{self, snake_case};
+use super::options::{AttrOption, named};
+use super::suggest;
 
-/// Words that name a subscription, which is configured on the builder's sources.
-const SUBSCRIPTION: &[&str] = &[
-    "queue",
-    "queues",
-    "topic",
-    "topics",
-    "subject",
-    "stream",
-    "exchange",
-    "routing_key",
-    "channel",
+/// The names that other libraries use for our options.
+const SYNONYMS: [(&str, &str); 12] = [
+    ("name", "consumer"),
+    ("group", "consumer"),
+    ("event", "on"),
+    ("type", "on"),
+    ("source", "from"),
+    ("queue", "from"),
+    ("topic", "from"),
+    ("idempotency_key", "id"),
+    ("retries", "max_attempts"),
+    ("backoff", "retry"),
+    ("partition_key", "order_by"),
+    ("batch_size", "batch"),
 ];
 
-/// Words in `retry(..)` that, with an integer value, mean the number of attempts.
-const ATTEMPTS: &[&str] = &["max", "maximum", "limit", "up_to", "times", "count"];
-
-const CRON: &str = r#"source("nightly", Cron::new("settle", "0 2 * * *"))"#;
-
-/// Words that name a setting of the whole inbox, and the method of the builder that sets it.
-const BUILDER_SETTINGS: [(&str, &str); 10] = [
-    ("concurrency", "concurrency(4)"),
-    ("workers", "concurrency(4)"),
-    ("prefetch", "prefetch(8)"),
-    ("state", "state(value)"),
-    ("table", "tables(tables)"),
-    ("tables", "tables(tables)"),
-    ("lease", "lease(duration)"),
-    ("retention", "retention(duration)"),
-    ("cron", CRON),
-    ("schedule", CRON),
-];
-
-/// Returns the option that an unknown word most likely means.
+/// Returns the option that an unknown word is a part, a synonym or a misspelling of.
 pub(crate) fn meant(options: &'static [AttrOption], word: &str) -> Option<&'static AttrOption> {
-    let word = snake_case(word);
-    options
-        .iter()
-        .find(|option| option.words.contains(&word.as_str()))
-        .or_else(|| {
-            let near = suggest::nearest(&word, options.iter().map(|option| option.name))?;
-            named(options, near)
-        })
-}
-
-/// Returns the suggestion for an unknown option of the attribute.
-pub(crate) fn remedy(unknown: &str) -> String {
-    let word = snake_case(unknown);
-    let word = word.as_str();
-    if word == "key" {
-        return r#"write `id = ".."` for the message id, or `order_by = ".."` for the ordering key"#.to_owned();
+    if let Some(whole) = options.iter().find(|it| named(it.parts, word).is_some()) {
+        return Some(whole);
     }
-    if matches!(word, "middleware" | "dead_letter_hook") {
-        return format!("add it when you register the handler: `name::handler().{word}(function)`");
-    }
-    if SUBSCRIPTION.contains(&word) {
-        return r#"the subscription belongs to the inbox builder; use `consumer = "..."`, and `from = "..."` to name one of several sources"#
-            .to_owned();
-    }
-    if let Some((_, method)) = BUILDER_SETTINGS.iter().find(|(name, _)| *name == word) {
-        return format!("this belongs to the inbox builder: `.{method}`");
-    }
-    for whole in OPTIONS {
-        if let Some(part) = named(whole.parts, word) {
-            let others = whole.parts.iter().filter(|other| other.is_required());
-            let examples: Vec<&str> = others
-                .chain([part].into_iter().filter(|part| !part.is_required()))
-                .map(|part| part.example)
-                .collect();
-            return format!("write it as `{}({})`", whole.name, examples.join(", "));
-        }
-    }
-    instead(OPTIONS, word)
-}
-
-/// Returns the suggestion for an unknown option nested in `whole`. `count` is its value, if that is an integer.
-pub(crate) fn remedy_within(whole: &AttrOption, unknown: &str, count: Option<u32>) -> String {
-    let word = snake_case(unknown);
-    if let Some(count) = count.filter(|_| whole.name == "retry" && ATTEMPTS.contains(&&*word)) {
-        return format!(
-            "for the number of attempts write `max_attempts = {count}`, outside of `retry(..)`"
-        );
-    }
-    let has_word = |option: &AttrOption| option.words.contains(&word.as_str());
-    let is_outer = |option: &&AttrOption| {
-        option.name != whole.name && (option.name == word || has_word(option))
+    let name = match SYNONYMS.iter().find(|(synonym, _)| *synonym == word) {
+        Some(&(_, name)) => name,
+        None => suggest::nearest(word, options.iter().map(|option| option.name))?,
     };
-    if !whole.parts.iter().any(has_word)
-        && let Some(outer) = OPTIONS.iter().find(is_outer)
-    {
-        return format!("write it after the parentheses: `, {}`", outer.example);
-    }
-    instead(whole.parts, &word)
+    named(options, name)
 }
 
-fn instead(options: &'static [AttrOption], word: &str) -> String {
+/// Returns the help for a word that is none of `options`.
+pub(crate) fn remedy(options: &'static [AttrOption], word: &str) -> String {
     match meant(options, word) {
-        Some(meant) if meant.words.contains(&word) => format!("use `{}`", meant.example),
-        Some(near) => format!("did you mean `{}`?", near.name),
+        Some(whole) if named(whole.parts, word).is_some() => {
+            format!("write it inside `{}(..)`", whole.name)
+        }
+        Some(meant) => format!("did you mean `{}`?", meant.name),
         None => {
             let names: Vec<String> = options
                 .iter()

@@ -109,6 +109,22 @@ pub(super) fn assert_further_options(cases: &[(&str, &[Expected<'_>])]) {
     }
 }
 
+/// Checks that each value of an option gets the same error, which underlines the value. `$` stands for the value in
+/// `option` and in `headline`.
+pub(super) fn assert_values(option: &str, values: &[&str], headline: &str, help: &str) {
+    for value in values {
+        let headline = headline.replace('$', value);
+        assert_further_options(&[(&option.replace('$', value), &[(&headline, help, value)])]);
+    }
+}
+
+/// Like [`assert_values`], but quotes each value.
+pub(super) fn assert_strings(option: &str, values: &[&str], headline: &str, help: &str) {
+    for value in values {
+        assert_values(option, &[&format!("{value:?}")], headline, help);
+    }
+}
+
 /// Checks items under a valid attribute.
 pub(super) fn assert_items(cases: &[(&str, &[Expected<'_>])]) {
     for (item, expected) in cases {

@@ -95,16 +95,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
 "#,
     },
     Diagnostic {
-        name: "a duration without its unit",
-        text: r#"
-#[inbox_handler(consumer = "billing", timeout = "30")]
-                                                ^^^^ durations need a unit, found `30`
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    Ok(())
-}
-"#,
-    },
-    Diagnostic {
         name: "two mistakes in the options",
         text: r#"
 #[inbox_handler(consumer = "", kye = "message_id")]

@@ -1,10 +1,9 @@
 //! The `created_at` option.
 
-use super::place::{self, Examples, Place};
+use super::place::Place;
 use super::{literal, no_identity};
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
-use crate::parse::suggest::{self, bare};
 use syn::{Expr, LitStr};
 
 pub(crate) enum CreatedAt {
@@ -13,58 +12,18 @@ pub(crate) enum CreatedAt {
     At(Place),
 }
 
-const FORMS: &str =
-    r#"the time sources are `"id"`, `"cloudevents"`, `"header:NAME"`, `"payload:/json/pointer"`"#;
-
 impl CreatedAt {
     pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
-        let instead = place::called(value)
-            .or_else(|| meant(&literal::last_name(value)?))
-            .unwrap_or_else(|| "id".to_owned());
-        let text = literal::string(option, value, &format!("write `created_at = {instead:?}`"))?;
-        let places = Examples {
-            option,
-            header: "created-at",
-            pointer: "/created_at",
-        };
-        let Some(place) = places.place(&text).transpose()? else {
-            return plain(&text, &text.value());
-        };
-        if let Place::Header(name) = &place {
-            is_stable(&text, &name.value())?;
+        let text = literal::string(option, value)?;
+        match text.value().as_str() {
+            "id" => Ok(Self::Id),
+            "cloudevents" => Ok(Self::CloudEvents),
+            other => {
+                is_stable(&text, other.strip_prefix("header:").unwrap_or(other))?;
+                Place::read(option, &text, &["id", "cloudevents"]).map(Self::At)
+            }
         }
-        Ok(Self::At(place))
     }
-}
-
-fn plain(text: &LitStr, given: &str) -> Result<CreatedAt, Diagnostic> {
-    match given {
-        "id" => return Ok(CreatedAt::Id),
-        "cloudevents" => return Ok(CreatedAt::CloudEvents),
-        _ => {}
-    }
-    if given.trim().is_empty() {
-        return Err(Diagnostic::new(text, "the time source is empty").help(FORMS));
-    }
-    is_stable(text, given)?;
-    let remedy = match place::meant(given).or_else(|| meant(given)) {
-        Some(meant) => format!("did you mean `{meant:?}`?"),
-        None => FORMS.to_owned(),
-    };
-    Err(Diagnostic::new(
-        text,
-        format!("unknown time source `{}`", given.escape_debug()),
-    )
-    .help(remedy))
-}
-
-fn meant(word: &str) -> Option<String> {
-    let meant = match &*bare(word) {
-        "id" | "messageid" | "uuid" | "uuid7" | "uuidv7" | "ulid" => "id",
-        "outbox" => "header:created-at",
-        other => suggest::nearest(other, ["cloudevents"])?,
-    };
-    Some(meant.to_owned())
 }
 
 /// Rejects timestamps that the broker or the transport attaches.

@@ -3,21 +3,11 @@
 use super::literal;
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
-use quote::ToTokens;
-use syn::{Expr, ExprArray, Lit, LitStr};
+use syn::{Expr, LitStr};
 
 pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Diagnostic> {
     let Expr::Array(list) = literal::peel(value) else {
-        let quoted = match (literal::last_name(value), literal::peel(value)) {
-            (Some(name), _) => Some(format!("\"{name}\"")),
-            (_, Expr::Tuple(tuple)) => literal::list(tuple.elems.to_token_stream()),
-            _ => None,
-        };
-        let instead = match quoted {
-            Some(quoted) => format!("write `{} = {quoted}`", option.name),
-            None => format!("write `{}`, or a list of names in `[]`", option.example),
-        };
-        return Ok(vec![name(option, value, &instead)?]);
+        return Ok(vec![name(option, value)?]);
     };
     if list.elems.is_empty() {
         return Err(
@@ -27,17 +17,9 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Dia
             )),
         );
     }
-    if let Some(quoted) = quoted(list) {
-        return Err(Diagnostic::new(
-            list,
-            format!("`{}` takes string literals, not expressions", option.name),
-        )
-        .help(format!("write `{} = [{quoted}]`", option.name)));
-    }
     let mut names: Vec<LitStr> = Vec::with_capacity(list.elems.len());
     for element in &list.elems {
-        let instead = format!("write `{}`, or a list of names in `[]`", option.example);
-        let name = name(option, element, &instead)?;
+        let name = name(option, element)?;
         if names.iter().any(|earlier| earlier.value() == name.value()) {
             let text = name.value();
             return Err(Diagnostic::new(
@@ -51,35 +33,13 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Dia
     Ok(names)
 }
 
-/// Formats a list of paths and strings with every name quoted, if it contains a path.
-fn quoted(list: &ExprArray) -> Option<String> {
-    let mut has_path = false;
-    let mut names = Vec::new();
-    for element in &list.elems {
-        match (literal::last_name(element), literal::literal(element)) {
-            (Some(name), _) => {
-                has_path = true;
-                names.push(format!("\"{name}\""));
-            }
-            (None, Some(Lit::Str(text))) => names.push(text.token().to_string()),
-            (None, _) => return None,
-        }
-    }
-    has_path.then(|| names.join(", "))
-}
-
-fn name(option: &AttrOption, value: &Expr, instead: &str) -> Result<LitStr, Diagnostic> {
-    let text = literal::text(option, value, instead)?;
+fn name(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnostic> {
+    let text = literal::string(option, value)?;
     let name = text.value();
     let trimmed = name.trim();
     if trimmed.is_empty() {
-        let kind = if name.is_empty() {
-            "an empty"
-        } else {
-            "a blank"
-        };
         return Err(
-            Diagnostic::new(&text, format!("`{}` has {kind} name", option.name)).help(format!(
+            Diagnostic::new(&text, format!("`{}` has an empty name", option.name)).help(format!(
                 "write `{}`, or remove the option for {}",
                 option.example, option.default
             )),

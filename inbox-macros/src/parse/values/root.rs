@@ -3,7 +3,6 @@
 use super::literal;
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
-use quote::ToTokens;
 use syn::{Expr, Path};
 
 /// An absolute path to `inbox-core`, `inbox-runtime` or a re-export of one of them.
@@ -20,27 +19,21 @@ impl Root {
         let path = match literal::peel(value) {
             Expr::Path(path) if path.qself.is_none() && path.attrs.is_empty() => path.path.clone(),
             other => {
-                let text = literal::string(option, other, &format!("write `{}`", option.example))?;
+                let text = literal::string(option, other)?;
                 text.parse_with(Path::parse_mod_style).map_err(|_| {
                     Diagnostic::new(
                         &text,
                         format!("`{}` is not a path", text.value().escape_debug()),
                     )
-                    .help(format!("write `{}`", option.example))
+                    .help(option.hint())
                 })?
             }
         };
         if is_absolute(&path) {
             return Ok(Self::Custom(path));
         }
-        let remedy = match path.segments.first() {
-            Some(first) if first.ident != "self" && first.ident != "super" => {
-                let path = path.to_token_stream().to_string().replace(' ', "");
-                format!("write `{} = \"::{path}\"`", option.name)
-            }
-            _ => "start with `::` or `crate::`".to_owned(),
-        };
-        Err(Diagnostic::new(value, "the `crate` path must be absolute").help(remedy))
+        Err(Diagnostic::new(value, "the `crate` path must be absolute")
+            .help("start with `::` or `crate::`"))
     }
 }
 

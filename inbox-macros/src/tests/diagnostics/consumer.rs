@@ -2,9 +2,6 @@
 
 use crate::tests::support::{ATTRIBUTE, PICK, PRODUCER_ID, assert_findings, assert_options};
 
-const PERSISTED: &str =
-    "write `consumer = \"billing\"`: the name is stored in the database, so it must be a literal";
-
 const NEEDS_CONSUMER: &str = "`#[inbox_handler]` needs a consumer name";
 
 #[test]
@@ -46,22 +43,10 @@ fn consumer_names_are_checked() {
             &[("the consumer name is empty", PICK, r#""""#)],
         ),
         (
-            r#"consumer = "  ""#,
-            &[("the consumer name is blank", PICK, r#""  ""#)],
-        ),
-        (
-            r#"consumer = " billing ""#,
-            &[(
-                "the consumer name starts or ends with white space",
-                r#"write `"billing"`"#,
-                r#"" billing ""#,
-            )],
-        ),
-        (
             r#"consumer = "billing/eu é""#,
             &[(
                 "the consumer name contains `/`",
-                "use ASCII letters, digits, `_`, `-`, `.`, for example `\"billing-eu\"`",
+                "use ASCII letters, digits, `_`, `-` and `.`",
                 r#""billing/eu é""#,
             )],
         ),
@@ -69,7 +54,7 @@ fn consumer_names_are_checked() {
             r#"consumer = "bill\u{200b}ing""#,
             &[(
                 r"the consumer name contains `\u{200b}`",
-                "use ASCII letters, digits, `_`, `-`, `.`, for example `\"bill-ing\"`",
+                "use ASCII letters, digits, `_`, `-` and `.`",
                 r#""bill\u{200b}ing""#,
             )],
         ),
@@ -79,76 +64,6 @@ fn consumer_names_are_checked() {
                 "the consumer name has 300 characters, at most 128 are allowed",
                 "shorten it",
                 &long,
-            )],
-        ),
-    ]);
-}
-
-#[test]
-fn a_consumer_is_a_string_literal() {
-    assert_options(&[
-        (
-            "consumer = 42",
-            &[(
-                "`consumer` takes a string literal",
-                r#"write `consumer = "42"`"#,
-                "42",
-            )],
-        ),
-        (
-            "consumer = 'b'",
-            &[(
-                "`consumer` takes a string literal",
-                r#"write `consumer = "b"`"#,
-                "'b'",
-            )],
-        ),
-        (
-            "consumer = true",
-            &[(
-                "`consumer` takes a string literal",
-                r#"write `consumer = "true"`"#,
-                "true",
-            )],
-        ),
-        (
-            "consumer = NAME",
-            &[(
-                "`consumer` takes a string literal, not an expression",
-                PERSISTED,
-                "NAME",
-            )],
-        ),
-        (
-            r#"consumer = concat!("a", "b")"#,
-            &[(
-                "`consumer` takes a string literal, not an expression",
-                PERSISTED,
-                r#"concat!("a", "b")"#,
-            )],
-        ),
-        (
-            r#"consumer = b"x""#,
-            &[(
-                "`consumer` takes a string literal, found a byte string",
-                "remove the `b`",
-                r#"b"x""#,
-            )],
-        ),
-        (
-            r#"consumer = c"x""#,
-            &[(
-                "`consumer` takes a string literal, found a C string",
-                "remove the `c`",
-                r#"c"x""#,
-            )],
-        ),
-        (
-            r#"consumer = "billing"s"#,
-            &[(
-                "`consumer` takes a string literal without a suffix",
-                "remove the `s`",
-                r#""billing"s"#,
             )],
         ),
     ]);

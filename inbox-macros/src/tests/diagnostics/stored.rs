@@ -3,62 +3,6 @@
 use crate::tests::support::assert_further_options;
 
 #[test]
-fn an_invalid_value_gets_a_suggestion() {
-    let places =
-        r#"specify where to read the due time: `"header:NAME"` or `"payload:/json/pointer"`"#;
-    for (option, headline, help) in [
-        (
-            r#"mode = "Store""#,
-            r#"`mode` cannot be `"Store"`"#,
-            r#"did you mean `"stored"`?"#,
-        ),
-        (
-            r#"mode = """#,
-            r#"`mode` cannot be `""`"#,
-            r#"write `"inline"` or `"stored"`"#,
-        ),
-        (
-            "mode = Mode::Inline",
-            "`mode` takes a string literal, not an expression",
-            r#"write `mode = "inline"`"#,
-        ),
-        (
-            r#"on_dead_letter = "skip""#,
-            r#"`on_dead_letter` cannot be `"skip"`"#,
-            r#"did you mean `"continue"`?"#,
-        ),
-        (
-            "on_dead_letter = continue",
-            "`on_dead_letter` takes a string literal, not an expression",
-            r#"write `"stop"` or `"continue"`"#,
-        ),
-        (
-            r#"not_before = "5m""#,
-            r#"`"5m"` is not a header or a JSON pointer"#,
-            places,
-        ),
-        (
-            r#"not_before = "x-due""#,
-            r#"`"x-due"` is not a header or a JSON pointer"#,
-            r#"did you mean `"header:x-due"`?"#,
-        ),
-        (
-            r#"not_before = "header:""#,
-            "`header:` needs a header name",
-            r#"`not_before = "header:x-not-before"`"#,
-        ),
-        (
-            r#"not_before = Payload("/due")"#,
-            "`not_before` takes a string literal, not an expression",
-            r#"write `not_before = "payload:/due"`"#,
-        ),
-    ] {
-        let (_, value) = option.split_once(" = ").unwrap();
-        assert_further_options(&[(option, &[(headline, help, value)])]);
-    }
-}
-
-#[test]
 fn an_option_without_effect_is_one_error() {
     assert_further_options(&[
         (r#"not_before = "header:due", mode = "stored""#, &[]),
@@ -88,12 +32,8 @@ fn an_option_without_effect_is_one_error() {
         ),
         // A misspelled option is not also reported as missing.
         (
-            r#"stored, not_before = "header:due""#,
-            &[(
-                "unknown option `stored`",
-                r#"use `mode = "stored"`"#,
-                "stored",
-            )],
+            r#"mod = "stored", not_before = "header:due""#,
+            &[("unknown option `mod`", "did you mean `mode`?", "mod")],
         ),
         (
             r#"mode = "stored", orderby = "key", on_dead_letter = "stop""#,
