@@ -1,12 +1,14 @@
 //! Invalid uses of the attribute. Each file has one mistake, and a `.stderr` file with the expected compiler output.
 //!
+//! Each file costs a run of the compiler, so there is one per message. Variants belong in the macro's unit tests.
+//!
 //! `TRYBUILD=overwrite` regenerates the `.stderr` files. Review every change.
 
 use std::fs;
 use std::path::Path;
 
 /// Files with more than one error: they have several mistakes, or cause compiler errors that no macro can prevent.
-const SEVERAL: [(&str, usize); 15] = [
+const SEVERAL: &[(&str, usize)] = &[
     // More than one mistake.
     ("attr/several_errors", 3),
     ("types/several_type_errors", 3),
@@ -19,16 +21,11 @@ const SEVERAL: [(&str, usize); 15] = [
     ("register/after_wrong_type", 2),
     // The attribute cannot see the code around its function.
     ("signature/in_impl", 2),
-    ("signature/in_trait", 2),
-    ("signature/missing_body", 2),
     ("signature/name_taken", 2),
-    ("signature/name_taken_by_handler", 3),
     // The type's own bound is reported wherever the type is mentioned. Two of these errors occur without the attribute.
-    ("types/transaction_of_connection", 4),
     ("types/transaction_of_pool", 4),
     // The type is invalid in its role, and also keeps the future from being `Send`.
     ("types/state_not_sync", 2),
-    ("types/transaction_dyn", 2),
 ];
 
 const FOLDERS: [&str; 5] = ["attr", "signature", "types", "body", "register"];

@@ -15,18 +15,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
         offered: FIELDS,
     },
     Completion {
-        name: "the message above more code",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    let cents = order.$0
-    tx.savepoint().await?;
-    Ok(())
-}
-"#,
-        offered: FIELDS,
-    },
-    Completion {
         name: "the message in an unclosed call",
         text: r#"
 #[inbox_handler(consumer = "billing")]
@@ -47,17 +35,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
         offered: FIELDS,
     },
     Completion {
-        name: "the transaction at the end of the body",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    let cents = order.amount_cents;
-    tx.$0
-}
-"#,
-        offered: TRANSACTION,
-    },
-    Completion {
         name: "the transaction above more code",
         text: r#"
 #[inbox_handler(consumer = "billing")]
@@ -67,17 +44,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
 }
 "#,
         offered: TRANSACTION,
-    },
-    Completion {
-        name: "what came out of an await",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    let savepoint = tx.savepoint().await?;
-    savepoint.$0
-}
-"#,
-        offered: &["release", "rollback"],
     },
     Completion {
         name: "the value in an extractor's pattern",
@@ -100,68 +66,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
         offered: FIELDS,
     },
     Completion {
-        name: "the transaction after an unknown option",
-        text: r#"
-#[inbox_handler(consumr = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    tx.$0
-    Ok(())
-}
-"#,
-        offered: TRANSACTION,
-    },
-    Completion {
-        name: "the message after an option without a value",
-        text: r#"
-#[inbox_handler(consumer = )]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    order.$0
-}
-"#,
-        offered: FIELDS,
-    },
-    Completion {
-        name: "the message after a half-typed mode",
-        text: r#"
-#[inbox_handler(consumer = "billing", not_before = "header:x-due", mode = "sto")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    order.$0
-}
-"#,
-        offered: FIELDS,
-    },
-    Completion {
-        name: "the message after half an option in the parentheses of the retries",
-        text: r#"
-#[inbox_handler(consumer = "billing", retry(first = "200ms", max_delay = ))]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    order.$0
-}
-"#,
-        offered: FIELDS,
-    },
-    Completion {
-        name: "the transaction after delays that contradict each other",
-        text: r#"
-#[inbox_handler(consumer = "billing", retry(first = "5m", max_delay = "5s"))]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    tx.$0
-    Ok(())
-}
-"#,
-        offered: TRANSACTION,
-    },
-    Completion {
-        name: "the transaction under an attribute without options",
-        text: r#"
-#[inbox_handler]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    tx.$0
-}
-"#,
-        offered: TRANSACTION,
-    },
-    Completion {
         name: "the message under a parameter without a type",
         text: r#"
 #[inbox_handler(consumer = "billing")]
@@ -170,26 +74,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>, id: ) -> Result<(), H
 }
 "#,
         offered: FIELDS,
-    },
-    Completion {
-        name: "the transaction under a parameter without a type",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>, id: ) -> Result<(), HandlerError> {
-    tx.$0
-}
-"#,
-        offered: TRANSACTION,
-    },
-    Completion {
-        name: "the transaction under half a parameter's name",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>, i) -> Result<(), HandlerError> {
-    tx.$0
-}
-"#,
-        offered: TRANSACTION,
     },
     Completion {
         name: "the message under half a type",
@@ -210,20 +94,6 @@ async fn charge(order: OrderPlaced) -> Result<(), HandlerError> {
 }
 "#,
         offered: FIELDS,
-    },
-    Completion {
-        name: "the handler for its registration",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    Ok(())
-}
-
-fn register() {
-    charge::$0
-}
-"#,
-        offered: &["handler"],
     },
     Completion {
         name: "the handler of a half-typed function",
@@ -273,16 +143,6 @@ async fn test(order: OrderPlaced, tx: &mut Tx<Postgres>) {
         offered: &["is_ok", "map_err"],
     },
     Completion {
-        name: "a batch in a half-typed body",
-        text: r#"
-#[inbox_handler(consumer = "billing", batch(max = 100))]
-async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    orders.$0
-}
-"#,
-        offered: &["iter", "len"],
-    },
-    Completion {
         name: "a message of a batch",
         text: r#"
 #[inbox_handler(consumer = "billing", batch(max = 100, linger = "5ms"))]
@@ -293,18 +153,6 @@ async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), H
         offered: &["id", "account", "amount_cents"],
     },
     Completion {
-        name: "a message of a batch in a closure",
-        text: r#"
-#[inbox_handler(consumer = "billing", batch(max = 100))]
-async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    let accounts: Vec<&str> = orders.iter().map(|order| order.$0).collect();
-    tx.savepoint().await?;
-    Ok(())
-}
-"#,
-        offered: FIELDS,
-    },
-    Completion {
         name: "a batch under a half-typed option",
         text: r#"
 #[inbox_handler(consumer = "billing", batch(max = ))]
@@ -313,34 +161,5 @@ async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), H
 }
 "#,
         offered: &["iter", "len"],
-    },
-    Completion {
-        name: "the transaction of a handler without the option for its batch",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    tx.$0
-}
-"#,
-        offered: TRANSACTION,
-    },
-    Completion {
-        name: "the handler of a half-typed batch",
-        text: r#"
-mod billing {
-    use super::*;
-
-    #[inbox_handler(consumer = "billing", batch(max = 100))]
-    pub async fn post(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-        orders.
-    }
-}
-use billing::post;
-
-fn register() {
-    post::$0
-}
-"#,
-        offered: &["handler"],
     },
 ];

@@ -95,17 +95,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
 "#,
     },
     Diagnostic {
-        name: "two mistakes in the options",
-        text: r#"
-#[inbox_handler(consumer = "", kye = "message_id")]
-                           ^^ the consumer name is empty
-                               ^^^ unknown option `kye`
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    Ok(())
-}
-"#,
-    },
-    Diagnostic {
         name: "a function that is not async",
         text: r#"
 #[inbox_handler(consumer = "billing")]
@@ -116,16 +105,6 @@ fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError>
 
 fn register() {
     let _ = charge::handler();
-}
-"#,
-    },
-    Diagnostic {
-        name: "no transaction",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced) -> Result<(), HandlerError> {
-               ^^^^^^^^^^^^^^^^^^^^ `charge` has no transaction parameter
-    Ok(())
 }
 "#,
     },

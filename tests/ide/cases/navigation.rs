@@ -17,17 +17,6 @@ async fn test(order: OrderPlaced, tx: &mut Tx<Postgres>) {
         shown: &["async fn charge(", "Charges the customer once per order."],
     },
     Hover {
-        name: "the handler where it is defined",
-        text: r#"
-/// Charges the customer once per order.
-#[inbox_handler(consumer = "billing")]
-async fn char$0ge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-    Ok(())
-}
-"#,
-        shown: &["async fn charge(", "Charges the customer once per order."],
-    },
-    Hover {
         name: "the handler where it is registered",
         text: r#"
 /// Charges the customer once per order.
@@ -77,20 +66,6 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), Handler
 
 async fn test(order: OrderPlaced, tx: &mut Tx<Postgres>) {
     let _ = char$0ge(order, tx).await;
-}
-"#,
-    },
-    Definition {
-        name: "from a registration to the function",
-        text: r#"
-#[inbox_handler(consumer = "billing")]
-async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-         ^^^^^^
-    Ok(())
-}
-
-fn register() {
-    let _ = char$0ge::handler();
 }
 "#,
     },

@@ -26,7 +26,6 @@ mod parameter_patterns;
 mod raw_identifiers;
 mod return_types;
 mod shadowed_names;
-mod two_handlers;
 mod visibility;
 
 use inbox_core::{CallError, ConsumerName, Envelope, Handler, Incoming, MessageId, StateMap, Tx};

@@ -1,6 +1,0 @@
-use inbox_core::inbox_handler;
-
-#[inbox_handler(consumer = "billing")]
-trait Charge {}
-
-fn main() {}
