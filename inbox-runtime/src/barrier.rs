@@ -19,7 +19,7 @@ use crate::db::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase, Owner,
     RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
 };
-use crate::observe::Monitor;
+use crate::observe::{AlertKind, Alerts};
 use crate::wording::list;
 
 /// A wait this long raises an alert, and may mean that the server is no longer the primary.
@@ -54,7 +54,7 @@ pub(crate) struct Barrier<Db: InboxDatabase> {
     recorded: [Mutex<RecordedStandbys>; 2],
     pool: Pool<Db>,
     session_config: Arc<SessionConfig<Db>>,
-    monitor: Monitor,
+    alerts: Alerts,
     abort: CancellationToken,
     /// The tickets since the last poll. `Some` while the task that polls is running.
     arrivals: Mutex<Option<Vec<Ticket>>>,
@@ -76,7 +76,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
         configured: Standbys,
         pool: Pool<Db>,
         session_config: Arc<SessionConfig<Db>>,
-        monitor: Monitor,
+        alerts: Alerts,
         abort: CancellationToken,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -84,7 +84,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
             recorded: Default::default(),
             pool,
             session_config,
-            monitor,
+            alerts,
             abort,
             arrivals: Mutex::default(),
         })
@@ -173,7 +173,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
             let is_overdue = waited >= OVERDUE;
             let overdue = tickets.first().filter(|_| is_overdue);
             let alert = overdue.map(|ticket| self.alert(ticket.records, waited, &polled));
-            self.monitor.set_standby_problem(alert);
+            self.alerts.set(AlertKind::StandbysBehind, alert);
             if has_moved || (is_overdue && checked_at.elapsed() >= OVERDUE) {
                 servers.extend(tickets.iter().filter_map(|ticket| ticket.server));
                 self.check_address(&servers).await;
@@ -193,7 +193,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
         tickets.append(arrivals.get_or_insert_default());
         tickets.retain(|it| !it.done.is_closed() || it.since.elapsed() < MIN_TICKET_LIFE);
         if tickets.is_empty() {
-            self.monitor.set_standby_problem(None);
+            self.alerts.set(AlertKind::StandbysBehind, None);
             *arrivals = None;
         }
         arrivals.is_some()

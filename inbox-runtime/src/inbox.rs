@@ -220,7 +220,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let mut running = pin!(joined(self.spawn()));
         tokio::select! {
             _ = cx.unless_stopped(shutdown) => {}
-            () = log_alerts(cx.monitor.clone()) => {}
+            () = log_alerts(cx.monitor.alerts()) => {}
             () = cx.monitor.update_gauges() => {}
         }
         tracing::info!(timeout = ?cx.settings.shutdown_timeout, "stopping");

@@ -208,9 +208,11 @@ pub mod handler {
     };
 }
 
-/// The health and counter types that a [`Monitor`] returns, and the trait for trace propagation.
+/// The health, alert and counter types that a [`Monitor`] returns, and the trait for trace propagation.
 pub mod monitor {
-    pub use crate::observe::{Condition, Counts, Health, Propagator, RelayStatus};
+    pub use crate::observe::{
+        Alert, AlertKind, Condition, Counts, Health, Propagator, RelayStatus, Subject,
+    };
 }
 
 // The attribute's documentation is shared with `inbox-core`, and links to these names at the crate root.

@@ -1,65 +1,205 @@
 //! The alerts that no single process can raise, because they come from the tables or from comparing processes.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
-use super::{Admin, AdminError};
-use crate::db::{InboxDatabase, StoredMessage};
+use super::{Admin, AdminError, ProcessState, Status, TableStats};
+use crate::db::{InboxDatabase, StatisticsRows, StoredMessage, Timestamped, Unfinished};
+use crate::maintenance::partitions;
 use crate::maintenance::reports::ProcessReport;
+use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
 use crate::wording::{in_words, list};
 
 /// How long a message may be due, and how long it may be delayed, without an alert.
 const MAX_LAG: Duration = Duration::from_mins(5);
 const MAX_DELAY: Duration = Duration::from_hours(1);
 
-impl<Db: InboxDatabase> Admin<Db> {
-    pub(super) async fn pause_alerts(
-        &self,
-        running: &[&ProcessReport],
-    ) -> Result<Vec<String>, AdminError> {
-        let records = self.consumers().await?.into_iter();
-        let alerts = records.filter(|it| it.paused_at.is_some()).map(|record| {
-            let (name, by) = (record.name, record.paused_by.unwrap_or_default());
-            let effect = match stopped_with(&name, running) {
-                others if others.is_empty() => String::new(),
-                others => format!(", which also stops {}", list(others.into_iter())),
-            };
-            format!(
-                "the consumer `{name}` was paused by {by:?}{effect}; run `inbox consumers resume {name}` to resume it"
-            )
-        });
-        Ok(alerts.collect())
-    }
+/// How long a row may be expired without an alert.
+const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 
-    pub(super) async fn waiting_alerts(
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Finds dead letters, blocked keys and problems with the outbox.
+    pub(super) async fn unfinished_alerts(
         &self,
-        running: &[&ProcessReport],
-    ) -> Result<Vec<String>, AdminError> {
+        unfinished: &Unfinished,
+        now: SystemTime,
+    ) -> Result<Vec<Alert>, AdminError> {
         let mut alerts = Vec::new();
-        let (lag, delay) = (in_words(MAX_LAG), in_words(MAX_DELAY));
-        let stalled = self.read_messages(|rows, _| Box::pin(rows.stalled(MAX_LAG, MAX_DELAY)));
-        for found in stalled.await? {
-            let message = format!("a message of `{}`", found.consumer);
-            if let Some(id) = found.overdue {
-                let overdue = self.read_messages(move |rows, _| Box::pin(rows.read_waiting(id)));
-                alerts.extend(
-                    overdue
-                        .await?
-                        .and_then(|overdue| unmatched(&overdue, running)),
-                );
-            }
-            for (id, state, time) in [
-                (found.overdue, "has been due for", &lag),
-                (found.delayed, "has been failing or postponed for", &delay),
-                (found.blocking, "will block its ordering key for", &delay),
-            ] {
-                alerts.extend(id.map(|id| {
-                    format!("{message} {state} more than {time}; run `inbox waiting show {id}`")
-                }));
+        let mut raise = |kind, since, detail: &str| {
+            alerts.push(Alert {
+                kind,
+                subject: Subject::default(),
+                since,
+                detail: detail.to_owned(),
+            })
+        };
+        if unfinished.dead_letters > 0 {
+            let since = self.read(|conn, statements| {
+                Box::pin(async move {
+                    StatisticsRows::<Db>::new(conn, *statements)
+                        .oldest_dead_letter()
+                        .await
+                })
+            });
+            let detail = "there are open dead letters; replay or discard them";
+            raise(AlertKind::DeadLetters, since.await?, detail);
+        }
+        if unfinished.blocked_keys > 0 {
+            let since = self.read(|conn, statements| {
+                Box::pin(async move {
+                    StatisticsRows::<Db>::new(conn, *statements)
+                        .oldest_blocked_key()
+                        .await
+                })
+            });
+            let detail = "ordering keys are blocked by dead letters";
+            raise(AlertKind::BlockedKeys, since.await?, detail);
+        }
+        for (kind, detail) in outbox_problems(unfinished.outbox) {
+            // The outbox does not record when a message became a dead letter.
+            let since = match kind {
+                AlertKind::OutboxBehind => now.checked_sub(unfinished.outbox.lag),
+                _ => None,
+            };
+            if let Some(detail) = detail {
+                raise(kind, since, &detail);
             }
         }
         Ok(alerts)
     }
+
+    /// Finds paused consumers and problems with partitions.
+    pub(super) async fn consumer_alerts(
+        &self,
+        running: &[&ProcessReport],
+    ) -> Result<Vec<Alert>, AdminError> {
+        let mut alerts = Vec::new();
+        for record in self.consumers().await? {
+            let name = &record.name;
+            if record.paused_at.is_some() {
+                let by = record.paused_by.unwrap_or_default();
+                let effect = match stopped_with(name, running) {
+                    others if others.is_empty() => String::new(),
+                    others => format!(", which also stops {}", list(others.into_iter())),
+                };
+                let detail = format!(
+                    "the consumer `{name}` was paused by {by:?}{effect}; run `inbox consumers resume {name}` to \
+                     resume it"
+                );
+                alerts.push(about(name, AlertKind::Paused, record.paused_at, detail));
+            }
+            if record.partitioned_from.is_some() {
+                let problems = partitions::problems(&self.pool, self.statements(), name).await?;
+                for (kind, detail) in problems {
+                    alerts.extend(detail.map(|detail| about(name, kind, None, detail)));
+                }
+            }
+        }
+        Ok(alerts)
+    }
+
+    /// Finds messages that have waited for too long.
+    pub(super) async fn waiting_alerts(
+        &self,
+        running: &[&ProcessReport],
+    ) -> Result<Vec<Alert>, AdminError> {
+        let mut alerts = Vec::new();
+        let stalled = self.read_messages(|rows, _| Box::pin(rows.stalled(MAX_LAG, MAX_DELAY)));
+        for found in stalled.await? {
+            let name = &found.consumer;
+            let mut raise = |kind, since, detail| alerts.push(about(name, kind, since, detail));
+            let describe = |id, state, limit| {
+                let limit = in_words(limit);
+                format!(
+                    "a message of `{name}` {state} more than {limit}; run `inbox waiting show {id}`"
+                )
+            };
+            if let Some(id) = found.overdue
+                && let Some(message) = self
+                    .read_messages(move |rows, _| Box::pin(rows.read_waiting(id)))
+                    .await?
+            {
+                let since = Some(message.entry.next_attempt_at);
+                if let Some(detail) = unmatched(&message, running) {
+                    raise(AlertKind::MessageUnmatched, since, detail);
+                }
+                let detail = describe(id, "has been due for", MAX_LAG);
+                raise(AlertKind::MessageOverdue, since, detail);
+            }
+            if let Some(id) = found.delayed {
+                let detail = describe(id, "has been failing or postponed for", MAX_DELAY);
+                raise(AlertKind::MessageDelayed, found.delayed_since, detail);
+            }
+            if let Some(id) = found.blocking {
+                let detail = describe(id, "will block its ordering key for", MAX_DELAY);
+                raise(AlertKind::MessageBlocking, None, detail);
+            }
+        }
+        Ok(alerts)
+    }
+}
+
+fn about(consumer: &str, kind: AlertKind, since: Option<SystemTime>, detail: String) -> Alert {
+    Alert {
+        kind,
+        subject: Subject::consumer(consumer),
+        since,
+        detail,
+    }
+}
+
+/// Returns the alerts that the processes raised themselves.
+pub(super) fn reported(running: &[&ProcessReport]) -> Vec<Alert> {
+    let mut alerts = Vec::new();
+    for report in running {
+        for mut alert in report.alerts.iter().cloned() {
+            alert.subject.process = Some(report.process.clone());
+            alerts.push(alert);
+        }
+    }
+    alerts.sort_by(|a, b| (a.kind, &a.subject).cmp(&(b.kind, &b.subject)));
+    alerts
+}
+
+/// Finds consumers without a process, and tables without any. `reports` must be sorted newest first.
+pub(super) fn not_running(status: &Status, reports: &[Timestamped<ProcessReport>]) -> Vec<Alert> {
+    let mut alerts = Vec::new();
+    for (name, consumer) in &status.consumers {
+        if !name.is_empty() && consumer.processes == 0 {
+            let last = reports
+                .iter()
+                .find(|it| it.report.consumers.contains_key(name));
+            let since = last.map(|it| it.written_at);
+            let detail = format!(
+                "no process is running the consumer `{name}`; if that is intended, this alert clears after an hour"
+            );
+            alerts.push(about(name, AlertKind::NotRunning, since, detail));
+        }
+    }
+    if status
+        .processes
+        .iter()
+        .all(|it| it.state != ProcessState::Running)
+    {
+        alerts.push(Alert {
+            kind: AlertKind::NotRunning,
+            subject: Subject::default(),
+            since: reports.first().map(|it| it.written_at),
+            detail: "no inbox is running on these tables, or it started less than 5 seconds ago"
+                .to_owned(),
+        });
+    }
+    alerts
+}
+
+pub(super) fn purge_behind(tables: &[TableStats], measured_at: SystemTime) -> Option<Alert> {
+    let lag = tables.iter().filter_map(|table| table.purge_lag).max()?;
+    (lag > MAX_PURGE_LAG).then(|| Alert {
+        kind: AlertKind::PurgeBehind,
+        subject: Subject::default(),
+        since: measured_at.checked_sub(lag),
+        detail: "the purge is more than an hour behind, so the tables are growing".to_owned(),
+    })
 }
 
 /// Describes an overdue message if no running process can lease it.
@@ -114,24 +254,28 @@ pub(super) fn stopped_with<'r>(consumer: &str, running: &[&'r ProcessReport]) ->
     stopped
 }
 
-/// Describes each consumer that only some of a queue's processes run.
-pub(super) fn missing_consumers(running: &[&ProcessReport]) -> Vec<String> {
+/// Finds each consumer that only some of a queue's processes run.
+pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
     let mut readers = BTreeSet::new();
     for report in running {
         let queues = report.queues.iter();
         readers.extend(queues.map(|(source, queue)| (queue, report.consumers_of(source))));
     }
-    let mut missing = BTreeSet::new();
+    let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
     for (queue, consumers) in &readers {
         for (_, others) in readers.iter().filter(|(other, _)| other == queue) {
-            missing.extend(consumers.difference(others).map(|name| (queue, name)));
+            for name in consumers.difference(others) {
+                missing.entry(name).or_default().insert(queue.as_str());
+            }
         }
     }
-    let alerts = missing.into_iter().map(|(queue, name)| {
-        format!(
-            "only some processes that read {queue} run the consumer `{name}`, which misses the messages that the \
+    let alerts = missing.into_iter().map(|(name, queues)| {
+let queues = Vec::from_iter(queues).join(" or ");
+        let detail = format!(
+            "only some processes that read {queues} run the consumer `{name}`, which misses the messages that the \
              others acknowledge; finish the deploy, or give it a separate queue"
-        )
+        );
+about(name, AlertKind::PartlyDeployed, None, detail)
     });
     alerts.collect()
 }

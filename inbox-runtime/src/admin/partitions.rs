@@ -110,17 +110,6 @@ impl<Db: InboxDatabase> Admin<Db> {
         let action = format!("start partitioning consumer `{consumer}`");
         self.audited(by, action, work, |_| "done".to_owned()).await
     }
-
-    pub(super) async fn partition_alerts(&self) -> Result<Vec<String>, AdminError> {
-        let mut alerts = Vec::new();
-        for record in self.consumers().await? {
-            if record.partitioned_from.is_some() {
-                alerts
-                    .extend(partitions::alert(&self.pool, self.statements(), &record.name).await?);
-            }
-        }
-        Ok(alerts)
-    }
 }
 
 async fn start<Db: InboxDatabase>(

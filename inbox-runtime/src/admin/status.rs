@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::alerts::{missing_consumers, stopped_with};
+use super::alerts::{not_running, partly_deployed, purge_behind, reported, stopped_with};
 use super::{Admin, AdminError, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
+use crate::observe::Alert;
 use crate::settings::Subscription;
 
 /// The length of a consumer's history.
@@ -15,10 +16,6 @@ const MINUTES: usize = 60;
 
 /// How long a process is listed after its last report, and how long table statistics are reused.
 const MAX_AGE: Duration = Duration::from_mins(10);
-
-/// A longer lag raises an alert.
-const MAX_OUTBOX_LAG: Duration = Duration::from_mins(1);
-const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 
 /// The state of every inbox that uses these tables. Returned by [`Admin::status`].
 ///
@@ -35,8 +32,8 @@ const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Status {
-    /// The problems that need an operator's attention, one sentence each.
-    pub alerts: Vec<String>,
+    /// The problems that need an operator's attention: those that running processes report, and those in the tables.
+    pub alerts: Vec<Alert>,
     /// The subscriptions that have received no messages since the running processes started.
     ///
     /// This is normal for a rare message type, but it can also indicate a wrong `on`, `from` or queue name.
@@ -112,7 +109,7 @@ pub struct ProcessStatus {
     /// Whether the process runs an outbox relay.
     pub has_relay: bool,
     /// The process's [`Health::alerts`](crate::monitor::Health::alerts).
-    pub alerts: Vec<String>,
+    pub alerts: Vec<Alert>,
 }
 
 /// The state of a process, inferred from its reports.
@@ -165,30 +162,30 @@ impl<Db: InboxDatabase> Admin<Db> {
                     .await
             })
         });
+        let (tables, measured_at) = self.recent_table_stats(now).await?;
         let mut status = Status {
             alerts: Vec::new(),
             unused_subscriptions: Vec::new(),
             unfinished: counting.await?,
             consumers: BTreeMap::new(),
             processes: Vec::new(),
-            tables: self.recent_table_stats(now).await?,
+            tables,
         };
         let reports = self.reports(u32::MAX).await?;
         let running = running_reports(&reports, now);
-        let (missing, paused) = (
-            missing_consumers(&running),
-            self.pause_alerts(&running).await?,
-        );
-        let waiting = self.waiting_alerts(&running).await?;
-        status.add_reports(reports, now);
+        status.add_reports(&reports, now);
         status.alerts = [
-            status.find_alerts(),
-            missing,
-            paused,
-            self.partition_alerts().await?,
-            waiting,
+            reported(&running),
+            not_running(&status, &reports),
+            partly_deployed(&running),
+            self.unfinished_alerts(&status.unfinished, now).await?,
+            self.consumer_alerts(&running).await?,
+            self.waiting_alerts(&running).await?,
         ]
         .concat();
+        status
+            .alerts
+            .extend(purge_behind(&status.tables, measured_at));
         Ok(status)
     }
 
@@ -231,20 +228,25 @@ impl<Db: InboxDatabase> Admin<Db> {
         Ok(table_stats(&report))
     }
 
-    /// Reuses earlier statistics, because they are expensive and change slowly.
-    async fn recent_table_stats(&self, now: SystemTime) -> Result<Vec<TableStats>, AdminError> {
+    /// Reuses earlier statistics, because they are expensive and change slowly. Also returns when they were measured.
+    async fn recent_table_stats(
+        &self,
+        now: SystemTime,
+    ) -> Result<(Vec<TableStats>, SystemTime), AdminError> {
         if let Some(latest) = self.reports::<TablesReport>(1).await?.pop()
             && now.duration_since(latest.written_at).unwrap_or_default() < MAX_AGE
         {
-            return Ok(table_stats(&latest.report));
+            return Ok((table_stats(&latest.report), latest.written_at));
         }
-        Ok(match &mut *self.cached_stats.lock().await {
-            Some((measured_at, stats)) if measured_at.elapsed() < MAX_AGE => stats.clone(),
-            cache => cache
-                .insert((Instant::now(), self.table_stats().await?))
-                .1
-                .clone(),
-        })
+        let mut cache = self.cached_stats.lock().await;
+        if let Some((measured_at, stats)) = &*cache
+            && measured_at.elapsed() < MAX_AGE
+        {
+            return Ok((stats.clone(), now - measured_at.elapsed()));
+        }
+        let stats = self.table_stats().await?;
+        *cache = Some((Instant::now(), stats.clone()));
+        Ok((stats, now))
     }
 
     /// Returns the latest reports of one kind, newest first.
@@ -296,7 +298,7 @@ fn running_reports(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> V
 
 impl Status {
     /// Adds up `reports`, which must be sorted newest first.
-    fn add_reports(&mut self, reports: Vec<Timestamped<ProcessReport>>, now: SystemTime) {
+    fn add_reports(&mut self, reports: &[Timestamped<ProcessReport>], now: SystemTime) {
         let this_minute = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
         let (mut states, mut is_used) = (BTreeMap::new(), BTreeMap::new());
         for Timestamped { report, written_at } in reports {
@@ -304,11 +306,11 @@ impl Status {
             let Some(minute) = ago.ok().and_then(|ago| (MINUTES - 1).checked_sub(ago)) else {
                 continue;
             };
-            let age = now.duration_since(written_at).unwrap_or_default();
+            let age = now.duration_since(*written_at).unwrap_or_default();
             let is_latest = !states.contains_key(&report.process);
             let state = *states
                 .entry(report.process.clone())
-                .or_insert(state_of(&report, age));
+                .or_insert(state_of(report, age));
             let is_running = state == ProcessState::Running;
             for (name, counts) in &report.consumers {
                 let consumer = self
@@ -326,83 +328,32 @@ impl Status {
                 }
             }
             if is_latest && is_running {
-                for (subscription, deliveries) in report.subscriptions {
-                    *is_used.entry(subscription).or_insert(false) |= deliveries > 0;
+                for (subscription, deliveries) in &report.subscriptions {
+                    *is_used.entry(subscription).or_insert(false) |= *deliveries > 0;
                 }
             }
             if is_latest && (is_running || age < MAX_AGE) {
                 self.processes.push(ProcessStatus {
-                    name: report.process,
+                    name: report.process.clone(),
                     state,
-                    reported_at: written_at,
-                    sources: report.sources,
+                    reported_at: *written_at,
+                    sources: report.sources.clone(),
                     consumers: report
                         .consumers
-                        .into_keys()
+                        .keys()
                         .filter(|name| !name.is_empty())
+                        .cloned()
                         .collect(),
                     has_relay: report.has_relay,
-                    alerts: report.alerts,
+                    alerts: report.alerts.clone(),
                 });
             }
         }
         is_used.retain(|_, is_used| !*is_used);
-        self.unused_subscriptions = is_used.into_keys().collect();
+        self.unused_subscriptions = is_used.into_keys().cloned().collect();
         self.processes
             .sort_by_key(|process| (process.state != ProcessState::Running, process.name.clone()));
         self.consumers
             .retain(|name, consumer| !name.is_empty() || consumer.last_hour().dead_letters > 0);
-    }
-
-    fn running(&self) -> impl Iterator<Item = &ProcessStatus> {
-        self.processes
-            .iter()
-            .filter(|process| process.state == ProcessState::Running)
-    }
-
-    fn find_alerts(&self) -> Vec<String> {
-        let mut alerts = Vec::new();
-        for process in self.running() {
-            alerts.extend(
-                process
-                    .alerts
-                    .iter()
-                    .map(|alert| format!("{}: {alert}", process.name)),
-            );
-        }
-        let named = self.consumers.iter().filter(|(name, _)| !name.is_empty());
-        for (name, _) in named.filter(|(_, consumer)| consumer.processes == 0) {
-            alerts.push(format!(
-                "no process is running the consumer `{name}`; if that is intended, this alert clears after an hour"
-            ));
-        }
-        let mut alert_if =
-            |condition: bool, text: &str| alerts.extend(condition.then(|| text.to_owned()));
-        let unfinished = &self.unfinished;
-        alert_if(
-            self.running().next().is_none(),
-            "no inbox is running on these tables, or it started less than 5 seconds ago",
-        );
-        alert_if(
-            unfinished.dead_letters > 0,
-            "there are open dead letters; replay or discard them",
-        );
-        alert_if(
-            unfinished.blocked_keys > 0,
-            "ordering keys are blocked by dead letters",
-        );
-        alert_if(unfinished.outbox.dead > 0, "the outbox has dead letters");
-        alert_if(
-            unfinished.outbox.lag > MAX_OUTBOX_LAG,
-            "the outbox is lagging; check that a relay is running, its broker is up, and the destinations exist (see \
-             `inbox outbox redirect`)",
-        );
-        alert_if(
-            self.tables
-                .iter()
-                .any(|table| table.purge_lag > Some(MAX_PURGE_LAG)),
-            "the purge is more than an hour behind, so the tables are growing",
-        );
-        alerts
     }
 }

@@ -19,7 +19,8 @@ use crate::dispatch::{
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
 use crate::observe::{
-    Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
+    Alerts, Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
+    Subject,
 };
 use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, listens_to};
@@ -45,6 +46,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         &config.durability.required(),
         !config.publishers.is_empty(),
     );
+    let alerts = Alerts::default();
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
@@ -54,10 +56,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .filter(|it| it.hooks.dead_letter.is_some());
     let hooked = Vec::from_iter(hooked.map(|it| it.spec.consumer));
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let subscribers = candidates.map(|candidate| register(&config, &consumers, &hooked, candidate));
+    let subscribers =
+        candidates.map(|candidate| register(&config, &consumers, &hooked, &alerts, candidate));
     let subscribers: Vec<_> = subscribers.collect::<Option<_>>()?;
     let handlers = Vec::from_iter(subscribers.iter().map(|it| Arc::clone(&it.handler)));
-    let route_of = |(name, source)| route(&config, name, source, &subscribers);
+    let route_of = |(name, source)| route(&config, name, source, &subscribers, &alerts);
     let mut routes = Vec::from_iter(config.all_sources().map(route_of));
     let mut receivers = Vec::new();
     let sources = std::mem::take(&mut config.sources).into_iter();
@@ -68,7 +71,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         route.capabilities = info.capabilities;
         receivers.push(BrokerReceiver {
             tracker: Arc::new(SourceTracker {
-                health: ConditionTracker::default(),
+                health: ConditionTracker::of_source(&alerts, &route.source),
                 meters: SourceMeters::new(&route.source, route.system),
             }),
             source,
@@ -83,13 +86,20 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .map(|publisher| Relay::new(publisher, &config.tables, config.traces.clone()));
     let relay_tracker = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
     let (session_config, abort) = (Arc::new(session_config), CancellationToken::new());
-    let monitor = monitor(&handlers, &routes, &receivers, relay_tracker, stop.clone());
+    let monitor = monitor(
+        &handlers,
+        &routes,
+        &receivers,
+        relay_tracker,
+        alerts.clone(),
+        stop.clone(),
+    );
     let cx = Arc::new(Context {
         barrier: Barrier::new(
             config.durability.required(),
             config.pool.clone(),
             Arc::clone(&session_config),
-            monitor.clone(),
+            alerts,
             abort.clone(),
         ),
         settings: config.settings,
@@ -163,6 +173,7 @@ fn route<Db: InboxDatabase>(
     name: &str,
     source: &SourceConfig,
     all: &[Arc<Subscriber<Db>>],
+    alerts: &Alerts,
 ) -> Route<Db> {
     let listening = all.iter().filter(|it| listens_to(&it.handler.spec, name));
     let subscribers = Vec::from_iter(listening.cloned());
@@ -172,7 +183,8 @@ fn route<Db: InboxDatabase>(
     if recipients.is_empty() {
         recipients.extend(specs());
     }
-    let (broker, unrouted) = (source.broker.as_ref(), Arc::new(Counters::new("")));
+    let broker = source.broker.as_ref();
+    let unrouted = Arc::new(Counters::new(alerts.about(Subject::source(name))));
     Route {
         source: name.to_owned(),
         system: broker.map_or("inbox", |broker| broker.system()),
@@ -252,6 +264,7 @@ fn register<Db: InboxDatabase>(
     config: &Config<Db>,
     consumers: &[&str],
     hooked: &[&str],
+    alerts: &Alerts,
     candidate: Candidate<Db>,
 ) -> Option<Arc<Subscriber<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
@@ -290,7 +303,7 @@ fn register<Db: InboxDatabase>(
             spec.messages_per_transaction.unwrap_or(1),
             config.skip_slow_start,
         ),
-        counters: Arc::new(Counters::new(spec.consumer)),
+        counters: Arc::new(Counters::new(alerts.about(Subject::handler(&spec)))),
     });
     Some(Arc::new(Subscriber {
         lane: consumers.iter().position(|name| *name == spec.consumer)?,
@@ -306,6 +319,7 @@ fn monitor<Db: InboxDatabase>(
     routes: &[Route<Db>],
     receivers: &[BrokerReceiver<Db>],
     relay: Option<Arc<RelayTracker>>,
+    alerts: Alerts,
     stop: CancellationToken,
 ) -> Monitor {
     let consumers = handlers
@@ -322,6 +336,7 @@ fn monitor<Db: InboxDatabase>(
         unrouted.collect(),
         sources.collect(),
         relay,
+        alerts,
         stop,
     )
 }

@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::Envelope;
 
+use crate::observe::Alert;
+
 /// Longer payloads are truncated for display.
 const MAX_PAYLOAD_BYTES: usize = 256 << 10;
 const MAX_DUMP_BYTES: usize = 4 << 10;
@@ -145,6 +147,15 @@ pub(super) fn span(time: Duration) -> String {
     unit.map_or(format!("{seconds} s"), |(size, name)| {
         format!("{} {name}", seconds / size)
     })
+}
+
+/// Formats an alert as one line, with its age if that is known.
+pub(super) fn alert(alert: &Alert) -> String {
+    let text = line(&alert.to_string());
+    match alert.since {
+        Some(since) => format!("{text} (for {})", span(since.elapsed().unwrap_or_default())),
+        None => text,
+    }
 }
 
 /// Formats a time like `2026-12-24T02:00:00Z`.

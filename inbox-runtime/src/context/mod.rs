@@ -18,7 +18,7 @@ pub(crate) use self::exclusive::{Exclusive, Permit};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, limited, read, timed_out};
 use crate::db::{Begin, ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
-use crate::observe::{Clock, FailPointHook, Monitor, Traces};
+use crate::observe::{AlertKind, Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 
 const POOL_WAIT: Duration = Duration::from_millis(250);
@@ -80,7 +80,7 @@ impl<Db: InboxDatabase> Context<Db> {
 
     async fn check_commits(&self, session: &mut Session<Db>) -> sqlx::Result<()> {
         const WHAT: &str = "the trial commit";
-        self.monitor.set_commits_stalled(true);
+        self.update_commit_alert();
         let limit = self.settings.claim_timeout + self.settings.commit_timeout;
         let aborted = async {
             self.abort.cancelled().await;
@@ -93,10 +93,21 @@ impl<Db: InboxDatabase> Context<Db> {
         if committed.is_ok() {
             self.session_config.set_stalled_commit(false);
         }
-        // Another task's trial may have succeeded meanwhile.
-        let is_stalled = self.session_config.has_stalled_commit();
-        self.monitor.set_commits_stalled(is_stalled);
+        self.update_commit_alert();
         committed
+    }
+
+    fn update_commit_alert(&self) {
+        const DETAIL: &str = "the database does not confirm commits; check its synchronous standbys, its disk and the network";
+        // Another task's trial may succeed at any time.
+        let detail = || {
+            self.session_config
+                .has_stalled_commit()
+                .then(|| DETAIL.to_owned())
+        };
+        self.monitor
+            .alerts()
+            .set_with(AlertKind::CommitsStalled, detail);
     }
 
     /// Reads the records of all consumers, on a connection of its own.

@@ -88,17 +88,11 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             dead_letters,
             ..
         } = self.tables;
-        // Repeats the condition of the partial index on ordering keys, so that the index is used.
-        let in_key_index = |status| {
-            format!(
-                "{messages} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'"
-            )
-        };
         let [open, pending, waiting, stopped] = [
             format!("{dead_letters} WHERE {IS_OPEN_LETTER}"),
             format!("{messages} WHERE status = 'pending'"),
-            in_key_index("waiting"),
-            in_key_index("stopped"),
+            self.in_key_index("waiting"),
+            self.in_key_index("stopped"),
         ]
         .map(|rows| count_up_to(MAX_COUNT, &rows));
         let select = format!(
@@ -121,6 +115,36 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
                 .size()
                 .await?,
         })
+    }
+
+    /// Returns when the oldest open dead letter was written.
+    pub(crate) async fn oldest_dead_letter(&mut self) -> sqlx::Result<Option<SystemTime>> {
+        let rows = format!("{} WHERE {IS_OPEN_LETTER}", self.tables.dead_letters);
+        self.earliest("last_failed_at", &rows).await
+    }
+
+    /// Returns since when an ordering key has been blocked.
+    pub(crate) async fn oldest_blocked_key(&mut self) -> sqlx::Result<Option<SystemTime>> {
+        // `next_attempt_at` is set together with the status.
+        let rows = self.in_key_index("stopped");
+        self.earliest("next_attempt_at", &rows).await
+    }
+
+    async fn earliest(&mut self, column: &str, rows: &str) -> sqlx::Result<Option<SystemTime>> {
+        let select = format!(
+            "SELECT {} AS earliest FROM (SELECT {column} AS since FROM {rows} LIMIT {MAX_COUNT}) AS sample",
+            Db::epoch_microseconds("min(since)")
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
+        row.optional_time("earliest")
+    }
+
+    /// Repeats the condition of the partial index on ordering keys, so that the index is used.
+    fn in_key_index(&self, status: &str) -> String {
+        format!(
+            "{} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'",
+            self.tables.messages
+        )
     }
 
     /// Measures the tables that grow.

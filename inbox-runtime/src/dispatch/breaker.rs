@@ -95,7 +95,7 @@ impl Breaker {
                 interval: settings.probe_interval,
                 next_probe: [now + settings.probe_interval; 2],
             });
-            self.counters.open_breakers.fetch_add(1, Relaxed);
+            self.counters.open_breakers.increment();
         }
         opens
     }
@@ -120,7 +120,7 @@ impl Breaker {
         self.failures.store(0, Relaxed);
         let closes = open.take().is_some();
         if closes {
-            self.counters.open_breakers.fetch_sub(1, Relaxed);
+            self.counters.open_breakers.decrement();
         }
         closes
     }
@@ -160,9 +160,10 @@ mod tests {
     use Probe::{New, Returning};
 
     use super::*;
+    use crate::observe::Alerts;
 
     fn breaker(settings: Option<CircuitBreaker>) -> (Breaker, impl Fn(u64) -> Instant) {
-        let breaker = Breaker::new(settings, &Arc::new(Counters::new("billing")));
+        let breaker = Breaker::new(settings, &Arc::new(Counters::new(Alerts::default())));
         let start = breaker.created_at;
         (breaker, move |ms| start + Duration::from_millis(ms))
     }

@@ -12,6 +12,7 @@ use super::dispatcher::Dispatcher;
 use super::route::Route;
 use crate::barrier::Records;
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
+use crate::observe::{AlertKind, Subject};
 use crate::process::{Connection, Retry};
 
 #[derive(Default)]
@@ -44,7 +45,11 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         self.cx.barrier.set_recorded(Records::Own, standbys);
         if *self.controls.paused.borrow() != paused {
             tracing::warn!(?paused, "an operator has paused or resumed a consumer");
-            self.cx.monitor.set_paused(&paused);
+            for name in paused.symmetric_difference(&self.controls.paused.borrow()) {
+                let detail = format!("the consumer `{name}` is paused");
+                let alerts = self.cx.monitor.alerts().about(Subject::consumer(name));
+                alerts.set(AlertKind::Paused, paused.contains(name).then_some(detail));
+            }
             self.controls.paused.send_replace(paused);
         }
     }

@@ -9,8 +9,10 @@ use super::route::Route;
 use crate::connection::{STATEMENT_LIMIT, limited, read};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received, StatisticsRows};
+use crate::observe::{AlertKind, Monitor, Subject};
 
 const INTERVAL: Duration = Duration::from_secs(15);
+const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn find(source: &dyn Source) -> Option<Gap> {
@@ -28,7 +30,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
     {
         // The tables cannot confirm a gap now, because its last message may be in flight.
         if let Some(Some(gap @ Gap { last: None, .. })) = cx.unless_stopped(find(&*source)).await {
-            cx.monitor.report_gap(&name, &gap.description);
+            raise_alert(&cx.monitor, &name, &gap.description);
         }
     }
 }
@@ -46,7 +48,7 @@ pub(super) async fn report<Db: InboxDatabase>(
         }
     };
     match cx.unless_stopped(checking).await {
-        Some(Ok(true)) => cx.monitor.report_gap(&route.source, &gap.description),
+        Some(Ok(true)) => raise_alert(&cx.monitor, &route.source, &gap.description),
         Some(Err(error)) => tracing::warn!(
             source = route.source,
             error = &error as &dyn std::error::Error,
@@ -93,4 +95,14 @@ async fn is_missed<Db: InboxDatabase>(
         }
     }
     Ok(false)
+}
+
+/// Logs a gap and raises its alert, unless the source has reported it before.
+fn raise_alert(monitor: &Monitor, source: &str, description: &str) {
+    let alerts = monitor.alerts().about(Subject::source(source));
+    let detail = format!("the source `{source}` has missed messages: {description}");
+    if !alerts.was_raised(AlertKind::MessagesMissed, &detail) {
+        tracing::error!("{detail}");
+        alerts.raise_for(AlertKind::MessagesMissed, detail, ALERT_LIFETIME);
+    }
 }

@@ -12,12 +12,16 @@ use super::relay::DeclaredRelay;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::context::Context;
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
+use crate::observe::{AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::in_words;
 
 /// How often a running process compares the rows with its configuration. This records its retention again after
 /// an operator has reset it, or has restored a backup.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
+
+/// How long an alert lasts unless a refresh renews or clears it. An inbox that is only built never refreshes.
+const ALERT_LIFETIME: Duration = REFRESH_INTERVAL.saturating_mul(5);
 
 /// How soon a write that failed is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -131,7 +135,7 @@ impl ConsumerRecords {
     fn check_ids(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
         let untimed = self.untimed(rows);
         if !untimed.is_empty() {
-            return Err(NotRegistered::Untimed(untimed));
+            return Err(NotRegistered::Untimed(untimed.into_values().collect()));
         }
         let changes = self.id_changes(rows);
         match changes.is_empty() {
@@ -141,17 +145,17 @@ impl ConsumerRecords {
     }
 
     /// Describes each partitioned consumer whose messages this process would identify without a creation time.
-    fn untimed(&self, rows: &[ConsumerRow]) -> Vec<String> {
+    fn untimed<'s>(&'s self, rows: &'s [ConsumerRow]) -> BTreeMap<&'s String, String> {
         let untimed = self
             .partitioned(rows)
             .filter(|(_, declared)| !declared.is_timed && !declared.id_rules.is_empty());
-        let describe = |(name, _)| {
+        let describe = |name| {
             format!(
                 "the claims of consumer `{name}` are partitioned by creation time, so a handler without `created_at` \
                  would miss them and apply messages twice; add the `created_at` that `inbox consumers list` shows"
             )
         };
-        untimed.map(describe).collect()
+        untimed.map(|(name, _)| (name, describe(name))).collect()
     }
 
     /// Returns this process's partitioned consumers.
@@ -175,11 +179,11 @@ impl ConsumerRecords {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(consumer, error, "partitions could not be created");
             }
-            match partitions::alert(pool, statements, consumer).await {
-                Ok(None) => {}
-                Ok(Some(alert)) => {
-                    tracing::error!("{alert}");
-                    cx.monitor.set_fault(alert);
+            match partitions::problems(pool, statements, consumer).await {
+                Ok(problems) => {
+                    for (kind, detail) in problems {
+                        update_alert(&cx.monitor, consumer, kind, detail);
+                    }
                 }
                 Err(error) => tracing::warn!(consumer, %error, "partitions could not be checked"),
             }
@@ -206,9 +210,10 @@ impl ConsumerRecords {
                 for change in self.id_changes(&rows) {
                     tracing::error!("{change}");
                 }
-                for problem in self.untimed(&rows) {
-                    tracing::error!("{problem}");
-                    cx.monitor.set_fault(problem);
+                let mut untimed = self.untimed(&rows);
+                for name in self.by_name.keys() {
+                    let detail = untimed.remove(name);
+                    update_alert(&cx.monitor, name, AlertKind::CreatedAtMissing, detail);
                 }
                 self.write(&cx, &mut rows, false).await?;
                 self.create_partitions(&cx, &rows).await;
@@ -320,5 +325,17 @@ fn warn_if_longer(owner: &Owner, setting: &str, own: Option<Duration>, recorded:
             in_words(recorded),
             owner.command("reset-retention"),
         );
+    }
+}
+
+/// Logs and raises an alert about a consumer, or clears it if there is no detail.
+fn update_alert(monitor: &Monitor, consumer: &str, kind: AlertKind, detail: Option<String>) {
+    let alerts = monitor.alerts().about(Subject::consumer(consumer));
+    match detail {
+        Some(detail) => {
+            tracing::error!("{detail}");
+            alerts.raise_for(kind, detail, ALERT_LIFETIME);
+        }
+        None => alerts.set(kind, None),
     }
 }

@@ -6,6 +6,7 @@ use sqlx::Pool;
 
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited, read};
 use crate::db::{Coverage, Expiry, InboxDatabase};
+use crate::observe::AlertKind;
 use crate::wording::{in_words, list};
 
 /// How far ahead an inbox creates partitions.
@@ -41,12 +42,12 @@ pub(crate) async fn coverage<Db: InboxDatabase>(
     limited(STATEMENT_LIMIT, "reading the partitions", reading).await
 }
 
-/// Describes the most urgent problem with a consumer's partitions, if there is one.
-pub(crate) async fn alert<Db: InboxDatabase>(
+/// Returns each kind of alert about a consumer's partitions, with its detail if it applies.
+pub(crate) async fn problems<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
     consumer: &str,
-) -> sqlx::Result<Option<String>> {
+) -> sqlx::Result<[(AlertKind, Option<String>); 2]> {
     let Coverage {
         existing,
         lost,
@@ -54,7 +55,7 @@ pub(crate) async fn alert<Db: InboxDatabase>(
     } = coverage(pool, statements, consumer).await?;
     let soon = SystemTime::now() + MIN_AHEAD;
     // Detached partitions come first, because after an accepted loss they look as if the purge were dropping them.
-    Ok(if !detached.is_empty() {
+    let missing = if !detached.is_empty() {
         Some(format!(
             "partitions with claims of `{consumer}` were detached, so their messages wait; attach {} again",
             list(detached.iter().map(String::as_str))
@@ -66,15 +67,22 @@ pub(crate) async fn alert<Db: InboxDatabase>(
              a default partition, but either stop the consumer's processes and restore them from a backup, or run \
              `inbox partitions accept-loss {consumer}`"
         ))
-    } else if existing.end().is_some_and(|end| end < soon) {
-        Some(format!(
+    } else {
+        None
+    };
+    // Lost partitions are never created again, so the remedy below would not help with them.
+    let end = existing.end().max(lost.end());
+    let running_out = end.is_some_and(|end| end < soon).then(|| {
+        format!(
             "the partitions of `{consumer}` reach less than {} ahead, and later messages will wait; run \
              `inbox partitions create` as the owner of the tables",
             in_words(MIN_AHEAD)
-        ))
-    } else {
-        None
-    })
+        )
+    });
+    Ok([
+        (AlertKind::PartitionsMissing, missing),
+        (AlertKind::PartitionsRunningOut, running_out),
+    ])
 }
 
 /// Creates a consumer's missing partitions, and returns how many.

@@ -159,7 +159,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .map(|(name, condition)| (name.clone(), *condition == Condition::Up))
                 .collect(),
             has_relay: self.cx.monitor.relay().is_some(),
-            alerts: health.alerts(),
+            alerts: health.alerts,
             ..report
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::db::{Report, Subscriptions, TableSize, Unfinished};
-use crate::observe::Counts;
+use crate::observe::{Alert, Counts};
 use crate::settings::Subscription;
 
 /// One process's report for one minute.
@@ -21,7 +21,7 @@ pub(crate) struct ProcessReport {
     /// Whether each source is up.
     pub(crate) sources: BTreeMap<String, bool>,
     pub(crate) has_relay: bool,
-    pub(crate) alerts: Vec<String>,
+    pub(crate) alerts: Vec<Alert>,
     /// The counts for this minute. Messages without a handler are listed under an empty name.
     pub(crate) consumers: BTreeMap<String, MessageCounts>,
     /// Each consumer's processed messages per second since the previous report.

@@ -1,19 +1,30 @@
-//! Counters for message outcomes.
+//! Counters for message outcomes, and the alerts that they raise.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::alerts::{AlertKind, Alerts};
 use super::event::Event;
 use super::metrics::Meters;
 use super::throttle::Throttle;
 
 /// The number of consecutive failures, or of dead letters in a series, that raises an alert.
-pub(super) const ALERT_THRESHOLD: u32 = 10;
+const ALERT_THRESHOLD: u32 = 10;
 
 /// A series of dead letters ends after this long without a new one.
 const SERIES_GAP: Duration = Duration::from_secs(60);
+
+const IS_FAILING: &str = "is failing on every message";
+const IS_STALLED: &str = "gets no confirmation of its commits; check the database's synchronous standbys, its disk \
+    and the network";
+const IS_HELD: &str = "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`; to \
+    dead-letter the message now, run `inbox consumers close-breaker CONSUMER`";
+const HANDLER_IS_OPEN: &str =
+    "has an open circuit breaker: every recent message failed permanently";
+const SOURCE_IS_OPEN: &str =
+    "has an open circuit breaker: its messages match no handler, or its transform keeps failing";
 
 /// Counts of message outcomes in this process since the inbox was built.
 ///
@@ -91,36 +102,53 @@ impl Counts {
 pub(crate) struct Counters {
     events: [AtomicU64; Event::ALL.len()],
     pub(crate) meters: Meters,
-    failed_in_a_row: AtomicU32,
-    unknown_in_a_row: AtomicU32,
+    /// The alerts about this handler or source.
+    pub(crate) alerts: Alerts,
+    failed_in_a_row: Level,
+    unknown_in_a_row: Level,
     /// The time of the last dead letter, and the length of the current series.
     series: Mutex<Option<(Instant, u32)>>,
-    pub(crate) open_breakers: AtomicU32,
-    holds: AtomicU32,
+    pub(crate) open_breakers: Level,
+    holds: Level,
     /// Limits how often a long-failing message is logged as an error.
     pub(crate) alarm: Throttle,
 }
 
 /// A delivery that holds up its source.
-pub(crate) struct Hold<'c>(&'c AtomicU32);
+pub(crate) struct Hold<'c>(&'c Level);
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
+        self.0.decrement();
     }
 }
 
 impl Counters {
-    pub(crate) fn new(consumer: &str) -> Self {
+    /// Creates the counters for the subject of `alerts`.
+    pub(crate) fn new(alerts: Alerts) -> Self {
+        let consumer = alerts.subject().consumer.as_deref();
+        let level = |kind, threshold, state| Level {
+            count: AtomicU32::new(0),
+            threshold,
+            alerts: alerts.clone(),
+            kind,
+            state,
+        };
+        let (failing_after, is_open) = match consumer {
+            Some(_) => (ALERT_THRESHOLD, HANDLER_IS_OPEN),
+            // The rest of a source's messages reach handlers, whose successes would not end the streak.
+            None => (u32::MAX, SOURCE_IS_OPEN),
+        };
         Self {
             events: Default::default(),
-            meters: Meters::new(consumer),
-            failed_in_a_row: AtomicU32::new(0),
-            unknown_in_a_row: AtomicU32::new(0),
+            meters: Meters::new(consumer.unwrap_or_default()),
+            failed_in_a_row: level(AlertKind::Failing, failing_after, IS_FAILING),
+            unknown_in_a_row: level(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED),
             series: Mutex::default(),
-            open_breakers: AtomicU32::new(0),
-            holds: AtomicU32::new(0),
+            open_breakers: level(AlertKind::BreakerOpen, 1, is_open),
+            holds: level(AlertKind::SourceHeld, 1, IS_HELD),
             alarm: Throttle::new(Duration::from_mins(1)),
+            alerts,
         }
     }
 
@@ -128,59 +156,101 @@ impl Counters {
         self.events[event as usize].fetch_add(1, Relaxed);
         self.meters.count(event);
         if event == Event::DeadLetter {
-            let mut series = self.series();
-            let before = series.map_or(0, |(_, length)| length);
-            *series = Some((Instant::now(), before.saturating_add(1)));
+            self.extend_series();
         }
         match event {
-            Event::Processed | Event::DeadLetter => self.failed_in_a_row.store(0, Relaxed),
+            Event::Processed | Event::DeadLetter => self.failed_in_a_row.reset(),
             Event::Failure | Event::Infrastructure => self.note_failed_run(),
             _ => {}
         }
         match event {
-            Event::UnknownCommit => _ = self.unknown_in_a_row.fetch_add(1, Relaxed),
+            Event::UnknownCommit => self.unknown_in_a_row.increment(),
             Event::Processed
             | Event::Duplicate
             | Event::DeadLetter
             | Event::Stored
-            | Event::Parked => self.unknown_in_a_row.store(0, Relaxed),
+            | Event::Parked => self.unknown_in_a_row.reset(),
             _ => {}
         }
     }
 
     pub(crate) fn note_failed_run(&self) {
-        self.failed_in_a_row.fetch_add(1, Relaxed);
+        self.failed_in_a_row.increment();
     }
 
     /// Reports the source as held until the guard is dropped.
     pub(crate) fn hold(&self) -> Hold<'_> {
-        self.holds.fetch_add(1, Relaxed);
+        self.holds.increment();
         Hold(&self.holds)
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        self.holds.load(Relaxed) > 0
-    }
-
-    pub(super) fn has_only_unknown_commits(&self) -> bool {
-        self.unknown_in_a_row.load(Relaxed) >= ALERT_THRESHOLD
-    }
-
-    pub(super) fn recent_dead_letters(&self) -> u64 {
-        self.series().map_or(0, |(_, length)| length.into())
-    }
-
-    fn series(&self) -> MutexGuard<'_, Option<(Instant, u32)>> {
+    fn extend_series(&self) {
         let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
-        series.take_if(|(last, _)| last.elapsed() >= SERIES_GAP);
-        series
+        let length = match *series {
+            Some((last, length)) if last.elapsed() < SERIES_GAP => length.saturating_add(1),
+            _ => 1,
+        };
+        *series = Some((Instant::now(), length));
+        if length >= ALERT_THRESHOLD {
+            let detail = format!(
+                "{} has {length} recent dead letters; this alert clears after a minute without a new one",
+                self.alerts.subject().describe()
+            );
+            self.alerts
+                .raise_for(AlertKind::ManyDeadLetters, detail, SERIES_GAP);
+        }
+    }
+}
+
+/// A count whose alert is active while it is at or above a threshold. Only crossing the threshold takes a lock.
+#[derive(Debug)]
+pub(crate) struct Level {
+    count: AtomicU32,
+    threshold: u32,
+    alerts: Alerts,
+    kind: AlertKind,
+    /// The alert's detail, after the name of its subject.
+    state: &'static str,
+}
+
+impl Level {
+    pub(crate) fn increment(&self) {
+        if self.count.fetch_add(1, Relaxed) == self.threshold - 1 {
+            self.update_alert();
+        }
     }
 
-    pub(super) fn has_open_breaker(&self) -> bool {
-        self.open_breakers.load(Relaxed) > 0
+    pub(crate) fn decrement(&self) {
+        if self.count.fetch_sub(1, Relaxed) == self.threshold {
+            self.update_alert();
+        }
     }
 
-    pub(super) fn is_failing(&self) -> bool {
-        self.failed_in_a_row.load(Relaxed) >= ALERT_THRESHOLD
+    fn reset(&self) {
+        // Every success gets here, and the count is almost always zero already.
+        if self.count.load(Relaxed) > 0 && self.count.swap(0, Relaxed) >= self.threshold {
+            self.update_alert();
+        }
+    }
+
+    fn update_alert(&self) {
+        self.alerts.set_with(self.kind, || {
+            let is_reached = self.count.load(Relaxed) >= self.threshold;
+            is_reached.then(|| format!("{} {}", self.alerts.subject().describe(), self.state))
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ten_unknown_commits_in_a_row_raise_an_alert() {
+        let counters = Counters::new(Alerts::default());
+        (0..10).for_each(|_| counters.count(Event::UnknownCommit));
+        assert_eq!(counters.alerts.all()[0].kind, AlertKind::CommitsStalled);
+        counters.count(Event::Duplicate);
+        assert_eq!(counters.alerts.all(), []);
     }
 }

@@ -1,10 +1,10 @@
-//! Readiness and health alerts.
+//! Readiness, and the state of each server.
 
 use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::counts::ALERT_THRESHOLD;
+use super::alerts::{Alert, AlertKind, Alerts, Subject};
 use crate::db::FailureText;
 
 /// A snapshot of an inbox's health. Returned by [`Monitor::health`](crate::Monitor::health).
@@ -17,7 +17,7 @@ use crate::db::FailureText;
 /// # fn example(monitor: inbox_runtime::Monitor) {
 /// let health = monitor.health();
 /// let probe_status = if health.is_ready() { 200 } else { 503 };
-/// for alert in health.alerts() {
+/// for alert in health.alerts {
 ///     eprintln!("{alert}");
 /// }
 /// # }
@@ -31,39 +31,8 @@ pub struct Health {
     pub database: Condition,
     /// The name of each source, and whether it is reachable.
     pub sources: Vec<(String, Condition)>,
-    /// The sources whose [circuit breaker](crate::CircuitBreaker) is open because their messages match no handler,
-    /// or because their transform keeps failing.
-    pub sources_with_open_breaker: Vec<String>,
-    /// The ordered sources that are [held](crate::SourceConfig::max_hold) by a message whose transform keeps failing.
-    pub held_sources: Vec<String>,
-    /// A description of each [gap](crate::adapter::Gap) that a source reported in the last hour.
-    pub gaps: Vec<String>,
-    /// The consumers with a handler whose [circuit breaker](crate::CircuitBreaker) is open.
-    pub consumers_with_open_breaker: Vec<String>,
-    /// The consumers that an operator has [paused](crate::Admin::pause).
-    pub paused_consumers: Vec<String>,
-    /// The consumers with a handler that failed ten times in a row, for example because a dependency is unavailable.
-    ///
-    /// A consumer stays in this list until that handler processes or dead-letters a message in this process.
-    pub failing_consumers: Vec<String>,
-    /// The number of recent dead letters. Each handler's count resets after a minute without a new dead letter.
-    ///
-    /// This reveals problems that affect only some messages, such as one message type that has no handler.
-    pub recent_dead_letters: u64,
-    /// Whether the outbox has a dead letter, or a message that has waited for a minute or more. See [`Monitor::relay`]
-    /// for details.
-    ///
-    /// [`Monitor::relay`]: crate::Monitor::relay
-    pub is_outbox_stuck: bool,
-    /// Whether a commit timed out and a trial commit has not succeeded yet, or ten commits in a row had an unknown
-    /// outcome.
-    pub are_commits_stalled: bool,
-    /// The reason why the inbox has waited for its [standbys](crate::Durability) for two seconds or more.
-    pub standby_problem: Option<String>,
-    /// The latest error in the last minute that keeps messages waiting, or soon will, until an operator fixes it.
-    ///
-    /// Examples are a missing table, a missing privilege, and a dead letter that cannot be stored.
-    pub fault: Option<String>,
+    /// The problems that need attention, at most one for each kind and subject.
+    pub alerts: Vec<Alert>,
 }
 
 impl Health {
@@ -78,91 +47,11 @@ impl Health {
 
     /// Returns `true` if there are any [alerts](Self::alerts). Starting up and shutting down do not raise alerts.
     ///
-    /// Only a [gap](Self::gaps) means that messages were lost, and many problems resolve themselves. Wait a few minutes
-    /// before you notify an operator.
+    /// Only [`AlertKind::MessagesMissed`] means that messages were lost, and many problems resolve themselves. Wait a
+    /// few minutes before you notify an operator.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
-        !self.alerts().is_empty()
-    }
-
-    /// Returns one sentence for each problem that needs attention.
-    ///
-    /// Each of these conditions raises an alert:
-    ///
-    /// - The database or a source is down.
-    /// - A circuit breaker is open.
-    /// - A source is [held](Self::held_sources), or has a [gap](Self::gaps).
-    /// - A consumer is paused or [failing](Self::failing_consumers).
-    /// - There are at least ten [recent dead letters](Self::recent_dead_letters).
-    /// - The outbox is [stuck](Self::is_outbox_stuck).
-    /// - Commits are [stalled](Self::are_commits_stalled), or a [standby](Self::standby_problem) is missing or lags.
-    /// - There is a [`fault`](Self::fault).
-    #[must_use]
-    pub fn alerts(&self) -> Vec<String> {
-        let down = |server: &str, condition: &Condition| match condition {
-            Condition::Down { since, error, .. } => Some(format!(
-                "{server} has been down for {} s: {error}",
-                since.as_secs()
-            )),
-            _ => None,
-        };
-        let mut alerts = Vec::from_iter(down("the database", &self.database));
-        for (name, source) in &self.sources {
-            alerts.extend(down(&format!("the source `{name}`"), source));
-        }
-        for (kind, names, state) in [
-            (
-                "source",
-                &self.sources_with_open_breaker,
-                "has an open circuit breaker: its messages match no handler, or its transform keeps failing",
-            ),
-            (
-                "consumer",
-                &self.consumers_with_open_breaker,
-                "has an open circuit breaker: every recent message failed permanently",
-            ),
-            (
-                "source",
-                &self.held_sources,
-                "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`; to \
-                 dead-letter the message now, run `inbox consumers close-breaker CONSUMER`",
-            ),
-            ("consumer", &self.paused_consumers, "is paused"),
-            (
-                "consumer",
-                &self.failing_consumers,
-                "is failing on every message",
-            ),
-        ] {
-            alerts.extend(
-                names
-                    .iter()
-                    .map(|name| format!("the {kind} `{name}` {state}")),
-            );
-        }
-        let dead_letters = self.recent_dead_letters;
-        if dead_letters >= ALERT_THRESHOLD.into() {
-            alerts.push(format!(
-                "{dead_letters} messages were dead-lettered recently; this alert clears after a minute without a new \
-                 one"
-            ));
-        }
-        if self.is_outbox_stuck {
-            alerts.push(
-                "the outbox has a dead letter, or a message that has waited for at least a minute"
-                    .to_owned(),
-            );
-        }
-        if self.are_commits_stalled {
-            alerts.push(
-                "the database does not confirm commits; check its synchronous standbys, its disk and the network"
-                    .to_owned(),
-            );
-        }
-        alerts.extend(self.gaps.iter().cloned());
-        alerts.extend(self.standby_problem.clone());
-        alerts.extend(self.fault.clone());
-        alerts
+        !self.alerts.is_empty()
     }
 
     fn servers(&self) -> impl Iterator<Item = &Condition> {
@@ -203,7 +92,11 @@ pub enum Condition {
 
 /// Tracks the [`Condition`] of one server.
 #[derive(Debug, Default)]
-pub(crate) struct ConditionTracker(Mutex<LastResult>);
+pub(crate) struct ConditionTracker {
+    last: Mutex<LastResult>,
+    /// The alert to raise while the server is down, and the server's name in it.
+    alert: Option<(Alerts, AlertKind, String)>,
+}
 
 #[derive(Debug, Default)]
 enum LastResult {
@@ -218,8 +111,31 @@ enum LastResult {
 }
 
 impl ConditionTracker {
+    pub(super) fn of_database(alerts: &Alerts) -> Self {
+        let name = "the database".to_owned();
+        Self {
+            last: Mutex::default(),
+            alert: Some((alerts.clone(), AlertKind::DatabaseDown, name)),
+        }
+    }
+
+    pub(crate) fn of_source(alerts: &Alerts, source: &str) -> Self {
+        let subject = Subject::source(source);
+        let name = subject.describe();
+        Self {
+            last: Mutex::default(),
+            alert: Some((alerts.about(subject), AlertKind::SourceDown, name)),
+        }
+    }
+
     pub(crate) fn record_up(&self) {
-        *self.lock() = LastResult::Up;
+        let mut seen = self.lock();
+        if let LastResult::Down { .. } = *seen
+            && let Some((alerts, kind, _)) = &self.alert
+        {
+            alerts.set(*kind, None);
+        }
+        *seen = LastResult::Up;
     }
 
     pub(crate) fn record_down(&self, error: &(dyn Error + 'static)) {
@@ -230,10 +146,14 @@ impl ConditionTracker {
             } => (*since, *failures),
             LastResult::Unknown | LastResult::Up => (Instant::now(), 0),
         };
+        let error = FailureText::of_error(error).as_str().to_owned();
+        if let Some((alerts, kind, name)) = &self.alert {
+            alerts.set(*kind, Some(format!("{name} is down: {error}")));
+        }
         *seen = LastResult::Down {
             since,
             failures: before.saturating_add(1),
-            error: FailureText::of_error(error).as_str().to_owned(),
+            error,
         };
     }
 
@@ -254,7 +174,7 @@ impl ConditionTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, LastResult> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Counts, health, metrics, traces, clock checks and fail points. The stages call this module, never the reverse.
+//! Counts, health, alerts, metrics, traces, clock checks and fail points. The stages call them, never the reverse.
 
 mod alerts;
 mod clock;
@@ -12,8 +12,8 @@ mod relay;
 mod throttle;
 mod trace;
 
-pub use alerts::LOG_FILTER;
-pub(crate) use alerts::{ALERT_AFTER, log_alerts};
+pub(crate) use alerts::{ALERT_AFTER, Alerts, log_alerts};
+pub use alerts::{Alert, AlertKind, LOG_FILTER, Subject};
 pub(crate) use clock::Clock;
 pub(crate) use counts::Counters;
 pub use counts::Counts;
@@ -27,6 +27,6 @@ pub(crate) use metrics::{SourceMeters, record_table_stats};
 pub use monitor::Monitor;
 pub(crate) use monitor::SourceTracker;
 pub use relay::RelayStatus;
-pub(crate) use relay::RelayTracker;
+pub(crate) use relay::{RelayTracker, outbox_problems};
 pub use trace::Propagator;
 pub(crate) use trace::{Traces, record_error};

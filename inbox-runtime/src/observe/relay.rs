@@ -3,10 +3,15 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use super::alerts::{AlertKind, Alerts};
 use super::health::{Condition, ConditionTracker};
 use super::metrics::{Counter, sent_messages};
 use crate::db::OutboxSize;
+
+/// An outbox lag this long raises an alert.
+const MAX_LAG: Duration = Duration::from_mins(1);
 
 /// The state of an inbox's [relay](crate::InboxBuilder::relay). Returned by [`Monitor::relay`](crate::Monitor::relay).
 ///
@@ -58,8 +63,11 @@ impl RelayTracker {
         self.failures.fetch_add(failures as u64, Relaxed);
     }
 
-    pub(crate) fn note_size(&self, size: OutboxSize) {
+    pub(crate) fn record_size(&self, size: OutboxSize, alerts: &Alerts) {
         *self.size() = size;
+        for (kind, detail) in outbox_problems(size) {
+            alerts.set(kind, detail);
+        }
     }
 
     pub(super) fn status(&self) -> RelayStatus {
@@ -74,4 +82,16 @@ impl RelayTracker {
     fn size(&self) -> MutexGuard<'_, OutboxSize> {
         self.size.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns each kind of alert about the outbox, with its detail if it applies.
+pub(crate) fn outbox_problems(size: OutboxSize) -> [(AlertKind, Option<String>); 2] {
+    const BEHIND: &str = "the outbox is lagging; check that a relay is running, its broker is up, and the \
+        destinations exist (see `inbox outbox redirect`)";
+    let dead = (size.dead > 0).then(|| "the outbox has dead letters".to_owned());
+    let behind = (size.lag >= MAX_LAG).then(|| BEHIND.to_owned());
+    [
+        (AlertKind::OutboxDeadLetters, dead),
+        (AlertKind::OutboxBehind, behind),
+    ]
 }

@@ -17,7 +17,7 @@ use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
 use crate::context::Context;
 use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
-use crate::observe::{RelayTracker, Traces};
+use crate::observe::{AlertKind, RelayTracker, Traces};
 
 /// How long a round waits for another relay's lock before it retries.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -186,7 +186,10 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
                 self.cx.monitor.database().record_down(&error);
                 tracing::warn!(error = text.as_str(), "{what}; trying again");
             }
-            _ => self.cx.monitor.report_fault(what, text.as_str()),
+            _ => {
+                let alerts = self.cx.monitor.alerts();
+                alerts.report_fault(AlertKind::RelayFailed, what, text.as_str());
+            }
         }
         *failures = failures.saturating_add(1);
         self.schedule.poll_by(Instant::now());
@@ -226,7 +229,8 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         self.has_pending |= status.first_pending.is_some();
         self.has_due |= status.first_due.is_some();
         if is_full && self.measure_at <= Instant::now() {
-            self.relay.watch.note_size(rows.size().await?);
+            let size = rows.size().await?;
+            self.relay.watch.record_size(size, cx.monitor.alerts());
             self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;
         }
         if is_full {

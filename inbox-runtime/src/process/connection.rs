@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
 };
+use crate::observe::AlertKind;
 
 /// The time limit for releasing a session.
 const RELEASE_LIMIT: Duration = Duration::from_secs(5);
@@ -169,6 +170,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             Err(error) => Db::name_sequence(error),
         };
         let text = FailureText::of_error(&error);
+        let alerts = self.cx.monitor.alerts();
         Err(match Db::classify(&error) {
             ErrorClass::Transient => {
                 tracing::debug!(
@@ -183,13 +185,13 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
                 let what = "a partition of claims is missing; if this lasts and `inbox status` shows no cause, end long \
                     transactions, and run `inbox partitions create` and `inbox purge --consumer NAME` as the \
                     owner of the tables";
-                self.cx.monitor.report_fault(what, text.as_str());
+                alerts.report_fault(AlertKind::ClaimWithoutPartition, what, text.as_str());
                 self.roll_back(session).await;
                 Retry::INFRASTRUCTURE
             }
             _ => {
                 let what = "the claim failed because of the schema, the privileges or the session's settings";
-                self.cx.monitor.report_fault(what, text.as_str());
+                alerts.report_fault(AlertKind::ClaimFailed, what, text.as_str());
                 Retry::INFRASTRUCTURE.after(backoff::misconfigured(1))
             }
         })

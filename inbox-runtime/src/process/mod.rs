@@ -34,6 +34,4 @@ pub(crate) use recover::{
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::Sharing;
-#[cfg(feature = "testing")]
-pub(crate) use transform::TRANSFORM_ALERT;
 pub(crate) use transform::TransformError;

@@ -7,7 +7,7 @@ use super::outcome::Retry;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::context::Context;
 use crate::db::{ClaimKey, FailureText, InboxDatabase};
-use crate::observe::Event;
+use crate::observe::{AlertKind, Event};
 
 /// Runs statements within their time limit. After an error the caller must drop the session, as `?` does.
 pub(super) async fn statement<T>(
@@ -19,32 +19,24 @@ pub(super) async fn statement<T>(
 }
 
 /// Like [`statement`], for one that writes a dead letter or parks a message. If it fails, the delivery is stuck.
-pub(super) async fn storing<Db: InboxDatabase, T>(
-    cx: &Context<Db>,
+pub(super) async fn storing<T>(
     message: &Message<'_>,
     what: &'static str,
     statement: impl Future<Output = Result<T, sqlx::Error>>,
 ) -> Result<T, Retry> {
     let result = limited(STATEMENT_LIMIT, what, statement).await;
-    result.map_err(|error| not_stored(cx, message, what, &error))
+    result.map_err(|error| not_stored(message, what, &error))
 }
 
 /// Raises an alert for a message that the database did not accept.
-pub(crate) fn not_stored<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    message: &Message<'_>,
-    what: &str,
-    error: &sqlx::Error,
-) -> Retry {
-    message.counters.count(Event::NotStored);
+pub(crate) fn not_stored(message: &Message<'_>, what: &str, error: &sqlx::Error) -> Retry {
     let (error, envelope) = (FailureText::of_error(error), message.content.original);
     let (message_id, bytes) = (envelope.id.as_deref(), envelope.payload.len());
-    tracing::error_span!("inbox.store", source = message.source, message_id, bytes).in_scope(
-        || {
-            cx.monitor
-                .report_fault(&format!("{what} failed"), error.as_str())
-        },
-    );
+    let alerts = &message.counters.alerts;
+    let what = format!("{what} failed for {}", alerts.subject().describe());
+    tracing::error_span!("inbox.store", source = message.source, message_id, bytes)
+        .in_scope(|| alerts.report_fault(AlertKind::NotStored, &what, error.as_str()));
+    message.counters.count(Event::NotStored);
     Retry::INFRASTRUCTURE
 }
 

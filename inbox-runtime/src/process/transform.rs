@@ -10,10 +10,8 @@ use super::failure::{Class, Failure, classify};
 use crate::backoff;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received};
+use crate::observe::{AlertKind, Subject};
 use crate::settings::Format;
-
-/// The start of the alert about a message that cannot be transformed yet.
-pub(crate) const TRANSFORM_ALERT: &str = "a message is waiting for the transform of source";
 
 const MIN_DELAY: Duration = Duration::from_secs(1);
 
@@ -77,8 +75,9 @@ impl TransformError {
             error = why,
             "the transform failed; the message will be retried"
         );
-        cx.monitor
-            .set_fault(format!("{TRANSFORM_ALERT} `{source}`: {why}"));
+        let detail = format!("a message is waiting for the transform of source `{source}`: {why}");
+        let alerts = cx.monitor.alerts().about(Subject::source(source));
+        alerts.raise_fault(AlertKind::TransformFailed, detail);
         let grown = backoff::grown(waited.unwrap_or_default());
         Some(delay.unwrap_or(grown.clamp(MIN_DELAY, MAX_DELAY)))
     }

@@ -18,6 +18,7 @@ use crate::db::{
     Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Position, Session,
 };
 use crate::dispatch::{Dispatcher, Route};
+use crate::observe::AlertKind;
 use crate::process::LeasedRow;
 
 /// How long a round waits for a lock, and how soon a write to a locked row is retried. Renewals wait meanwhile.
@@ -142,7 +143,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
             ErrorClass::Outage | ErrorClass::Connection => {
                 tracing::warn!(error = text.as_str(), "{what}; trying again")
             }
-            _ => self.dispatcher.cx.monitor.report_fault(what, text.as_str()),
+            _ => {
+                let alerts = self.dispatcher.cx.monitor.alerts();
+                alerts.report_fault(AlertKind::LeasingFailed, what, text.as_str());
+            }
         }
         *failures = failures.saturating_add(1);
         tokio::time::sleep(backoff::reconnect(*failures).min(LOCK_TIMEOUT * 2)).await;

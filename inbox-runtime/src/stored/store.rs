@@ -203,11 +203,11 @@ async fn transact<Db: InboxDatabase>(
     }
     Err(match batch {
         [alone] if class == ErrorClass::InboxTable => {
-            not_stored(cx, &alone.job.message(), STORING, &error)
+            not_stored(&alone.job.message(), STORING, &error)
         }
         // The first failure may only mean that an idle connection was lost.
         [alone] if alone.job.history.uncounted_tries > 0 => {
-            not_stored(cx, &alone.job.message(), STORING, &error)
+            not_stored(&alone.job.message(), STORING, &error)
         }
         _ => infrastructure(STORING, &error),
     })

@@ -43,7 +43,11 @@ async fn until_alerts<Db: Served>(pool: &Pool<Db>, count: usize, text: &str) {
         .unwrap();
     eventually(&format!("{count} alerts with {text:?}"), || async {
         let alerts = admin.status().await.unwrap().alerts;
-        alerts.iter().filter(|alert| alert.contains(text)).count() == count
+        alerts
+            .iter()
+            .filter(|alert| alert.detail.contains(text))
+            .count()
+            == count
     })
     .await;
 }

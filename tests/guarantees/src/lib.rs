@@ -8,6 +8,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
+pub mod alerts;
 #[cfg(feature = "servers")]
 pub mod child;
 pub mod citus;

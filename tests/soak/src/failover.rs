@@ -186,7 +186,7 @@ pub(crate) async fn run(options: &Options, failovers: u32) -> ExitCode {
     if !is_flowing {
         let alerts = services
             .each_ref()
-            .map(|(_, monitor)| monitor.health().alerts());
+            .map(|(_, monitor)| monitor.health().alerts);
         let stall = format!("the chain stalled after {done} failovers, with the alerts {alerts:?}");
         verdict.wrong.push(stall);
     }

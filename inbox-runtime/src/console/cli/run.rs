@@ -349,7 +349,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         });
         alerts
             .iter()
-            .for_each(|alert| output.print(&format!(" - {}", format::line(alert))));
+            .for_each(|alert| output.print(&format!(" - {}", format::alert(alert))));
         output.print("");
         output.record("unfinished", &tables::unfinished(unfinished));
         output.list("consumers", &tables::consumers(&status));
@@ -372,7 +372,15 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.print(&format!("For details, run `inbox {command} list`."));
             }
         }
-        output.value("alerts", alerts.as_slice());
+        let values = alerts.iter().map(|alert| {
+            serde_json::json!({
+                "kind": alert.kind,
+                "subject": alert.subject,
+                "since": alert.since.map(format::timestamp),
+                "detail": alert.detail,
+            })
+        });
+        output.value("alerts", Vec::from_iter(values));
         Ok(alerts.is_empty())
     }
 

@@ -105,7 +105,7 @@ async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
         } @else {
             div.banner.bad {
                 h1 { "Needs attention" }
-                ul { @for alert in alerts { li { (line(alert)) } } }
+                ul { @for alert in alerts { li { (format::alert(alert)) } } }
             }
         }
         div.tiles {

@@ -1,6 +1,6 @@
 //! Finds messages that have waited for too long. Each query follows the index of due messages, and locks nothing.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::rows::StoredRows;
 use crate::db::dialect::Dialect;
@@ -16,6 +16,8 @@ pub(crate) struct Stalled {
     pub(crate) overdue: Option<i64>,
     /// It failed or was postponed long ago, and is still delayed.
     pub(crate) delayed: Option<i64>,
+    /// When the longest such delay began.
+    pub(crate) delayed_since: Option<SystemTime>,
     /// It is not due for a long time, and the message behind it could run.
     pub(crate) blocking: Option<i64>,
 }
@@ -46,7 +48,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
               (SELECT CASE WHEN {is_unscheduled} THEN 1 END FROM {table} WHERE consumer_name = $1 \
                AND ordering_key = sampled.ordering_key AND status >= 'pending' AND status = 'waiting' \
                ORDER BY id LIMIT 1) = 1) AS blocking_id, \
-             (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1) AS next_consumer",
+             (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1) AS next_consumer, \
+             (SELECT {earliest} FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_since",
+            earliest = Db::epoch_microseconds("min(since)"),
             soonest = sample("ASC"),
             latest = sample("DESC"),
             lag_ago = ago(max_lag),
@@ -62,6 +66,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 consumer,
                 overdue: row.optional_integer("overdue_id")?,
                 delayed: row.optional_integer("delayed_id")?,
+                delayed_since: row.optional_time("delayed_since")?,
                 blocking: row.optional_integer("blocking_id")?,
             });
         }

@@ -170,7 +170,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
         }
         let (text, message) = (hook.annotate(failure), &member.message);
         let mut letter = letter(member, reason, &text);
-        replace_claim(cx, &mut session, message, key, &mut letter).await?;
+        replace_claim(&mut session, message, key, &mut letter).await?;
         if hook.commit(conn, session, member, &letter).await? {
             return Ok(report(message, &letter));
         }
@@ -194,14 +194,7 @@ pub(super) async fn late<Db: InboxDatabase>(
             Finished::Discarded
         }
         Some(_) => {
-            write(
-                conn.cx,
-                &mut session,
-                message,
-                &letter,
-                ExistingEntry::Leave,
-            )
-            .await?;
+            write(&mut session, message, &letter, ExistingEntry::Leave).await?;
             Finished::DeadLetter(letter.reason)
         }
     };
@@ -273,14 +266,7 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     }
     // If retries vary, any payload is a copy. A leased row is still written, so that it ends.
     if message.row.is_some() || !conn.cx.varying_sources.contains(message.source) {
-        write(
-            conn.cx,
-            &mut session,
-            message,
-            &letter,
-            ExistingEntry::Leave,
-        )
-        .await?;
+        write(&mut session, message, &letter, ExistingEntry::Leave).await?;
     }
     commit_without_claim(conn, session, member.key(handler)).await?;
     tracing::warn!(
@@ -357,14 +343,13 @@ async fn store_under_claim<Db: InboxDatabase>(
             .await
             .and(Ok(Finished::Discarded));
     }
-    replace_claim(conn.cx, &mut session, message, key, &mut letter).await?;
+    replace_claim(&mut session, message, key, &mut letter).await?;
     conn.commit(session).await?;
     Ok(report(message, &letter))
 }
 
 /// Writes a dead letter and deletes the claim. Copies of the message still wait for the transaction to end.
 async fn replace_claim<Db: InboxDatabase>(
-    cx: &Context<Db>,
     session: &mut Session<Db>,
     message: &Message<'_>,
     key: ClaimKey<'_>,
@@ -375,7 +360,7 @@ async fn replace_claim<Db: InboxDatabase>(
         let counting = session.record_failure(key, letter.text, message.history.has_open_start);
         letter.attempts = statement(STORING, counting).await?;
     }
-    write(cx, session, message, letter, ExistingEntry::Reopen).await?;
+    write(session, message, letter, ExistingEntry::Reopen).await?;
     statement("deleting the claim", session.withdraw_claim(key)).await
 }
 
@@ -392,14 +377,7 @@ async fn store<Db: InboxDatabase>(
             .await
             .and(Ok(Finished::Discarded));
     }
-    write(
-        conn.cx,
-        &mut session,
-        message,
-        letter,
-        ExistingEntry::Reopen,
-    )
-    .await?;
+    write(&mut session, message, letter, ExistingEntry::Reopen).await?;
     conn.commit(session).await?;
     Ok(report(message, letter))
 }
@@ -417,7 +395,7 @@ async fn drop_if_discarded<Db: InboxDatabase>(
     }
     let retries_vary = cx.varying_sources.contains(message.source);
     let reading = session.dead_letters().was_discarded(letter, retries_vary);
-    let is_discarded = storing(cx, message, STORING, reading).await?;
+    let is_discarded = storing(message, STORING, reading).await?;
     if is_discarded && let Some(row) = message.stored_row() {
         let (consumer, ordering_key) = (&row.consumer, row.ordering_key.as_ref());
         guarded(
@@ -432,7 +410,6 @@ async fn drop_if_discarded<Db: InboxDatabase>(
 
 /// Writes a dead letter. The row of a stored message or a rerun ends in the same transaction.
 async fn write<Db: InboxDatabase>(
-    cx: &Context<Db>,
     session: &mut Session<Db>,
     message: &Message<'_>,
     letter: &DeadLetter<'_>,
@@ -447,7 +424,7 @@ async fn write<Db: InboxDatabase>(
         statement(STORING, session.messages().remove(&[row.lease])).await?;
     }
     let writing = session.store_dead_letter(letter, existing);
-    storing(cx, message, STORING, writing).await
+    storing(message, STORING, writing).await
 }
 
 fn ending(message: &Message<'_>, reason: DeadLetterReason) -> FinalStatus {

@@ -9,7 +9,7 @@ use super::policy::{Action, Facts, decide};
 use super::{attempt, dead_letter, in_doubt};
 use crate::backoff;
 use crate::db::{FoundClaim, InboxDatabase};
-use crate::observe::{Event, Monitor};
+use crate::observe::{AlertKind, Event};
 use crate::process::connection::Connection;
 use crate::process::failure::Failure;
 use crate::process::group::{Group, Member};
@@ -65,7 +65,7 @@ async fn apply_policy<Db: InboxDatabase>(
     member: &mut Member<'_>,
     failure: &Failure,
 ) -> Outcome {
-    let (message, text, monitor) = (&mut member.message, failure.text.as_str(), &conn.cx.monitor);
+    let (message, text) = (&mut member.message, failure.text.as_str());
     let action = decide(Facts {
         kind: failure.kind,
         cause: failure.cause,
@@ -75,8 +75,8 @@ async fn apply_policy<Db: InboxDatabase>(
         is_probe: message.is_probe,
     });
     match action {
-        Action::Retry(fault) => Err(retry(monitor, handler, message, fault, text)),
-        Action::Postpone(fault) => Err(postpone(monitor, handler, message, fault, text)),
+        Action::Retry(fault) => Err(retry(handler, message, fault, text)),
+        Action::Postpone(fault) => Err(postpone(handler, message, fault, text)),
         // The client does the waiting, as it does for `retry_after`.
         Action::Wait(delay) if message.is_request => Err(Retry::new(Cause::Failed {
             attempts: 0,
@@ -134,7 +134,6 @@ async fn apply_policy<Db: InboxDatabase>(
 }
 
 fn retry<Db: InboxDatabase>(
-    monitor: &Monitor,
     handler: &Registered<Db>,
     message: &Message<'_>,
     fault: Fault,
@@ -159,7 +158,8 @@ fn retry<Db: InboxDatabase>(
         }
         Fault::Configuration => {
             let what = format!("an argument of `{}` cannot be provided", handler.spec.name);
-            monitor.report_fault(&what, failure);
+            let alerts = &handler.counters.alerts;
+            alerts.report_fault(AlertKind::ArgumentMissing, &what, failure);
             retry.after(MISCONFIGURED_DELAY)
         }
         Fault::OwnStatement | Fault::Outage | Fault::InboxTable | Fault::NotReady => {
@@ -173,7 +173,6 @@ fn retry<Db: InboxDatabase>(
 }
 
 fn postpone<Db: InboxDatabase>(
-    monitor: &Monitor,
     handler: &Registered<Db>,
     message: &Message<'_>,
     fault: Fault,
@@ -182,6 +181,7 @@ fn postpone<Db: InboxDatabase>(
     // Uncounted tries are not recorded, so the delay of a parked message grows from its previous one.
     let grown = backoff::grown(message.waited().unwrap_or_default()).min(MAX_POSTPONEMENT);
     let mut delay = backoff::temporary(message.uncounted_try()).max(grown);
+    let alerts = &handler.counters.alerts;
     let handler_place = place(&handler.spec);
     match fault {
         Fault::Conflict => {
@@ -191,17 +191,20 @@ fn postpone<Db: InboxDatabase>(
             );
             delay = delay.max(handler.retry.after_failure(1));
         }
-        Fault::Connection => monitor.report_fault(
+        Fault::Connection => alerts.report_fault(
+            AlertKind::ConnectionLost,
             &format!("a message keeps losing its connection in the handler {handler_place}"),
             failure,
         ),
-        Fault::Schema => monitor.report_fault(
+        Fault::Schema => alerts.report_fault(
+            AlertKind::SchemaMismatch,
             &format!(
                 "the schema or the privileges do not match the SQL of the handler {handler_place}"
             ),
             failure,
         ),
-        Fault::InboxTable => monitor.report_fault(
+        Fault::InboxTable => alerts.report_fault(
+            AlertKind::WriteRejected,
             &format!("the handler {handler_place} cannot write to an inbox table"),
             failure,
         ),

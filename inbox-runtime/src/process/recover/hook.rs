@@ -10,6 +10,7 @@ use crate::context::Context;
 use crate::db::{
     AttemptCounts, CommitOutcome, DeadLetter, DeadLetterReason, FailureText, InboxDatabase, Session,
 };
+use crate::observe::AlertKind;
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
 use crate::process::failure::{Class, Failure, classify};
@@ -154,8 +155,10 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
             }
             // The hook is not at fault, so the dead letter waits for it.
             Class::Infrastructure(fault) => {
-                cx.monitor
-                    .report_fault("a dead-letter hook cannot commit", failure.text.as_str());
+                let alerts = &self.handler.counters.alerts;
+                let handler = alerts.subject().describe();
+                let what = format!("a dead-letter hook cannot commit for {handler}");
+                alerts.report_fault(AlertKind::HookFailed, &what, failure.text.as_str());
                 return Err(
                     Retry::new(Cause::Postponed(fault)).after(backoff::temporary(self.runs))
                 );

@@ -40,13 +40,7 @@ pub(crate) async fn park<Db: InboxDatabase>(
         content: member.message.content,
     };
     let mut rows = session.messages();
-    storing(
-        conn.cx,
-        &member.message,
-        PARKING,
-        rows.park(&waiting, delay),
-    )
-    .await?;
+    storing(&member.message, PARKING, rows.park(&waiting, delay)).await?;
     commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)
 }
@@ -67,7 +61,7 @@ pub(crate) async fn park_unidentified<Db: InboxDatabase>(
         message.content,
         delay,
     );
-    storing(conn.cx, message, PARKING, parking).await?;
+    storing(message, PARKING, parking).await?;
     conn.commit(session).await.and(Ok(Finished::Parked))
 }
 

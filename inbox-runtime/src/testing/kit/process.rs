@@ -23,7 +23,8 @@ use crate::context::Context;
 use crate::db::{DeadLetterReason, InboxDatabase, Received, TestRows};
 use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
-use crate::process::{Invalid, TRANSFORM_ALERT, TransformError};
+use crate::observe::AlertKind;
+use crate::process::{Invalid, TransformError};
 use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 
@@ -196,11 +197,9 @@ impl<Db: InboxDatabase> Process<Db> {
             let is_delivered = self.broker.until_idle().now_or_never().is_some();
             let found = or_panic(self.rows(conn).unfinished().await);
             let health = self.cx.monitor.health();
-            if let Some(fault) = &health.fault
-                && !fault.starts_with(TRANSFORM_ALERT)
-            {
-                panic!("{fault}");
-            }
+            let faults = health.alerts.iter().filter(|alert| fails_test(alert.kind));
+            let faults = Vec::from_iter(faults.map(ToString::to_string));
+            assert!(faults.is_empty(), "{}", faults.join("\n"));
             if found.has_stale {
                 backlog.note_stale();
             }
@@ -301,4 +300,21 @@ impl<Db: InboxDatabase> Process<Db> {
 
 pub(super) fn or_panic<T>(result: Result<T, impl std::error::Error + 'static>) -> T {
     result.unwrap_or_else(|error| panic!("{}", with_causes(&error)))
+}
+
+/// Returns `true` for a fault in the handler or its database that would keep a message waiting forever.
+const fn fails_test(kind: AlertKind) -> bool {
+    matches!(
+        kind,
+        AlertKind::ClaimFailed
+            | AlertKind::ClaimWithoutPartition
+            | AlertKind::NotStored
+            | AlertKind::ArgumentMissing
+            | AlertKind::ConnectionLost
+            | AlertKind::SchemaMismatch
+            | AlertKind::WriteRejected
+            | AlertKind::HookFailed
+            | AlertKind::LeasingFailed
+            | AlertKind::RelayFailed
+    )
 }

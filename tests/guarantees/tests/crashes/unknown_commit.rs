@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::proxy::{AtCommit, FaultProxy, Proxied};
 use inbox_guarantees::servers::OwnServer;
@@ -15,6 +16,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Effect, MemoryBroker};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
     Attempt, HandlerError, InboxBuilder, MessageId, Monitor, State, Tx, inbox_handler,
@@ -320,14 +322,14 @@ mod slow {
         .await;
         // The in-doubt commit is nacked, and its redelivery waits until commits work again.
         settled(&sandbox.broker, 1).await;
-        assert!(monitor.health().are_commits_stalled);
+        assert!(monitor.health().alerts.has(AlertKind::CommitsStalled));
         assert_eq!(acks(&sandbox.broker), 0, "{:?}", sandbox.broker.settled());
         assert_eq!(entered.times(), 1);
 
         set("ALTER SYSTEM RESET synchronous_standby_names").await;
         sandbox.until_acked().await;
         assert_acked_once_at_the_end(&sandbox.broker);
-        assert!(!monitor.health().are_commits_stalled);
+        assert!(!monitor.health().alerts.has(AlertKind::CommitsStalled));
         assert_eq!(entered.times(), 1);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.attempts("m-1").await, 0);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, Step, run};
 use inbox_guarantees::{
@@ -257,13 +258,13 @@ async fn a_fault_that_lasts_over_several_calls_raises_an_alert() {
         .await
         .unwrap();
     for _ in 0..4 {
-        assert_eq!(inbox.monitor().health().fault, None);
+        assert_eq!(inbox.monitor().health().alerts, []);
         assert!(matches!(
             inbox.process(order("m-1")).await,
             Ok(Outcome::Retry(_))
         ));
     }
-    assert!(inbox.monitor().health().fault.unwrap().contains("nowhere"));
+    assert!(inbox.monitor().health().alerts.text().contains("nowhere"));
     assert_eq!(
         sandbox.attempts("m-1").await + sandbox.ledger_total().await,
         0

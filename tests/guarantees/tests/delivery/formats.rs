@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database,
@@ -84,10 +85,7 @@ fn receiving<Db: TestDatabase>(
 
 async fn alerted(monitor: &Monitor, text: &str) {
     eventually(text, || async {
-        monitor
-            .health()
-            .fault
-            .is_some_and(|fault| fault.contains(text))
+        monitor.health().alerts.text().contains(text)
     })
     .await;
 }
@@ -238,13 +236,7 @@ async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
     let builder = builder.circuit_breaker(CircuitBreaker::default().failure_threshold(2));
     let running = builder.register(inline::handler()).start().await;
     let monitor = running.monitor();
-    let is_open = || {
-        monitor
-            .health()
-            .alerts()
-            .concat()
-            .contains("circuit breaker")
-    };
+    let is_open = || monitor.health().alerts.text().contains("circuit breaker");
     eventually("the breaker opens", || async { is_open() }).await;
     vault.fix();
     sandbox.until_count(3, "ledger").await;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::dispatch::Shared;
 use inbox_guarantees::http::{Client, Response as HttpResponse};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
@@ -13,6 +14,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::handler::Handler;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     HandlerError, Headers, Inbox, InboxDatabase, MessageId, Response, State, Tx, inbox_handler,
 };
@@ -286,7 +288,13 @@ async fn a_missing_table_shows_in_the_health() {
     let api = Api::start(&sandbox.pool, postgres::pay::handler()).await;
     sandbox.run("DROP TABLE ledger").await;
     assert_eq!(api.post("k", "", ORDER).await.status, 503);
-    assert!(api.running.monitor().health().fault.is_some());
+    assert!(
+        api.running
+            .monitor()
+            .health()
+            .alerts
+            .has(AlertKind::SchemaMismatch)
+    );
     assert_eq!(rows(&sandbox).await, 0);
 }
 

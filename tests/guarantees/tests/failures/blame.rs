@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use inbox_core::__private::ErrorClass::{self, Connection, Other, Outage, Schema, Statement};
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{
     EventLog, OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
     order,
 };
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, Postgres, Row as _, Sqlite};
@@ -133,7 +135,8 @@ on_each_database_tiered!(
         .await;
         let health = stage.monitor.health();
         assert!(
-            health.fault.is_some() && health.consumers_with_open_breaker.is_empty(),
+            health.alerts.has(AlertKind::SchemaMismatch)
+                && !health.alerts.has(AlertKind::BreakerOpen),
             "{health:?}"
         );
         stage.stop().await;
@@ -338,7 +341,7 @@ async fn a_dead_letter_that_cannot_be_stored_and_a_collision_are_errors_and_coun
         stage.monitor.total().not_stored > 0
     })
     .await;
-    assert!(stage.monitor.health().fault.unwrap().contains("not now"));
+    assert!(stage.monitor.health().alerts.text().contains("not now"));
     assert_eq!(stage.acks("bad"), 0);
     sandbox.run("DROP TRIGGER refuse").await;
     stage.deliver("m-1").await;

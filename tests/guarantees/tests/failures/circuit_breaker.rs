@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, bill, eventually, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
 use inbox_runtime::handler::Handler;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     CircuitBreaker, Envelope, HandlerError, InboxBuilder, MessageId, Monitor, Tx, inbox_handler,
 };
@@ -91,12 +93,7 @@ impl Shop {
 }
 
 fn open_breakers(monitor: &Monitor) -> Vec<String> {
-    let health = monitor.health();
-    [
-        health.sources_with_open_breaker,
-        health.consumers_with_open_breaker,
-    ]
-    .concat()
+    monitor.health().alerts.subjects(AlertKind::BreakerOpen)
 }
 
 async fn until_open(monitor: &Monitor) {

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
 use sqlx::{Postgres, Sqlite};
 
@@ -52,7 +54,7 @@ on_each_database_tiered!(
         }
         let health = stage.monitor.health();
         assert!(health.is_ready() && health.needs_attention(), "{health:?}");
-        assert_eq!(health.failing_consumers, ["billing"]);
+        assert_eq!(health.alerts.subjects(AlertKind::Failing), ["billing"]);
         stage.deliver("new").await;
         assert!(!stage.monitor.health().needs_attention());
         stage.stop().await;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::dispatch::{assert_runs, runs};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
@@ -281,7 +282,7 @@ where
     stage.deliver("m-1").await;
     stage.deliver("m-2").await;
     assert_eq!(stage.monitor.total().parked, 1);
-    let text = stage.monitor.health().fault.unwrap();
+    let text = stage.monitor.health().alerts.text();
     assert!(text.contains("the handler abandoned"), "{text}");
     assert_eq!(sandbox.ledger_rows("m-1").await, 0);
     sandbox.assert_stored_once("m-2").await;
@@ -589,8 +590,8 @@ mod on_postgres {
             stage
                 .monitor
                 .health()
-                .fault
-                .unwrap()
+                .alerts
+                .text()
                 .contains("keeps losing its connection")
         );
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -707,8 +708,8 @@ mod on_mysql {
             stage
                 .monitor
                 .health()
-                .fault
-                .unwrap()
+                .alerts
+                .text()
                 .contains("keeps losing its connection")
         );
         assert_eq!(sandbox.attempts("m-1").await, 0);

@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::__private::stored_id;
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, unique, workers};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Filter, ReplayOutcome, ReplayRequest};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::handler::{HandlerSpec, Isolation, Mode};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{
     Admin, AdminError, Envelope, Inbox, InboxBuilder, Partitions, Place, Retention, Tables,
@@ -238,7 +240,7 @@ impl<Db: TestDatabase> System<Db> {
             let queue = self.broker.queue_state(&service.queue.name(consumer));
             for health in processes.iter().flatten().map(|it| it.monitor.health()) {
                 if (queue.ready, queue.outstanding) != (service.broker.len(), 0)
-                    || health.paused_consumers.is_empty() == service.is_paused
+                    || health.alerts.has(AlertKind::Paused) != service.is_paused
                 {
                     return Err(format!("{consumer} is not idle: {queue:?}, {health:?}"));
                 }

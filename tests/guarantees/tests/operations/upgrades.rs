@@ -18,8 +18,9 @@ async fn alert(monitor: &Monitor, text: &str) -> String {
     let find = || {
         monitor
             .health()
-            .alerts()
+            .alerts
             .into_iter()
+            .map(|alert| alert.detail)
             .find(|alert| alert.contains(text))
     };
     eventually(text, || std::future::ready(find().is_some())).await;

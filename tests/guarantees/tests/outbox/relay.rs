@@ -3,11 +3,12 @@
 use std::future::pending;
 
 use futures_util::future::join_all;
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, TestDatabase, eventually, on_each_database_tiered, on_each_server_tiered,
 };
 use inbox_runtime::admin::{Filter, OutboxState};
-use inbox_runtime::monitor::Condition;
+use inbox_runtime::monitor::{AlertKind, Condition};
 use inbox_runtime::{Publish as _, PurgePolicy, Retention};
 use sqlx::Sqlite;
 
@@ -322,7 +323,10 @@ on_each_database_tiered!(
                 Db::in_seconds(-600)
             ))
             .await;
-        eventually("it is stuck", || async { monitor.health().is_outbox_stuck }).await;
+        eventually("it is stuck", || async {
+            monitor.health().alerts.has(AlertKind::OutboxBehind)
+        })
+        .await;
         let status = monitor.relay().unwrap();
         let size = status.outbox;
         assert_eq!(

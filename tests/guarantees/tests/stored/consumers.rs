@@ -1,7 +1,9 @@
 //! Each consumer's record: its id rules, its retention, and whether it is paused.
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{BuilderExt as _, accept_ids, eventually, on_each_database_tiered};
 use inbox_runtime::brokers::Cron;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Place, SourceConfig};
 
 use crate::scene::{AUDIT, HOUR, INLINE, ORDERED, STORED, Scene, ids, message, several_polls};
@@ -151,7 +153,7 @@ on_each_database_tiered!(
         let monitor = first.monitor();
         assert!(admin.pause("billing", "ada").await.unwrap());
         eventually("the pause is noticed", || async {
-            monitor.health().paused_consumers == ["billing"]
+            monitor.health().alerts.subjects(AlertKind::Paused) == ["billing"]
         })
         .await;
         let second = scene.worker(ORDERED).start().await;
@@ -188,7 +190,7 @@ on_each_database_tiered!(
         .await;
         admin.pause("billing", "ada").await.unwrap();
         eventually("the broker has both again", || async {
-            !monitor.health().paused_consumers.is_empty()
+            monitor.health().alerts.has(AlertKind::Paused)
                 && scene.sandbox.broker.queue_state("orders").ready == 2
         })
         .await;
@@ -200,13 +202,13 @@ on_each_database_tiered!(
         let monitor = new.monitor();
         eventually("the new version is ready", || async {
             let health = monitor.health();
-            health.is_ready() && health.paused_consumers == ["billing"]
+            health.is_ready() && health.alerts.subjects(AlertKind::Paused) == ["billing"]
         })
         .await;
         several_polls().await;
         assert_eq!(
-            monitor.health().alerts(),
-            ["the consumer `billing` is paused"]
+            monitor.health().alerts.text(),
+            "the consumer `billing` is paused"
         );
         assert_eq!(scene.sandbox.broker.queue_state("orders").opened, 1);
         assert_eq!(scene.booked("billing").await, [""; 0]);

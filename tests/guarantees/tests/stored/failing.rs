@@ -1,9 +1,11 @@
 //! A failed message waits in the database without blocking others.
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, TestDatabase as _, eventually, on_each_database_tiered, on_each_server_tiered,
 };
 use inbox_runtime::adapter::Disposition;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{Envelope, HandlerError, RetryPolicy};
 
 use crate::scene::{HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls};
@@ -113,7 +115,7 @@ on_each_database_tiered!(
         let monitor = running.monitor();
         scene.deliver(&ids(20, 1)).await;
         eventually("the breaker opens", || async {
-            monitor.health().consumers_with_open_breaker == ["billing"]
+            monitor.health().alerts.subjects(AlertKind::BreakerOpen) == ["billing"]
         })
         .await;
         // Storing a message does not count as a success of the handler.
@@ -149,7 +151,7 @@ on_each_database_tiered!(
             .await;
         let monitor = running.monitor();
         eventually("the breaker opens", || async {
-            monitor.health().consumers_with_open_breaker == ["billing"]
+            monitor.health().alerts.subjects(AlertKind::BreakerOpen) == ["billing"]
         })
         .await;
         several_polls().await;

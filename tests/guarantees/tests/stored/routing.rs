@@ -1,5 +1,6 @@
 //! A row runs only in a handler of its consumer that matches its source and type, whichever versions are running.
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{BuilderExt as _, TestDatabase, eventually, on_each_database_tiered};
 use inbox_runtime::admin::{Filter, Reassignment};
 use inbox_runtime::handler::{HandlerSpec, Mode};
@@ -202,7 +203,7 @@ on_each_database_tiered!(
                 .await
                 .unwrap()
                 .alerts
-                .concat()
+                .text()
                 .contains(command)
         })
         .await;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::dispatch::{InBatches, assert_runs, is_shared};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow};
 use inbox_guarantees::{
@@ -127,7 +128,7 @@ impl<Db: TestDatabase + ScriptDatabase> Trial<Db> {
 
     /// Asserts that m-1 had no effect. Its failure looks like a lost connection, so it is parked with an alert.
     async fn parked(self, words: &[&str]) {
-        let alert = self.stage.monitor.health().fault.unwrap();
+        let alert = self.stage.monitor.health().alerts.text();
         assert!(words.iter().all(|word| alert.contains(word)), "{alert}");
         assert_eq!(self.stage.monitor.total().parked, 1);
         assert_eq!(self.sandbox.ledger_rows("m-1").await, 0);

@@ -452,8 +452,8 @@ async fn steps_outbox_and_relay_work_and_leave_the_sessions_untouched() {
     .await;
     running.stop().await;
     assert_eq!(
-        (next.queue_state("charges").ready, monitor.health().fault),
-        (10, None)
+        (next.queue_state("charges").ready, monitor.health().alerts),
+        (10, vec![])
     );
     assert_untouched(&pool, &sandbox).await;
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::http::Client;
 use inbox_guarantees::replication::{Cluster, Replication, STANDBY};
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, TestDatabase as _, eventually};
@@ -90,8 +91,7 @@ fn builder(cluster: &Cluster, name: &str, durability: Durability) -> InboxBuilde
 }
 
 fn has_alert(monitor: &Monitor, word: &str) -> bool {
-    let alerts = monitor.health().alerts();
-    alerts.iter().any(|alert| alert.contains(word))
+    monitor.health().alerts.text().contains(word)
 }
 
 /// Returns the ids of the messages in the first `rounds` rounds.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::replication::{Cluster, Replication};
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, eventually, from_orders, order};
 use inbox_runtime::{
@@ -17,8 +18,7 @@ fn unreachable() -> Durability {
 }
 
 fn suggests(monitor: &Monitor, command: &str) -> bool {
-    let alerts = monitor.health().alerts();
-    alerts.iter().any(|alert| alert.contains(command))
+    monitor.health().alerts.text().contains(command)
 }
 
 #[inbox_handler(consumer = "billing")]

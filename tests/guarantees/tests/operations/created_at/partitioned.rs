@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, environment, eventually,
@@ -60,7 +61,7 @@ impl Scene<Postgres> {
     }
 
     async fn alerts(&self) -> String {
-        self.admin.status().await.unwrap().alerts.concat()
+        self.admin.status().await.unwrap().alerts.text()
     }
 
     /// Leaves the consumer as if it had never had a partition.
@@ -374,7 +375,7 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
 
     let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
-    let has_alert = || monitor.health().alerts().concat().contains("partition");
+    let has_alert = || monitor.health().alerts.text().contains("partition");
     scene
         .sandbox
         .broker
@@ -422,10 +423,7 @@ async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted(
 
     let inbox = build().await.unwrap();
     scene.admin.create_partitions(DAY, "ada").await.unwrap();
-    let alerts = [
-        inbox.monitor().health().alerts().concat(),
-        scene.alerts().await,
-    ];
+    let alerts = [inbox.monitor().health().alerts.text(), scene.alerts().await];
     for message in messages.clone() {
         let outcome = inbox.process(from_orders(message)).await.unwrap();
         assert_eq!(scene.ledger().await, ["m-1", "m-2"]);

@@ -1,10 +1,11 @@
 //! Logs health alerts as errors once they have lasted for minutes. Brief problems cause only warnings.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::monitor::Monitor;
+use super::active::Alerts;
 
 /// A `tracing-subscriber` filter that shows the inbox's logs and silences its client libraries.
 ///
@@ -27,25 +28,32 @@ pub(crate) const ALERT_AFTER: Duration = Duration::from_mins(2);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REPEAT: Duration = Duration::from_mins(1);
 
-/// Logs an error every minute once the inbox has needed attention for [`ALERT_AFTER`]. Runs until dropped.
-pub(crate) async fn log_alerts(monitor: Monitor) {
+/// Logs each alert as an error every minute once it has lasted for [`ALERT_AFTER`]. Runs until dropped.
+pub(crate) async fn log_alerts(alerts: &Alerts) {
+    // For each alert of the last check: when to log it next, and whether it has been logged.
+    let mut schedule = BTreeMap::new();
     loop {
-        let healthy_at = Instant::now();
-        let mut has_logged = false;
         sleep(CHECK_INTERVAL).await;
-        while let alerts @ [_, ..] = &*monitor.health().alerts() {
-            if healthy_at.elapsed() >= ALERT_AFTER {
-                has_logged = true;
-                tracing::error!(
-                    minutes = healthy_at.elapsed().as_secs() / 60,
-                    "the inbox needs attention: {}",
-                    alerts.join("; ")
-                );
-            }
-            sleep(if has_logged { REPEAT } else { CHECK_INTERVAL }).await;
+        let now = Instant::now();
+        let mut previous = std::mem::take(&mut schedule);
+        for alert in alerts.all() {
+            let key = (alert.kind, alert.subject.clone());
+            let next = match previous.remove(&key) {
+                None => (now + ALERT_AFTER, false),
+                Some(next @ (log_at, _)) if now < log_at => next,
+                Some(_) => {
+                    let age = alert.since.and_then(|since| since.elapsed().ok());
+                    let minutes = age.map(|age| age.as_secs() / 60);
+                    tracing::error!(kind = ?alert.kind, minutes, "the inbox needs attention: {alert}");
+                    (now + REPEAT, true)
+                }
+            };
+            schedule.insert(key, next);
         }
-        if has_logged {
-            tracing::info!("the inbox no longer needs attention");
+        for ((kind, subject), (_, was_logged)) in previous {
+            if was_logged {
+                tracing::info!(?kind, "an alert about {} has cleared", subject.describe());
+            }
         }
     }
 }
@@ -55,9 +63,8 @@ mod tests {
     use std::io::{self, Read as _};
     use std::sync::Arc;
 
-    use tokio_util::sync::CancellationToken;
-
     use super::*;
+    use crate::observe::ConditionTracker;
 
     #[tokio::test(start_paused = true)]
     async fn an_outage_logs_an_error_every_minute_starting_with_the_second() {
@@ -65,18 +72,18 @@ mod tests {
         let log = tracing_subscriber::fmt().with_writer(Arc::new(writer));
         let logging =
             tracing::subscriber::set_default(log.with_ansi(false).without_time().finish());
-        let none = Vec::new;
-        let monitor = Monitor::new(none(), none(), Vec::new(), None, CancellationToken::new());
+        let alerts = Alerts::default();
+        let database = ConditionTracker::of_database(&alerts);
         let outages = async {
             for seconds in [95, 210] {
-                monitor.database().record_down(&io::Error::other("refused"));
+                database.record_down(&io::Error::other("refused"));
                 sleep(Duration::from_secs(seconds)).await;
-                monitor.database().record_up();
+                database.record_up();
                 sleep(2 * REPEAT).await;
             }
         };
         tokio::select! {
-            () = log_alerts(monitor.clone()) => {}
+            () = log_alerts(&alerts) => {}
             () = outages => {}
         }
         drop(logging);
@@ -87,7 +94,7 @@ mod tests {
             .map(|line| line.split_whitespace().next().unwrap());
         assert_eq!(Vec::from_iter(levels), ["ERROR", "ERROR", "INFO"], "{text}");
         assert!(
-            text.contains("the database has been down") && text.contains("refused"),
+            text.contains("the database is down") && text.contains("refused"),
             "{text}"
         );
     }

@@ -1,0 +1,204 @@
+//! An alert as a value. Other versions read it from `inbox_reports`, so kinds and fields are only added.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use inbox_core::HandlerSpec;
+use serde::{Deserialize, Serialize};
+
+/// A problem that needs attention, identified by its kind and subject.
+///
+/// [`Health`](crate::monitor::Health) lists the alerts of one process. [`Admin::status`](crate::Admin::status) lists
+/// those of all processes, and those that it finds in the tables. An alert displays as its process, if it has one,
+/// followed by its detail.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(monitor: inbox_runtime::Monitor) {
+/// use inbox_runtime::monitor::AlertKind;
+///
+/// for alert in monitor.health().alerts {
+///     if alert.kind != AlertKind::Paused {
+///         eprintln!("{alert}");
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Alert {
+    /// The type of problem.
+    pub kind: AlertKind,
+    /// The part of the inbox that has the problem.
+    pub subject: Subject,
+    /// When a process raised the alert, by its own clock. This does not change while the problem recurs.
+    ///
+    /// For an alert that `Admin` finds in the tables, this is when the problem began, or `None` if they do not tell.
+    pub since: Option<SystemTime>,
+    /// A description for people, with the latest error and the remedy. Its wording may change in any release.
+    ///
+    /// An error can quote a message, so escape this text before you display it.
+    pub detail: String,
+}
+
+impl fmt::Display for Alert {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(process) = &self.subject.process {
+            write!(f, "{process}: ")?;
+        }
+        f.write_str(&self.detail)
+    }
+}
+
+/// The type of problem that an [`Alert`] reports.
+///
+/// An alert clears when its condition ends. A *fault* is an error that may affect only some messages, so other
+/// successes do not show that it has ended. It clears a minute after its last occurrence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum AlertKind {
+    /// The database is unreachable.
+    DatabaseDown,
+    /// A commit timed out and no trial commit has succeeded yet, or ten commits in a row had an unknown outcome.
+    CommitsStalled,
+    /// The inbox has waited for its [standbys](crate::Durability) for two seconds or more.
+    StandbysBehind,
+    /// A source is unreachable.
+    SourceDown,
+    /// An ordered source is [held](crate::SourceConfig::max_hold) by a message whose transform keeps failing.
+    SourceHeld,
+    /// A source reported a [gap](crate::adapter::Gap) in the last hour.
+    MessagesMissed,
+    /// The [circuit breaker](crate::CircuitBreaker) of a handler or a source is open.
+    BreakerOpen,
+    /// An operator has [paused](crate::Admin::pause) a consumer.
+    Paused,
+    /// A handler failed ten times in a row, and has not processed or dead-lettered a message since.
+    Failing,
+    /// A handler or a source had ten dead letters, each within a minute of the previous one.
+    ManyDeadLetters,
+    /// The outbox has dead letters.
+    OutboxDeadLetters,
+    /// An outbox message has waited for a minute or more.
+    OutboxBehind,
+    /// Partitions with a consumer's claims were detached or removed.
+    PartitionsMissing,
+    /// A consumer's partitions reach less than a day ahead.
+    PartitionsRunningOut,
+    /// A consumer's claims are partitioned, but its handlers in this process have no `created_at`.
+    CreatedAtMissing,
+
+    /// Fault: a claim failed because of the schema, the privileges or the session's settings.
+    ClaimFailed,
+    /// Fault: a claim found no partition for its message's creation time.
+    ClaimWithoutPartition,
+    /// Fault: a message could not be stored, parked or dead-lettered.
+    NotStored,
+    /// Fault: an argument of a handler could not be provided.
+    ArgumentMissing,
+    /// Fault: a message keeps losing its connection in a handler.
+    ConnectionLost,
+    /// Fault: the schema or the privileges do not match a handler's SQL.
+    SchemaMismatch,
+    /// Fault: an inbox table, such as the outbox, rejected a handler's write.
+    WriteRejected,
+    /// Fault: a dead letter is waiting for its hook.
+    HookFailed,
+    /// Fault: a message is waiting for its source's transform.
+    TransformFailed,
+    /// Fault: the database rejected a statement that leases waiting messages.
+    LeasingFailed,
+    /// Fault: the database rejected a statement of the relay.
+    RelayFailed,
+
+    /// `Admin` found no running process, either at all or for a consumer that ran in the last hour.
+    NotRunning,
+    /// `Admin` found a consumer that only some of a queue's processes run.
+    PartlyDeployed,
+    /// `Admin` found open dead letters.
+    DeadLetters,
+    /// `Admin` found ordering keys that are blocked by dead letters.
+    BlockedKeys,
+    /// `Admin` found an overdue message that no running handler takes.
+    MessageUnmatched,
+    /// `Admin` found a message that has been due for more than five minutes.
+    MessageOverdue,
+    /// `Admin` found a message that has been failing or postponed for more than an hour.
+    MessageDelayed,
+    /// `Admin` found a message that will block its ordering key for more than an hour.
+    MessageBlocking,
+    /// `Admin` found rows that expired more than an hour ago.
+    PurgeBehind,
+
+    /// A newer version reported a kind that this one does not know. The rest of the alert is intact.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The part of the inbox that an [`Alert`] is about. Each field narrows it down, so none is set for the whole inbox.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Subject {
+    /// The process that reported the alert. Only [`Status::alerts`](crate::admin::Status::alerts) has it.
+    pub process: Option<String>,
+    /// The name of a source.
+    pub source: Option<String>,
+    /// The name of a consumer.
+    pub consumer: Option<String>,
+    /// One of that consumer's handlers, as `name (file:line)`.
+    pub handler: Option<String>,
+}
+
+impl Subject {
+    pub(crate) fn source(name: &str) -> Self {
+        Self {
+            source: Some(name.to_owned()),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn consumer(name: &str) -> Self {
+        Self {
+            consumer: Some(name.to_owned()),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn handler(spec: &HandlerSpec) -> Self {
+        Self {
+            handler: Some(format!("{} ({}:{})", spec.name, spec.file, spec.line)),
+            ..Self::consumer(spec.consumer)
+        }
+    }
+
+    /// Names the subject for use in an alert's detail.
+    pub(crate) fn describe(&self) -> String {
+        match (&self.consumer, &self.handler, &self.source) {
+            (Some(consumer), Some(handler), _) => {
+                format!("the handler {handler} of the consumer `{consumer}`")
+            }
+            (Some(consumer), None, _) => format!("the consumer `{consumer}`"),
+            (None, _, Some(source)) => format!("the source `{source}`"),
+            (None, _, None) => "the inbox".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_alert_from_a_newer_version_keeps_its_subject_and_detail() {
+        let json = r#"{"kind": "new", "subject": {"consumer": "billing", "new": 1}, "detail": "text", "new": 1}"#;
+        let expected = Alert {
+            kind: AlertKind::Unknown,
+            subject: Subject::consumer("billing"),
+            since: None,
+            detail: "text".to_owned(),
+        };
+        assert_eq!(serde_json::from_str::<Alert>(json).unwrap(), expected);
+    }
+}

@@ -1,0 +1,10 @@
+//! Alerts: the value, the map of a process's active ones, and their logging.
+
+mod active;
+mod alert;
+mod log;
+
+pub(crate) use active::Alerts;
+pub use alert::{Alert, AlertKind, Subject};
+pub use log::LOG_FILTER;
+pub(crate) use log::{ALERT_AFTER, log_alerts};

@@ -1,0 +1,33 @@
+//! Queries on a list of alerts.
+
+use inbox_runtime::monitor::{Alert, AlertKind};
+
+/// The methods that tests add to the alerts of a process or of `Admin::status`.
+pub trait AlertsExt {
+    /// Returns `true` if there is an alert of this kind.
+    fn has(&self, kind: AlertKind) -> bool;
+
+    /// Returns the consumer or source of each alert of this kind.
+    fn subjects(&self, kind: AlertKind) -> Vec<String>;
+
+    /// Returns all alerts, one per line.
+    fn text(&self) -> String;
+}
+
+impl AlertsExt for [Alert] {
+    fn has(&self, kind: AlertKind) -> bool {
+        self.iter().any(|alert| alert.kind == kind)
+    }
+
+    fn subjects(&self, kind: AlertKind) -> Vec<String> {
+        self.iter()
+            .filter(|alert| alert.kind == kind)
+            .map(|alert| alert.subject.clone())
+            .filter_map(|subject| subject.consumer.or(subject.source))
+            .collect()
+    }
+
+    fn text(&self) -> String {
+        Vec::from_iter(self.iter().map(Alert::to_string)).join("\n")
+    }
+}
