@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::Peer;
-
 use super::breaker::{Admission, Breaker, Probe};
 use super::job::{Job, Status, Unrouted};
 use super::route::Route;
@@ -30,7 +28,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let is_among_good = |since| self.breaker().has_succeeded_since(since);
         // A row is transformed again only after it was released.
         let must_be_released = self.awaits_transform() && self.row().is_some();
-        self.receipt.peer == Peer::Broker
+        self.receipt.is_from_broker()
             && !must_be_released
             && !self.history.failing_since.is_some_and(is_among_good)
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
-use inbox_core::{Envelope, MessageId, Peer};
+use inbox_core::{Envelope, MessageId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
@@ -22,8 +22,8 @@ use crate::backoff;
 use crate::context::Context;
 use crate::db::{Content, InboxDatabase, Received};
 use crate::process::{
-    self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Registered,
-    Retry, dead_letter_invalid,
+    self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Recorder,
+    Registered, Retry, dead_letter_invalid,
 };
 use crate::settings::DIRECT;
 use crate::wording::list;
@@ -213,9 +213,7 @@ pub enum ProcessError {
 
 impl<Db: InboxDatabase> Processor<Db> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>, routes: &[Route<Db>]) -> Self {
-        let sources = routes
-            .iter()
-            .filter(|route| route.capabilities.peer != Peer::Client);
+        let sources = routes.iter().filter(|route| !route.has_clients());
         Self(Arc::new(Shared {
             cx: Arc::clone(&dispatcher.cx),
             dispatcher,
@@ -488,7 +486,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             Ok((handler, id, created_at)) => {
                 message.created_at = *created_at;
                 let group = Group::new(handler, once((message, id)), false, permit);
-                process::process(conn, group, &mut NoLookahead).await[0]
+                process::process(conn, group, &mut NoLookahead, &mut Recorder).await[0]
             }
             Err((_, invalid)) => {
                 let from = handler.and_then(|handler| handler.spec.id);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use inbox_core::{Envelope, Mode, Peer};
+use inbox_core::{Envelope, Mode};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dispatcher::Dispatcher;
@@ -71,7 +71,7 @@ fn has_order(receipt: &Receipt) -> bool {
             .unidentified
             .as_ref()
             .is_some_and(|it| it.dead_letter().is_some()),
-        None => receipt.peer == Peer::Broker,
+        None => receipt.is_from_broker(),
     }
 }
 

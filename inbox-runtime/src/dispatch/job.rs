@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{MessageId, OnDeadLetter, Peer, Reply};
+use inbox_core::{MessageId, OnDeadLetter, Reply};
 
 use super::queue::{Ordered, OrderingKey};
 use super::receipt::Receipt;
@@ -33,6 +33,8 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(super) is_probe: bool,
     /// Set if parking failed. The next pass parks the message instead of running its handler too early.
     pub(super) park_until: Option<Instant>,
+    /// Belongs to [`request`](super::request).
+    pub(super) reply: Option<Box<Reply>>,
 }
 
 /// The action for a message that matches no handler.
@@ -78,7 +80,7 @@ impl<Db: InboxDatabase> Job<Db> {
         subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
     ) -> Self {
         let is_rerun = receipt.row.as_ref().is_some_and(|row| row.rerun.is_some());
-        let runs_alone = is_rerun || receipt.is_redelivered || receipt.peer == Peer::Client;
+        let runs_alone = is_rerun || receipt.is_redelivered || route.has_clients();
         let mut history = History::default();
         history.failing_since = receipt
             .waited()
@@ -113,6 +115,7 @@ impl<Db: InboxDatabase> Job<Db> {
             history,
             is_probe: false,
             park_until: None,
+            reply: None,
         }
     }
 
@@ -131,8 +134,7 @@ impl<Db: InboxDatabase> Job<Db> {
             blocks_ordering_key,
             is_redelivered: self.receipt.is_redelivered,
             earlier_deliveries: self.receipt.earlier_deliveries,
-            is_request: self.receipt.peer == Peer::Client,
-            is_from_broker: self.receipt.peer == Peer::Broker,
+            is_from_broker: self.receipt.is_from_broker(),
             is_probe: self.is_probe,
             revocation: Some(&*self.receipt),
             ..self
@@ -228,9 +230,6 @@ impl<Db: InboxDatabase> Job<Db> {
             Cause::ProbeFailed => self.probe_delay(retry.after),
             _ => self.history.next_delay(retry),
         };
-        if cause == Cause::InProgressElsewhere && self.receipt.peer != Peer::Broker {
-            self.history.reply = Some(Box::new(Reply::InProgress));
-        }
         let until = Instant::now() + delay;
         self.status = Status::Waiting { until, cause };
         self.group_limit = Some(1);
@@ -239,7 +238,6 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Makes a finished job run again, because its outcome may not be durable.
     pub(super) fn reopen(&mut self) {
-        self.history.reply = None;
         if let Some(row) = self.row() {
             row.is_done.store(false, Relaxed);
         }

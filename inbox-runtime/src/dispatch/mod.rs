@@ -10,7 +10,8 @@
 //! A delivery that runs no handler skips the queue. Routing acks it if its type is ignored, and otherwise sends it to
 //! `stored/store.rs`.
 //!
-//! `direct.rs` is the path without a broker, a queue or an ack.
+//! `direct.rs` is the path without a broker, a queue or an ack. `request.rs` replies to peers that wait, and
+//! `wait.rs` decides where a retry waits.
 
 mod admission;
 mod backlog;
@@ -26,6 +27,7 @@ mod prefetch;
 mod queue;
 mod receipt;
 mod receiver;
+mod request;
 mod route;
 mod routing;
 mod settle;

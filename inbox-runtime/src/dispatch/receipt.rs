@@ -50,6 +50,11 @@ impl Receipt {
         (delivery.envelope, receipt)
     }
 
+    /// Returns `true` if a broker or the database keeps the message until it is acked.
+    pub(super) fn is_from_broker(&self) -> bool {
+        self.peer == Peer::Broker
+    }
+
     /// Returns how long the message waited in the database after its last try.
     pub(super) fn waited(&self) -> Option<Duration> {
         self.row.as_ref()?.waited

@@ -6,15 +6,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{Assignment, Disposition, Mode, Peer, Reply, Source, SourceError};
+use inbox_core::{Assignment, Mode, Source, SourceError};
 
 use super::dispatcher::Dispatcher;
 use super::gap;
 use super::intake::Intake;
 use super::prefetch::Prefetch;
 use super::receipt::Receipt;
+use super::request;
 use super::route::Route;
-use super::routing;
 use super::source_checks::SourceChecks;
 use crate::backoff;
 use crate::db::{InboxDatabase, Received};
@@ -135,15 +135,9 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             *tries = 0;
             self.tracker.meters.consumed.increment(1);
             // Checked here, because the only worker may be busy with the copy.
-            if route.capabilities.peer == Peer::Client
-                && routing::is_in_flight(dispatcher, &route, &delivery.envelope)
-            {
-                assignment.settle.reply(&delivery.token, Reply::InProgress);
-                let dispositions = vec![(delivery.token, Disposition::Nack { delay: None })];
-                dispatcher
-                    .cx
-                    .unless_stopped(assignment.settle.settle(dispositions))
-                    .await;
+            if request::is_in_progress(dispatcher, &route, &delivery.envelope) {
+                let refusing = request::refuse_in_progress(&*assignment.settle, delivery.token);
+                dispatcher.cx.unless_stopped(refusing).await;
                 continue;
             }
             let Some(slot) = prefetch.slot().await else {

@@ -41,22 +41,6 @@ pub(super) fn enqueue<Db: InboxDatabase>(
     }
 }
 
-/// Returns `true` if a copy of the message is in flight in this process.
-pub(super) fn is_in_flight<Db: InboxDatabase>(
-    dispatcher: &Dispatcher<Db>,
-    route: &Route<Db>,
-    envelope: &Envelope,
-) -> bool {
-    route.handlers().any(|handler| {
-        let id = route.id_of(envelope, handler.spec.id);
-        id.is_ok_and(|id| {
-            dispatcher
-                .in_flight
-                .contains(&(handler.consumer.clone(), id))
-        })
-    })
-}
-
 fn parts<Db: InboxDatabase>(
     route: &Route<Db>,
     received: Result<&Received, TransformError>,

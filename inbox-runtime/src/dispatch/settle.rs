@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use inbox_core::{Disposition, MessageId, Peer, Reply, Settle, SettleToken};
+use inbox_core::{Disposition, MessageId, Settle, SettleToken};
 use smallvec::SmallVec;
 
 use super::dispatcher::Dispatcher;
 use super::job::{Job, Status};
 use super::queue::Taken;
 use super::receipt::Receipt;
+use super::request;
 use super::route::Route;
 use super::wait::{DeliveryFacts, Wait, wait_for, wait_for_breaker};
 use crate::barrier::Records;
@@ -183,32 +184,13 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
     }
 
     async fn finish_invalid(&mut self, job: &mut Job<Db>, invalid: &Invalid) -> Outcome {
-        let peer = job.receipt.peer;
-        match invalid {
-            Invalid::NoId(problem) if peer != Peer::Broker => {
-                // A client reads its reply, but a webhook sender may not, so log the problem.
-                if peer == Peer::Sender {
-                    tracing::warn!(source = job.route.source, %problem, "a message was rejected");
-                }
-                return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
+        request::refuse_invalid(job, invalid)?;
+        if let Invalid::Untransformed(error) = invalid {
+            let delay =
+                error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
+            if let Some(delay) = delay.filter(|_| !job.is_probe) {
+                return Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay));
             }
-            Invalid::NoTenant(problem, _) if peer == Peer::Client => {
-                return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
-            }
-            Invalid::NoCreatedAt(problem) if peer == Peer::Client => {
-                return Err(job.message().refuse(Reply::Invalid(problem.to_string())));
-            }
-            Invalid::NoHandler(text) if peer == Peer::Client => {
-                return Err(job.message().refuse(Reply::Invalid(text.clone())));
-            }
-            Invalid::Untransformed(error) => {
-                let delay =
-                    error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
-                if let Some(delay) = delay.filter(|_| !job.is_probe) {
-                    return Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay));
-                }
-            }
-            _ => {}
         }
         if job.is_probe {
             return Err(Retry::new(Cause::ProbeFailed));
@@ -251,7 +233,7 @@ type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Disposition); 1]>;
 /// Acks and removes jobs whose outcomes are durable.
 async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
     let closed = jobs.drain(..).filter_map(|mut job| {
-        send_reply(&mut job);
+        request::send_reply(&mut job);
         let (receipt, disposition) = job.receipt.close(Disposition::Ack)?;
         if disposition == Disposition::Ack {
             let id = job.received.envelope().id.as_deref().unwrap_or_default();
@@ -267,7 +249,7 @@ async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
 pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Duration>) -> usize {
     let count = jobs.len();
     let closed = jobs.into_iter().filter_map(|mut job| {
-        send_reply(&mut job);
+        request::send_reply(&mut job);
         let (receipt, disposition) = job.receipt.close(Disposition::Nack { delay })?;
         Some((job.route, receipt, disposition))
     });
@@ -300,12 +282,6 @@ pub(super) async fn ack_ignored<Db: InboxDatabase>(cx: Arc<Context<Db>>, job: Jo
         let id = job.received.envelope().id.as_deref().unwrap_or_default();
         cx.hook.reach(FailPoint::BeforeAck, id);
         send_all(SmallVec::from_buf([(job.route, receipt, disposition)])).await;
-    }
-}
-
-fn send_reply<Db: InboxDatabase>(job: &mut Job<Db>) {
-    if let Some(reply) = job.history.reply.take() {
-        job.receipt.settle.reply(&job.receipt.token, *reply);
     }
 }
 

@@ -6,16 +6,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::Peer;
-
 use super::dispatcher::Dispatcher;
 use super::gather::{JobGroup, Work, gather};
 use super::job::Job;
 use super::queue::Taken;
+use super::request;
 use super::settle::Settler;
 use crate::connection::RELEASE_AFTER;
 use crate::db::InboxDatabase;
-use crate::process::{Group, GroupClaims, Lookahead, claims, process};
+use crate::process::{Group, GroupClaims, Lookahead, Recorder, claims, process};
 
 /// Works until the shutdown. Returns the number of handlers that the shutdown dropped.
 pub(crate) async fn run_worker<Db: InboxDatabase>(
@@ -59,6 +58,17 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         if let Some(delay) = park_until.and_then(|at| at.checked_duration_since(Instant::now())) {
             return Box::pin(settler.park(&mut first.job, &first.id, delay)).await;
         }
+        if first.job.route.has_clients() {
+            let running = Box::pin(request::run(
+                &mut settler.conn,
+                handler,
+                &mut first.job,
+                &first.id,
+            ));
+            let outcome = running.await;
+            first.job.inform_breaker(outcome);
+            return first.job.record(Some(&first.id), outcome);
+        }
         let lookahead = &mut Reservation {
             dispatcher: self.dispatcher,
             worker: self.number,
@@ -67,7 +77,7 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let messages = group.entries.iter_mut();
         let messages = messages.map(|entry| (entry.job.message(), &entry.id));
         let messages = Group::new(handler, messages, group.is_fresh, group.permit.take());
-        let outcomes = process(&mut settler.conn, messages, lookahead).await;
+        let outcomes = process(&mut settler.conn, messages, lookahead, &mut Recorder).await;
         for (position, outcome) in outcomes.into_iter().enumerate() {
             let entry = &mut group.entries[position];
             entry.job.inform_breaker(outcome);
@@ -158,7 +168,7 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
         let is_from_broker = next
             .entries
             .iter()
-            .all(|it| it.job.receipt.peer == Peer::Broker);
+            .all(|it| it.job.receipt.is_from_broker());
         Some(claims(
             cx,
             handler,

@@ -29,7 +29,7 @@ impl<Db: InboxDatabase> From<Retry> for Abort<Db> {
 }
 
 /// The reason why a message must not reach its handler.
-pub(super) enum Blocked {
+pub(crate) enum Blocked {
     /// Its id has an open dead letter.
     DeadLetter,
     /// A copy of it is parked.

@@ -278,8 +278,8 @@ impl<'a> Member<'a> {
 }
 
 impl<'a, Db: InboxDatabase> Group<'a, Db> {
-    /// Groups one or more messages of one tenant with distinct ids. Requests, probes, reruns and redeliveries must be
-    /// alone.
+    /// Groups one or more messages of one tenant with distinct ids. Probes, reruns, redeliveries and messages with
+    /// options must be alone.
     ///
     /// Without a `permit`, the claim stage acquires one.
     pub(crate) fn new(
@@ -299,6 +299,10 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
 
     pub(super) fn is_single(&self) -> bool {
         self.members.len() == 1
+    }
+
+    pub(crate) fn first_message(&self) -> &Message<'a> {
+        &self.members[0].message
     }
 
     /// Returns the first member, with the handler.
@@ -326,10 +330,8 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         let messages = members.map(|it| (it.key(self.handler), it.message.content, it.message.row));
         let is_from_broker = self.members.iter().all(|it| it.message.is_from_broker);
         let mut all = claims(cx, self.handler, messages, self.is_fresh && is_from_broker);
-        // A request runs alone and is never claimed ahead, so its claim is always built here.
-        let first = &self.members[0].message;
-        if first.is_request {
-            all.claims[0].payload_hash = first.payload_hash();
+        if let Some(hash) = self.members[0].message.options.payload_hash {
+            all.claims[0].payload_hash = hash;
         }
         all
     }
@@ -389,26 +391,23 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         }
     }
 
-    pub(super) fn finish(&mut self, outcome: Outcome) -> Outcomes {
+    pub(super) fn finish(&self, outcome: Outcome) -> Outcomes {
         let (handler, started_at) = (self.handler, self.started_at);
         if self.is_fresh && outcome.is_ok() {
             let sharing = &handler.sharing;
             sharing.note_success(self.members.len(), started_at.elapsed());
         }
-        let finish = |member: &mut Member<'_>| {
+        let finish = |member: &Member<'_>| {
             let outcome = member.outcome(outcome);
-            match outcome {
-                Ok(Finished::Processed) => {
-                    let published_at = member.message.content.envelope.published_at;
-                    let meters = &handler.counters.meters;
-                    meters.note_processed(started_at, published_at);
-                }
-                Ok(_) | Err(Retry::REFUSED) => {}
-                // A response is only valid if its transaction committed.
-                Err(_) => member.message.history.reply = None,
+            if outcome == Ok(Finished::Processed) {
+                let published_at = member.message.content.envelope.published_at;
+                handler
+                    .counters
+                    .meters
+                    .note_processed(started_at, published_at);
             }
             outcome
         };
-        self.members.iter_mut().map(finish).collect()
+        self.members.iter().map(finish).collect()
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) always_reads_history: bool,
     /// The options of its transactions.
     pub(crate) begin: Begin,
-    /// The same with a short claim timeout, for when a client or all other workers are waiting.
+    /// The same with a short claim timeout, for when a caller or all other workers are waiting.
     pub(crate) begin_impatient: Begin,
     pub(crate) retry: RetryPolicy,
     pub(crate) attempts: Attempts,

@@ -3,11 +3,12 @@
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{HandlerSpec, MessageId, PayloadHash, Reply};
+use inbox_core::{HandlerSpec, MessageId, PayloadHash, Response};
 
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, LASTING_TRIES};
-use crate::db::{ClaimMark, Content, Lease, Recipients, StoredKey, Unidentified};
+use crate::context::Context;
+use crate::db::{ClaimMark, Content, InboxDatabase, Lease, Recipients, StoredKey, Unidentified};
 use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
@@ -29,14 +30,28 @@ pub(crate) struct Message<'a> {
     /// Whether an earlier attempt may have started, and may have killed its process.
     pub(crate) is_redelivered: bool,
     pub(crate) earlier_deliveries: u32,
-    /// Whether the source flags its redeliveries. The sender of a webhook does not.
+    /// Whether the source flags its redeliveries.
     pub(crate) is_from_broker: bool,
-    /// The sender waits for the handler's response and acts on it, so only a success may be recorded.
-    pub(crate) is_request: bool,
     /// The message tests whether its handler works. If it fails, no attempt is counted and no dead letter is written.
     pub(crate) is_probe: bool,
     pub(crate) revocation: Option<&'a dyn Revocable>,
+    pub(crate) options: Options<'a>,
     pub(crate) history: &'a mut History,
+}
+
+/// Changes how the stages treat a message. A message with options must run alone, and must not be claimed ahead.
+#[derive(Default)]
+pub(crate) struct Options<'a> {
+    /// Replaces the hash of the payload.
+    pub(crate) payload_hash: Option<PayloadHash>,
+    /// Whether the claim gives up quickly if a copy holds it.
+    pub(crate) has_short_claim_timeout: bool,
+    /// Whether a revocation during the claim still keeps the handler from running.
+    pub(crate) is_revocable_after_claim: bool,
+    /// Whether another payload under a known id is a failure regardless of the settings, and never a duplicate.
+    pub(crate) fails_on_collision: bool,
+    /// The response to store in the claim. The handler's response replaces it, as does the stored one for a duplicate.
+    pub(crate) response: Option<&'a mut Response>,
 }
 
 /// Lets the caller withdraw a message whose handler has not started.
@@ -46,7 +61,7 @@ pub(crate) trait Revocable: Sync {
 
 impl<'a> Message<'a> {
     /// Describes a first delivery that has no handler and cannot be revoked.
-    pub(crate) const fn new(
+    pub(crate) fn new(
         content: Content<'a>,
         source: &'a str,
         counters: &'a Counters,
@@ -65,9 +80,9 @@ impl<'a> Message<'a> {
             is_redelivered: false,
             earlier_deliveries: 0,
             is_from_broker: false,
-            is_request: false,
             is_probe: false,
             revocation: None,
+            options: Options::default(),
             history,
         }
     }
@@ -76,15 +91,16 @@ impl<'a> Message<'a> {
         self.revocation.is_some_and(Revocable::is_revoked)
     }
 
-    /// Returns the hash that tells a copy from another message with the same id. For a request, it includes the target.
+    /// Returns the hash that tells a copy from another message with the same id.
     pub(super) fn payload_hash(&self) -> PayloadHash {
-        let of_payload = PayloadHash::of(&self.content.original.payload);
-        match &self.content.original.key {
-            Some(target) if self.is_request => {
-                PayloadHash::of(&[of_payload.as_bytes(), target.as_bytes()].concat())
-            }
-            _ => of_payload,
-        }
+        self.options
+            .payload_hash
+            .unwrap_or_else(|| PayloadHash::of(&self.content.original.payload))
+    }
+
+    /// Returns `true` if the message is not a duplicate when its id is known with another payload.
+    pub(super) fn fails_on_collision<Db: InboxDatabase>(&self, cx: &Context<Db>) -> bool {
+        self.options.fails_on_collision || cx.dead_letters_collisions_of(self.source)
     }
 
     /// Returns the consumer that the message was routed to, even if its transform has failed since.
@@ -124,12 +140,6 @@ impl<'a> Message<'a> {
         before
             .saturating_add(self.history.uncounted_tries)
             .saturating_add(1)
-    }
-
-    /// Responds to the sender with an error. Nothing is written.
-    pub(crate) fn refuse(&mut self, reply: Reply) -> Retry {
-        self.history.reply = Some(Box::new(reply));
-        Retry::REFUSED
     }
 
     /// Counts and logs the outcome of a pass.
@@ -194,8 +204,6 @@ pub(crate) struct History {
     pub(super) has_open_start: bool,
     /// The mark of a failed transaction that the handler may have committed itself.
     pub(super) in_doubt: Option<ClaimMark>,
-    /// The reply of the last pass, for a sender that waits.
-    pub(crate) reply: Option<Box<Reply>>,
 }
 
 impl History {

@@ -23,14 +23,15 @@ mod transform;
 
 pub(crate) use attempts::{Attempts, FEW_ATTEMPTS};
 pub(crate) use connection::Connection;
+pub(crate) use failure::Blocked;
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
 pub(crate) use handler::{Registered, listens_to, takes_type};
-pub(crate) use message::{History, LeasedRow, Message, Revocable};
+pub(crate) use message::{History, LeasedRow, Message, Options, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
-    Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload, park,
-    park_unidentified, route_row,
+    Action, Invalid, Recorder, Recovery, dead_letter_invalid, dead_letter_late,
+    dead_letter_other_payload, park, park_unidentified, route_row,
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::Sharing;

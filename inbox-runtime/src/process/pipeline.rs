@@ -14,7 +14,7 @@ use super::error_type;
 use super::failure::Abort;
 use super::group::{Group, Lookahead, Outcomes};
 use super::outcome::{Finished, Retry};
-use super::recover::{recover, resume};
+use super::recover::{Recovery, recover, resume};
 use super::stages::{claim, claim_after_steps, commit, fence, handle, skip, starts};
 use super::steps::run_steps;
 use crate::backoff;
@@ -48,6 +48,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     mut group: Group<'_, Db>,
     lookahead: &mut dyn Lookahead,
+    recovery: &mut dyn Recovery<Db>,
 ) -> Outcomes {
     let (span, mut error) = (group.span(conn.cx), None);
     let pass = async {
@@ -62,7 +63,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
                     // Recovery can take long, and other workers could run the next group meanwhile.
                     conn.claimed_ahead = None;
                     lookahead.cancel();
-                    Box::pin(recover(conn, &mut group, abort)).await
+                    Box::pin(recover(conn, &mut group, abort, recovery)).await
                 }
             },
         };

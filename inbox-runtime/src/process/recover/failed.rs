@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use inbox_core::__private::ErrorClass;
-use inbox_core::Reply;
 
 use super::policy::{Action, Facts, decide};
-use super::{attempt, dead_letter, in_doubt};
+use super::{Recovery, attempt, dead_letter, in_doubt};
 use crate::backoff;
-use crate::db::{FoundClaim, InboxDatabase};
-use crate::observe::{AlertKind, Event};
+use crate::db::{FailureText, FoundClaim, InboxDatabase};
+use crate::observe::AlertKind;
 use crate::process::connection::Connection;
 use crate::process::failure::Failure;
-use crate::process::group::{Group, Member};
+use crate::process::group::Group;
 use crate::process::handler::Registered;
 use crate::process::message::Message;
 use crate::process::outcome::{Cause, Fault, Outcome, Retry};
@@ -28,6 +27,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     failure: &Failure,
+    recovery: &mut dyn Recovery<Db>,
 ) -> Outcome {
     tracing::debug!(failure = failure.text.as_str(), "rolled back");
     in_doubt::raise(group);
@@ -42,8 +42,8 @@ pub(super) async fn failed<Db: InboxDatabase>(
         // A copy was processed meanwhile, so the next claim finds a duplicate. A rerun sees the earlier run's claim.
         FoundClaim::Foreign if group.members[0].message.rerun.is_none() => Err(Retry::ALONE),
         _ => {
-            let (handler, member) = group.first();
-            apply_policy(conn, handler, member, failure).await
+            let action = decide(facts(group, failure));
+            recovery.failed(conn, group, action, &failure.text).await
         }
     }
 }
@@ -59,30 +59,30 @@ fn split<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Retry {
     }
 }
 
-async fn apply_policy<Db: InboxDatabase>(
-    conn: &mut Connection<'_, Db>,
-    handler: &Registered<Db>,
-    member: &mut Member<'_>,
-    failure: &Failure,
-) -> Outcome {
-    let (message, text) = (&mut member.message, failure.text.as_str());
-    let action = decide(Facts {
+fn facts<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Facts {
+    let message = group.first_message();
+    Facts {
         kind: failure.kind,
         cause: failure.cause,
-        has_conflict_runs_left: message.history.conflicts + 1 < handler.retry.max_conflict_runs,
+        has_conflict_runs_left: message.history.conflicts + 1
+            < group.handler.retry.max_conflict_runs,
         uncounted_try: message.uncounted_try(),
-        is_request: message.is_request,
         is_probe: message.is_probe,
-    });
+    }
+}
+
+/// Carries out the policy's decision about a single message.
+pub(super) async fn apply<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    action: Action,
+    failure: &FailureText,
+) -> Outcome {
+    let (handler, member) = group.first();
+    let (message, text) = (&member.message, failure.as_str());
     match action {
         Action::Retry(fault) => Err(retry(handler, message, fault, text)),
         Action::Postpone(fault) => Err(postpone(handler, message, fault, text)),
-        // The client does the waiting, as it does for `retry_after`.
-        Action::Wait(delay) if message.is_request => Err(Retry::new(Cause::Failed {
-            attempts: 0,
-            chose_delay: true,
-        })
-        .after(delay)),
         Action::Wait(delay) => {
             tracing::info!(reason = text, ?delay, "the handler postponed the message");
             Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay))
@@ -94,42 +94,13 @@ async fn apply_policy<Db: InboxDatabase>(
                 after: retry_after,
             })
         }
-        // This is the client's mistake, so it raises no alert.
-        Action::RejectRequest => Err(message.refuse(Reply::Rejected)),
-        Action::InvalidRequest => Err(message.refuse(Reply::Invalid(text.to_owned()))),
-        Action::FailRequest { retry_after } => {
-            message.counters.count(Event::Failure);
-            tracing::warn!(
-                source = message.source,
-                failure = text,
-                "the handler failed"
-            );
-            Err(match retry_after {
-                Some(delay) => Retry::new(Cause::Failed {
-                    attempts: 0,
-                    chose_delay: true,
-                })
-                .after(delay),
-                None => message.refuse(Reply::Failed),
-            })
-        }
         Action::DeadLetter(reason) => {
-            dead_letter::failed(conn, handler, member, reason, &failure.text).await
+            dead_letter::failed(conn, handler, member, reason, failure).await
         }
         Action::CountAttempt {
             retry_after,
             is_permanent,
-        } => {
-            attempt::count(
-                conn,
-                handler,
-                member,
-                &failure.text,
-                retry_after,
-                is_permanent,
-            )
-            .await
-        }
+        } => attempt::count(conn, handler, member, failure, retry_after, is_permanent).await,
     }
 }
 

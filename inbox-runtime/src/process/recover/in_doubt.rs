@@ -2,8 +2,6 @@
 //!
 //! A transaction's claims are committed atomically, so checking one of them is enough.
 
-use inbox_core::Reply;
-
 use super::dead_letter;
 use crate::connection::{STATEMENT_LIMIT, limited};
 use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase, Session};
@@ -89,10 +87,6 @@ pub(super) async fn report_committed<Db: InboxDatabase>(
             continue;
         }
         match dead_letter::handler_committed(conn, member, failure).await {
-            Ok(_) if member.message.is_request => {
-                let refused = member.message.refuse(Reply::Failed);
-                member.leave(refused);
-            }
             Ok(_) => member.message.history.in_doubt = None,
             Err(retry) => member.leave(retry),
         }

@@ -11,75 +11,118 @@ mod park;
 mod policy;
 mod reclaim;
 
-use crate::db::{FailureText, FoundClaim, InboxDatabase};
-use inbox_core::Reply;
+use async_trait::async_trait;
 
 pub(crate) use self::dead_letter::{
     Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload,
 };
 pub(crate) use self::park::{park, park_unidentified, route_row};
+pub(crate) use self::policy::Action;
 use super::connection::Connection;
 use super::failure::{Abort, Blocked};
 use super::group::Group;
 use super::outcome::{Cause, Outcome, Retry};
-use crate::observe::Event;
+use crate::db::{FailureText, FoundClaim, InboxDatabase, Session};
 
 /// Returns the outcome of a group that a stage has aborted.
 pub(super) async fn recover<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     abort: Abort<Db>,
+    recovery: &mut dyn Recovery<Db>,
 ) -> Outcome {
-    let (handler, member) = group.first();
-    let message = &mut member.message;
     match abort {
         Abort::Retry(retry) => Err(retry),
-        Abort::Failed(failure) => failed::failed(conn, group, &failure).await,
         Abort::UnknownCommit(error) => in_doubt::unknown_commit(conn, group, &error).await,
-        Abort::Collision if message.is_request => {
-            message.counters.count(Event::Collision);
-            Err(message.refuse(Reply::PayloadMismatch))
-        }
-        Abort::Collision => dead_letter::collision(conn, member).await,
-        Abort::Blocked(why, session) if message.is_request => {
-            conn.roll_back(*session).await;
-            Err(message.refuse(match why {
-                Blocked::Undecodable(text) => Reply::Invalid(text.as_str().to_owned()),
-                Blocked::Late => {
-                    Reply::Invalid("the request is too old to be checked for duplicates".to_owned())
+        Abort::Failed(failure) => failed::failed(conn, group, &failure, recovery).await,
+        Abort::Blocked(why, session) => recovery.blocked(conn, group, why, *session).await,
+        Abort::Collision => recovery.collision(conn, group).await,
+    }
+}
+
+/// Ends the pass of a message that has failed alone in its group. No commit is in doubt by then.
+#[async_trait]
+pub(crate) trait Recovery<Db: InboxDatabase>: Send {
+    /// Handles a message whose handler ran and was rolled back. `action` is the decision of the failure policy.
+    async fn failed(
+        &mut self,
+        conn: &mut Connection<'_, Db>,
+        group: &mut Group<'_, Db>,
+        action: Action,
+        failure: &FailureText,
+    ) -> Outcome;
+
+    /// Handles a message that must not run. `session` still holds its claim.
+    async fn blocked(
+        &mut self,
+        conn: &mut Connection<'_, Db>,
+        group: &mut Group<'_, Db>,
+        why: Blocked,
+        session: Session<Db>,
+    ) -> Outcome;
+
+    /// Handles a message whose id is known with another payload.
+    async fn collision(
+        &mut self,
+        conn: &mut Connection<'_, Db>,
+        group: &mut Group<'_, Db>,
+    ) -> Outcome;
+}
+
+/// The usual recovery, which records failures in the database as attempts and dead letters.
+pub(crate) struct Recorder;
+
+#[async_trait]
+impl<Db: InboxDatabase> Recovery<Db> for Recorder {
+    async fn failed(
+        &mut self,
+        conn: &mut Connection<'_, Db>,
+        group: &mut Group<'_, Db>,
+        action: Action,
+        failure: &FailureText,
+    ) -> Outcome {
+        failed::apply(conn, group, action, failure).await
+    }
+
+    async fn blocked(
+        &mut self,
+        conn: &mut Connection<'_, Db>,
+        group: &mut Group<'_, Db>,
+        why: Blocked,
+        session: Session<Db>,
+    ) -> Outcome {
+        let (handler, member) = group.first();
+        match why {
+            Blocked::Undecodable(_) | Blocked::Exhausted if member.message.is_probe => {
+                conn.roll_back(session).await;
+                Err(Retry::new(Cause::ProbeFailed))
+            }
+            // This claim may not have looked for a parked copy, so make another.
+            Blocked::Late => {
+                conn.roll_back(session).await;
+                let session = reclaim::reclaim(conn, handler, member).await?;
+                match member.stored_copy() {
+                    Some(Blocked::Parked) => {
+                        park::parked_already(conn, handler, member, session).await
+                    }
+                    _ => dead_letter::late(conn, handler, member, session).await,
                 }
-                // Only a copy from another source can cause these three.
-                Blocked::Parked => Reply::InProgress,
-                Blocked::DeadLetter | Blocked::Exhausted => Reply::Failed,
-            }))
-        }
-        Abort::Blocked(Blocked::Undecodable(_) | Blocked::Exhausted, session)
-            if message.is_probe =>
-        {
-            conn.roll_back(*session).await;
-            Err(Retry::new(Cause::ProbeFailed))
-        }
-        // This claim may not have looked for a parked copy, so make another.
-        Abort::Blocked(Blocked::Late, session) => {
-            conn.roll_back(*session).await;
-            let session = reclaim::reclaim(conn, handler, member).await?;
-            match member.stored_copy() {
-                Some(Blocked::Parked) => park::parked_already(conn, handler, member, session).await,
-                _ => dead_letter::late(conn, handler, member, session).await,
+            }
+            Blocked::DeadLetter => dead_letter::blocked(conn, handler, member, session).await,
+            Blocked::Exhausted => dead_letter::exhausted(conn, handler, member, session).await,
+            Blocked::Parked => park::parked_already(conn, handler, member, session).await,
+            Blocked::Undecodable(text) => {
+                dead_letter::undecodable(conn, handler, member, session, &text).await
             }
         }
-        Abort::Blocked(Blocked::DeadLetter, session) => {
-            dead_letter::blocked(conn, handler, member, *session).await
-        }
-        Abort::Blocked(Blocked::Exhausted, session) => {
-            dead_letter::exhausted(conn, handler, member, *session).await
-        }
-        Abort::Blocked(Blocked::Parked, session) => {
-            park::parked_already(conn, handler, member, *session).await
-        }
-        Abort::Blocked(Blocked::Undecodable(text), session) => {
-            dead_letter::undecodable(conn, handler, member, *session, &text).await
-        }
+    }
+
+    async fn collision(
+        &mut self,
+        conn: &mut Connection<'_, Db>,
+        group: &mut Group<'_, Db>,
+    ) -> Outcome {
+        dead_letter::collision(conn, &group.members[0]).await
     }
 }
 

@@ -22,12 +22,11 @@ pub(super) struct Facts {
     pub(super) has_conflict_runs_left: bool,
     /// Which uncounted try this is, starting at 1.
     pub(super) uncounted_try: u32,
-    pub(super) is_request: bool,
     pub(super) is_probe: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     /// Retries soon, without counting an attempt.
     Retry(Fault),
     /// Retries with backoff, without counting an attempt. The caller may park the message meanwhile.
@@ -36,12 +35,6 @@ pub(super) enum Action {
     Wait(Duration),
     /// Reports the failure of a probe, without counting an attempt.
     FailProbe { retry_after: Option<Duration> },
-    /// Tells the client that its request was rejected.
-    RejectRequest,
-    /// Tells the client that its request cannot be decoded.
-    InvalidRequest,
-    /// Tells the client that its request failed.
-    FailRequest { retry_after: Option<Duration> },
     /// Dead-letters the message immediately.
     DeadLetter(DeadLetterReason),
     /// Counts an attempt. By default, a permanent failure gets fewer attempts.
@@ -74,11 +67,8 @@ pub(super) fn decide(facts: Facts) -> Action {
             Fault::OwnStatement | Fault::Configuration => Action::Retry(fault),
             _ => Action::Postpone(fault),
         },
-        Class::Rejected if facts.is_request => Action::RejectRequest,
         Class::Rejected => Action::DeadLetter(DeadLetterReason::Rejected),
         Class::Postponed(delay) => Action::Wait(delay.max(MIN_REQUESTED_DELAY)),
-        Class::Undecodable if facts.is_request => Action::InvalidRequest,
-        _ if facts.is_request => Action::FailRequest { retry_after },
         _ if facts.is_probe => Action::FailProbe { retry_after },
         Class::Undecodable => Action::DeadLetter(DeadLetterReason::Undecodable),
         Class::Retryable(_) | Class::Permanent => Action::CountAttempt {
@@ -90,7 +80,7 @@ pub(super) fn decide(facts: Facts) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use Action::{DeadLetter, InvalidRequest, Postpone, RejectRequest, Retry, Wait};
+    use Action::{DeadLetter, Postpone, Retry, Wait};
     use ErrorClass::{Connection, InboxTable, Other, Outage, Schema, Statement, Transient};
     use FailureKind::{
         Bug, Configuration, Handler, Infrastructure, Postponed, Rejected, Undecodable,
@@ -104,11 +94,9 @@ mod tests {
     fn only_the_failure_of_the_message_or_its_handler_costs_an_attempt() {
         let (error, minute) = (Handler(None), Some(Duration::from_secs(60)));
         let count = |retry_after, is_permanent| Action::CountAttempt { retry_after, is_permanent };
-        let fail_request = |retry_after| Action::FailRequest { retry_after };
         let fail_probe = |retry_after| Action::FailProbe { retry_after };
-        let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, uncounted_try: 1, is_request: false, is_probe: false };
+        let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, uncounted_try: 1, is_probe: false };
         let lasting = |kind, cause| Facts { has_conflict_runs_left: false, uncounted_try: LASTING_TRIES, ..first(kind, cause) };
-        let request = |kind, cause| Facts { is_request: true, ..first(kind, cause) };
         let probe = |kind, cause| Facts { is_probe: true, ..first(kind, cause) };
         let table = [
             (first(error, None),                        count(None, false)),
@@ -131,12 +119,6 @@ mod tests {
             (first(Rejected, Some(InboxTable)),         Postpone(Fault::InboxTable)),
             (lasting(Infrastructure, None),             Retry(Fault::OwnStatement)),
             (lasting(Configuration, None),              Retry(Fault::Configuration)),
-
-            (request(Bug, None),                        fail_request(None)),
-            (request(Handler(minute), None),            fail_request(minute)),
-            (request(Rejected, None),                   RejectRequest),
-            (request(Undecodable, None),                InvalidRequest),
-            (request(error, Some(Transient)),           Retry(Fault::Conflict)),
 
             (probe(error, None),                        fail_probe(None)),
             (probe(Bug, Some(Statement)),               fail_probe(None)),

@@ -43,9 +43,8 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     if group.has_no_claim() {
         return Ok(session);
     }
-    // The claim may have waited out an outage. A client that has disconnected meanwhile may have paid another way.
-    let first = &group.members[0].message;
-    if first.is_request && first.is_revoked() {
+    let first = group.first_message();
+    if first.options.is_revocable_after_claim && first.is_revoked() {
         conn.roll_back(session).await;
         return Err(Retry::REQUEUE.into());
     }
@@ -175,11 +174,8 @@ async fn insert_claims<Db: InboxDatabase>(
     let claimed = match conn.claimed_ahead.take() {
         Some((session, results)) => conn.check_claims(session, results).await,
         None => {
-            // A client should learn immediately that a copy is in flight. A single writer's lock does not indicate
-            // that.
-            let is_awaited = group.members[0].message.is_request && Db::MAX_CONCURRENCY != Some(1);
             let mut claims = group.claims(conn.cx);
-            if is_awaited || start == Start::Suspect {
+            if group.first_message().options.has_short_claim_timeout || start == Start::Suspect {
                 claims.begin = &group.handler.begin_impatient;
             }
             conn.begin(&claims.as_claims()).await

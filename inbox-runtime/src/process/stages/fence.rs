@@ -37,7 +37,7 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
             .map(|member| member.key(group.handler))
             .collect(),
         leases: done_rows(group).map(|row| row.lease).collect(),
-        response: response::noted(group),
+        response: response::get(group),
         isolation: group.handler.spec.isolation,
         has_counts: group
             .claimed()

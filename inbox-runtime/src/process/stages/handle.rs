@@ -41,7 +41,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
             .hook
             .reach(FailPoint::AfterHandler, member.id.stored());
         called.and_then(|result| {
-            response::note(&mut member.message, result).map_err(Unhandled::Failed)
+            response::set(&mut member.message, result).map_err(Unhandled::Failed)
         })
     } else if group.handler.spec.batch.is_some() && !group.is_single() {
         call_with_all(conn.cx, group, &mut session).await
@@ -155,7 +155,7 @@ async fn call_with_each<Db: InboxDatabase>(
                     ..Failure::of_handler("a shared transaction met a lock")
                 }));
             }
-            called => response::note(&mut member.message, called?).map_err(Unhandled::Failed)?,
+            called => response::set(&mut member.message, called?).map_err(Unhandled::Failed)?,
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! One file for each stage: claim, handle, fence, commit.
 //!
 //! For duplicates, `skip` replaces the last three. `starts` counts attempts that may kill the process, and `response`
-//! records the response to a request.
+//! stores a handler's response.
 
 mod claim;
 mod commit;

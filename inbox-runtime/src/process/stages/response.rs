@@ -1,8 +1,8 @@
-//! Records a handler's response, so that every copy of a request gets the same one. A request is alone in its group.
+//! Stores a handler's response if the message's options ask for that, so that every copy gets the same one.
 //!
 //! The commit writes the response into the claim, so a crash leaves both or neither.
 
-use inbox_core::{Reply, Response};
+use inbox_core::Response;
 
 use crate::db::InboxDatabase;
 use crate::process::connection::Connection;
@@ -12,47 +12,42 @@ use crate::process::message::Message;
 use crate::process::outcome::Retry;
 use crate::process::report::statement;
 
-const NO_CONTENT: u16 = 204;
-
 /// Saves the handler's response for the commit.
-pub(super) fn note(message: &mut Message<'_>, result: Option<Response>) -> Result<(), Failure> {
-    if !message.is_request {
-        return Ok(());
+pub(super) fn set(message: &mut Message<'_>, returned: Option<Response>) -> Result<(), Failure> {
+    if let (Some(response), Some(returned)) = (message.options.response.as_deref_mut(), returned) {
+        if let Some(problem) = returned.problem() {
+            return Err(Failure::bug(problem));
+        }
+        *response = returned;
     }
-    let result = result.unwrap_or_else(|| Response::new(NO_CONTENT));
-    if let Some(problem) = result.problem() {
-        return Err(Failure::bug(problem));
-    }
-    message.history.reply = Some(Box::new(Reply::Response(result)));
     Ok(())
 }
 
-pub(super) fn noted<'g, Db: InboxDatabase>(group: &'g Group<'_, Db>) -> Option<&'g Response> {
-    match group.members[0].message.history.reply.as_deref()? {
-        Reply::Response(result) => Some(result),
-        _ => None,
-    }
+pub(super) fn get<'g, Db: InboxDatabase>(group: &'g Group<'_, Db>) -> Option<&'g Response> {
+    group.first_message().options.response.as_deref()
 }
 
 /// Reads the original response for a duplicate.
-pub(super) async fn recall<Db: InboxDatabase>(
+pub(super) async fn load<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
 ) -> Result<(), Retry> {
     let (handler, member) = group.first();
     let mut session = conn.session().await?;
-    let result = statement(
+    let stored = statement(
         "reading the stored response",
         session.response(member.key(handler)),
     )
     .await?;
     conn.keep(session);
-    let Some(result) = result else {
+    let Some(stored) = stored else {
         tracing::error!(
             "the claim has no stored response; either another source made it, or its handler ran its own COMMIT"
         );
-        return Err(member.message.refuse(Reply::Failed));
+        return Err(Retry::REFUSED);
     };
-    member.message.history.reply = Some(Box::new(Reply::Response(result)));
+    if let Some(response) = member.message.options.response.as_deref_mut() {
+        *response = stored;
+    }
     Ok(())
 }

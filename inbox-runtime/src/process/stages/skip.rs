@@ -33,8 +33,8 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     let (existing, results) = skipped.map_err(|error| infrastructure(READING, &error))?;
     conn.keep_committed(session, results);
     compare(conn.cx, group, existing)?;
-    if group.members[0].message.is_request {
-        Box::pin(response::recall(conn, group)).await?;
+    if response::get(group).is_some() {
+        Box::pin(response::load(conn, group)).await?;
     }
     Ok(Finished::Duplicate)
 }
@@ -92,7 +92,7 @@ fn compare<Db: InboxDatabase>(
         {
             continue;
         }
-        if !cx.dead_letters_collisions_of(member.message.source) && !member.message.is_request {
+        if !member.message.fails_on_collision(cx) {
             report_collision(cx, &member.message, key, "was processed before");
         } else if is_single {
             return Err(Abort::Collision);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::__private::{StatementFault, with_causes};
-use inbox_core::{Envelope, Peer};
+use inbox_core::Envelope;
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use tokio::sync::oneshot;
@@ -147,7 +147,7 @@ impl<Db: InboxDatabase> Process<Db> {
     /// Returns the route of the named source, or else of the only source with a handler for the message.
     pub(super) async fn route(&self, source: Option<&str>, message: &Envelope) -> &Route<Db> {
         let all = self.routes.iter();
-        let all = Vec::from_iter(all.filter(|route| route.capabilities.peer != Peer::Client));
+        let all = Vec::from_iter(all.filter(|route| !route.has_clients()));
         let mut fitting = Vec::new();
         for &route in &all {
             let fits = match source {
