@@ -155,6 +155,11 @@ impl<'a> Member<'a> {
             .is_some_and(|won| won.kept == Some(StoredAs::Unknown))
     }
 
+    /// Returns `true` if the claim found signs of an earlier run, but not how that run ended.
+    pub(super) fn may_have_run(&self) -> bool {
+        self.has_unread_history() || self.earlier().starts > 0
+    }
+
     /// Returns `true` if winning the claim does not prove that the message is new.
     pub(super) fn is_late(&self) -> bool {
         self.is_below_watermark() && self.message.own_row().is_none()

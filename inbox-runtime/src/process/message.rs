@@ -91,6 +91,10 @@ impl<'a> Message<'a> {
         self.revocation.is_some_and(Revocable::is_revoked)
     }
 
+    pub(super) fn is_revoked_after_claim(&self) -> bool {
+        self.options.is_revocable_after_claim && self.is_revoked()
+    }
+
     /// Returns the hash that tells a copy from another message with the same id.
     pub(super) fn payload_hash(&self) -> PayloadHash {
         self.options

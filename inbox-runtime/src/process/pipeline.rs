@@ -15,10 +15,10 @@ use super::failure::Abort;
 use super::group::{Group, Lookahead, Outcomes};
 use super::outcome::{Finished, Retry};
 use super::recover::{Recovery, recover, resume};
-use super::stages::{claim, claim_after_steps, commit, fence, handle, skip, starts};
+use super::stages::{after_steps, claim, commit, fence, handle, skip, starts};
 use super::steps::run_steps;
 use crate::backoff;
-use crate::db::InboxDatabase;
+use crate::db::{InboxDatabase, Session};
 use crate::observe::record_error;
 
 /// Runs one transaction. This is the only way for a message to become "processed".
@@ -27,16 +27,31 @@ async fn transact<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
     lookahead: &mut dyn Lookahead,
 ) -> Result<Finished, Abort<Db>> {
-    let (mut session, mut suspended) = (claim(conn, group).await?, None);
-    // External calls must not hold a transaction, so that claim is rolled back and made again after them.
-    if group.handler.spec.has_steps && !group.has_no_claim() {
-        suspended = Some(Box::pin(run_steps(conn, group, session)).await?);
-        session = Box::pin(claim_after_steps(conn, group)).await?;
-    }
+    let session = claim(conn, group).await?;
     if group.has_no_claim() {
         return skip(conn, group, session, lookahead).await;
     }
-    let session = handle(conn, group, session, suspended).await?;
+    if group.handler.spec.has_steps {
+        return Box::pin(continue_with_steps(conn, group, session, lookahead)).await;
+    }
+    let session = handle(conn, group, session).await?;
+    let fence = fence(group, &session);
+    commit(conn, group, session, fence, lookahead).await
+}
+
+/// Rolls back the claim and makes it again after the handler's steps, because they must not hold a transaction.
+async fn continue_with_steps<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    session: Session<Db>,
+    lookahead: &mut dyn Lookahead,
+) -> Result<Finished, Abort<Db>> {
+    let suspended = Box::pin(run_steps(conn, group, session)).await?;
+    let session = after_steps::claim(conn, group).await?;
+    if group.has_no_claim() {
+        return skip(conn, group, session, lookahead).await;
+    }
+    let session = after_steps::handle(conn, group, session, suspended).await?;
     let fence = fence(group, &session);
     commit(conn, group, session, fence, lookahead).await
 }

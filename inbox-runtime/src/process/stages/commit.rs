@@ -2,9 +2,8 @@
 //!
 //! After a crash here, the redelivery's claim shows whether the commit succeeded. An unknown outcome is never acked.
 
-use std::sync::atomic::Ordering::Relaxed;
-
-use super::fence::{Fence, done_rows};
+use super::fence::Fence;
+use super::leases;
 use crate::connection::timed_out;
 use crate::db::{CommitOutcome, InboxDatabase, Session};
 use crate::observe::FailPoint;
@@ -33,7 +32,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
     match committed.unwrap_or_else(|_| (outcome_of_timeout(&session), None)) {
         (CommitOutcome::Committed, next_claims) => {
             group.reach(conn.cx, FailPoint::AfterCommit);
-            done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
+            leases::record_done(group);
             if has_published {
                 conn.cx.note_published();
             }

@@ -6,14 +6,13 @@
 use inbox_core::{Isolation, Response};
 use smallvec::SmallVec;
 
-use super::response;
+use super::{leases, response};
 use crate::db::{
     AttemptCounts, ClaimKey, CommitOutcome, CommitRequest, FailureText, InboxDatabase, Lease,
     Session,
 };
 use crate::process::failure::{Failure, FailureKind};
 use crate::process::group::Group;
-use crate::process::message::LeasedRow;
 
 pub(in crate::process) struct Fence<'a> {
     claims: SmallVec<[ClaimKey<'a>; 1]>,
@@ -36,7 +35,7 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
             .claimed()
             .map(|member| member.key(group.handler))
             .collect(),
-        leases: done_rows(group).map(|row| row.lease).collect(),
+        leases: leases::done_rows(group).map(|row| row.lease).collect(),
         response: response::get(group),
         isolation: group.handler.spec.isolation,
         has_counts: group
@@ -44,15 +43,6 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
             .any(|member| member.counted() != AttemptCounts::default()),
         swallowed: session.last_statement_error().map(str::to_owned),
     }
-}
-
-/// Returns the rows that a transaction marks as done. Serializable transactions would all conflict on the table's
-/// indexes, so they only lock their rows, which the ack then marks.
-pub(in crate::process) fn done_rows<'g, Db: InboxDatabase>(
-    group: &'g Group<'_, Db>,
-) -> impl Iterator<Item = &'g LeasedRow> {
-    let marks = group.handler.spec.isolation != Isolation::Serializable;
-    group.stored_rows().filter(move |_| marks)
 }
 
 impl<'a> Fence<'a> {

@@ -20,108 +20,22 @@ use crate::process::failure::{Abort, Blocked, Failure, FailureKind};
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
 use crate::process::outcome::Retry;
-use crate::process::suspended::Suspended;
 
-/// Runs the handler for every claimed member, and returns the open transaction. `suspended` is a handler with steps.
+/// Runs the handler for every claimed member, and returns the open transaction.
 pub(in crate::process) async fn handle<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     mut session: Session<Db>,
-    suspended: Option<Box<Suspended<Db>>>,
 ) -> Result<Session<Db>, Abort<Db>> {
-    let handled = if let Some(suspended) = suspended {
-        set_causes(conn.cx, group.handler, &mut session, group.members.iter());
-        let (handler, member) = group.first();
-        let message = member.incoming(conn.cx, handler);
-        let called;
-        (session, called) = Box::pin(suspended.finish(conn.cx, handler, message, session))
-            .await
-            .map_err(Abort::Failed)?;
-        conn.cx
-            .hook
-            .reach(FailPoint::AfterHandler, member.id.stored());
-        called.and_then(|result| {
-            response::set(&mut member.message, result).map_err(Unhandled::Failed)
-        })
-    } else if group.handler.spec.batch.is_some() && !group.is_single() {
-        call_with_all(conn.cx, group, &mut session).await
-    } else {
+    let handled = if group.is_single() || group.handler.spec.batch.is_none() {
         call_with_each(conn.cx, group, &mut session).await
+    } else {
+        call_with_all(conn.cx, group, &mut session).await
     };
-    let Err(unhandled) = handled else {
-        return Ok(session);
-    };
-    match unhandled {
-        // Without middleware, the transaction holds nothing but the claim, and can write the dead letter. A rerun
-        // must first undo its change to the claim.
-        Unhandled::Failed(Failure {
-            kind: FailureKind::Undecodable,
-            text,
-            ..
-        }) if group.is_single()
-            && group.handler.hooks.middleware.is_empty()
-            && group.members[0].message.rerun.is_none() =>
-        {
-            return Err(Abort::Blocked(
-                Blocked::Undecodable(text),
-                Box::new(session),
-            ));
-        }
-        // It may be in the middle of a statement.
-        Unhandled::TimedOut | Unhandled::Aborted => session.close().await,
-        // Roll back before closing, so that the locks are released before the retry.
-        Unhandled::Failed(ref failure) if failure.spoils_session() => {
-            let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
-        }
-        _ => conn.roll_back(session).await,
+    match handled {
+        Ok(()) => Ok(session),
+        Err(unhandled) => Err(Box::pin(abort(conn, group, session, unhandled)).await),
     }
-    let spec = &group.handler.spec;
-    Err(match unhandled {
-        Unhandled::Failed(failure) => Abort::Failed(failure),
-        Unhandled::SomeUndecodable(positions) => {
-            let claimed = group
-                .members
-                .iter_mut()
-                .filter(|member| member.won().is_some());
-            for (_, member) in claimed.enumerate().filter(|(at, _)| positions.contains(at)) {
-                member.leave(Retry::ALONE);
-            }
-            Retry::REQUEUE.into()
-        }
-        Unhandled::TimedOut => Abort::Failed(Failure::too_slow(spec)),
-        Unhandled::Aborted => {
-            tracing::warn!(
-                handler = spec.name,
-                "the shutdown aborted the handler; its transaction is rolled back"
-            );
-            conn.aborted += 1;
-            Abort::Retry(if group.is_single() {
-                Retry::ABORTED
-            } else {
-                Retry::REQUEUE
-            })
-        }
-    })
-}
-
-async fn call_with_all<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    group: &mut Group<'_, Db>,
-    session: &mut Session<Db>,
-) -> Result<(), Unhandled> {
-    let handler = group.handler;
-    let batch: Vec<_> = group
-        .claimed()
-        .map(|member| member.incoming(cx, handler))
-        .collect();
-    let span = group.batch_span(cx);
-    set_causes(cx, handler, session, group.claimed());
-    let called = call(cx, handler, session, &batch)
-        .instrument(span.clone())
-        .await;
-    record_error(&span, error_type::of_call(&called));
-    group.reach(cx, FailPoint::AfterHandler);
-    called.map(drop)
 }
 
 /// Calls the handler once per message, and stops at the first failure.
@@ -147,22 +61,49 @@ async fn call_with_each<Db: InboxDatabase>(
             .await;
         record_error(&span, error_type::of_call(&called));
         cx.hook.reach(FailPoint::AfterHandler, member.id.stored());
-        match called {
-            // Alone, the statement would have waited and succeeded, so the handler's fallback must not be committed.
-            Ok(_) if !is_single && session.met_conflict() => {
-                return Err(Unhandled::Failed(Failure {
-                    cause: Some(ErrorClass::Transient),
-                    ..Failure::of_handler("a shared transaction met a lock")
-                }));
-            }
-            called => response::set(&mut member.message, called?).map_err(Unhandled::Failed)?,
+        response::set(&mut member.message, called?).map_err(Unhandled::Failed)?;
+        if !is_single {
+            fail_if_lock_was_met(session)?;
         }
     }
     Ok(())
 }
 
+/// Fails a shared transaction whose handler has ignored a lock timeout. Alone, the statement would have waited and
+/// succeeded, so the handler's fallback must not be committed.
+fn fail_if_lock_was_met<Db: InboxDatabase>(session: &Session<Db>) -> Result<(), Unhandled> {
+    if !session.met_conflict() {
+        return Ok(());
+    }
+    Err(Unhandled::Failed(Failure {
+        cause: Some(ErrorClass::Transient),
+        ..Failure::of_handler("a shared transaction met a lock")
+    }))
+}
+
+/// Calls a batch handler once.
+async fn call_with_all<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    group: &mut Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Unhandled> {
+    let handler = group.handler;
+    let batch: Vec<_> = group
+        .claimed()
+        .map(|member| member.incoming(cx, handler))
+        .collect();
+    let span = group.batch_span(cx);
+    set_causes(cx, handler, session, group.claimed());
+    let called = call(cx, handler, session, &batch)
+        .instrument(span.clone())
+        .await;
+    record_error(&span, error_type::of_call(&called));
+    group.reach(cx, FailPoint::AfterHandler);
+    called.map(drop)
+}
+
 /// Tells the transaction which messages the next call handles. Must run in the span of that call.
-fn set_causes<'m, 'a: 'm, Db: InboxDatabase>(
+pub(super) fn set_causes<'m, 'a: 'm, Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &Registered<Db>,
     session: &mut Session<Db>,
@@ -208,4 +149,66 @@ async fn call<Db: InboxDatabase>(
     };
     let ended = supervise(cx, handler.spec.timeout, running).await;
     interpret(cx, ended, session, messages.len())
+}
+
+/// Ends the transaction of a call that did not succeed, unless recovery can still use it.
+pub(super) async fn abort<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    mut session: Session<Db>,
+    unhandled: Unhandled,
+) -> Abort<Db> {
+    let spec = &group.handler.spec;
+    match unhandled {
+        Unhandled::Failed(failure) if holds_only_the_claim(group, &failure) => {
+            Abort::Blocked(Blocked::Undecodable(failure.text), Box::new(session))
+        }
+        // Roll back before closing, so that the locks are released before the retry.
+        Unhandled::Failed(failure) if failure.spoils_session() => {
+            let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+            Abort::Failed(failure)
+        }
+        Unhandled::Failed(failure) => {
+            conn.roll_back(session).await;
+            Abort::Failed(failure)
+        }
+        Unhandled::SomeUndecodable(positions) => {
+            conn.roll_back(session).await;
+            let claimed = group
+                .members
+                .iter_mut()
+                .filter(|member| member.won().is_some());
+            for (_, member) in claimed.enumerate().filter(|(at, _)| positions.contains(at)) {
+                member.leave(Retry::ALONE);
+            }
+            Retry::REQUEUE.into()
+        }
+        // In these two cases, the session may be in the middle of a statement.
+        Unhandled::TimedOut => {
+            session.close().await;
+            Abort::Failed(Failure::too_slow(spec))
+        }
+        Unhandled::Aborted => {
+            session.close().await;
+            tracing::warn!(
+                handler = spec.name,
+                "the shutdown aborted the handler; its transaction is rolled back"
+            );
+            conn.aborted += 1;
+            Abort::Retry(if group.is_single() {
+                Retry::ABORTED
+            } else {
+                Retry::REQUEUE
+            })
+        }
+    }
+}
+
+/// Returns `true` if decoding failed before any other code could write, so that the transaction can store the dead
+/// letter. A rerun must first undo its change to the claim.
+fn holds_only_the_claim<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> bool {
+    failure.kind == FailureKind::Undecodable
+        && group.is_single()
+        && group.handler.hooks.middleware.is_empty()
+        && group.first_message().rerun.is_none()
 }

@@ -4,7 +4,7 @@
 //! so that no other message is blamed if the process dies again. A redelivery is always alone in its group.
 
 use crate::connection::{STATEMENT_LIMIT, limited};
-use crate::db::InboxDatabase;
+use crate::db::{InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Group;
 use crate::process::outcome::{Finished, Outcome, Retry};
@@ -31,6 +31,20 @@ pub(super) async fn count<Db: InboxDatabase>(
     }
     let below = Some(handler.spec.max_attempts.unwrap_or(u32::MAX));
     Box::pin(write(conn, group, below)).await
+}
+
+/// Returns `true` if a copy holds a step's lease. It has no claim during a call, so its open start looks like a crash.
+pub(super) async fn has_step_lease<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<bool, Retry> {
+    let (handler, member) = group.first();
+    if !handler.spec.has_steps || member.earlier().starts == 0 {
+        return Ok(false);
+    }
+    let mut steps = session.steps(member.key(handler));
+    statement("reading the steps", steps.is_leased(conn.cx.settings.lease)).await
 }
 
 /// Waits until no other handler of its mode runs, then counts the start.

@@ -1,0 +1,59 @@
+//! The claim and handle stages for a handler that has made its external calls. Its message is alone in its group.
+
+use super::claim::insert_claims;
+use super::handle::{abort, set_causes};
+use super::starts::Start;
+use super::{leases, response};
+use crate::db::{InboxDatabase, Session};
+use crate::observe::FailPoint;
+use crate::process::call::Unhandled;
+use crate::process::connection::Connection;
+use crate::process::failure::Abort;
+use crate::process::group::Group;
+use crate::process::suspended::Suspended;
+
+/// Makes the real claim. The attempt has already begun, so limits and the shutdown are ignored.
+pub(in crate::process) async fn claim<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+) -> Result<Session<Db>, Abort<Db>> {
+    if group.permit.is_none() {
+        group.permit = Some(
+            conn.cx
+                .exclusive_among(group.handler.spec.mode)
+                .shared()
+                .await,
+        );
+    }
+    let mut session = insert_claims(conn, group, Start::Ordinary).await?;
+    group.reach(conn.cx, FailPoint::AfterClaim);
+    if let Some(blocked) = group.members[0].blocked() {
+        return Err(Abort::Blocked(blocked, Box::new(session)));
+    }
+    leases::hold(group, &mut session).await?;
+    leases::record_rerun(group, &mut session).await?;
+    Ok(session)
+}
+
+/// Runs the rest of the handler, and returns the open transaction.
+pub(in crate::process) async fn handle<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    mut session: Session<Db>,
+    suspended: Box<Suspended<Db>>,
+) -> Result<Session<Db>, Abort<Db>> {
+    let cx = conn.cx;
+    set_causes(cx, group.handler, &mut session, group.members.iter());
+    let (handler, member) = group.first();
+    let message = member.incoming(cx, handler);
+    let finished = Box::pin(suspended.finish(cx, handler, message, session)).await;
+    let (session, called) = finished.map_err(Abort::Failed)?;
+    let handled = called.and_then(|returned| {
+        response::set(&mut member.message, returned).map_err(Unhandled::Failed)
+    });
+    group.reach(cx, FailPoint::AfterHandler);
+    match handled {
+        Ok(()) => Ok(session),
+        Err(unhandled) => Err(abort(conn, group, session, unhandled).await),
+    }
+}

@@ -1,0 +1,65 @@
+//! Ties a transaction to the leases of the messages that came from the database. Other messages need nothing here.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use inbox_core::Isolation;
+
+use crate::db::{Claim, InboxDatabase, Session};
+use crate::process::group::Group;
+use crate::process::message::LeasedRow;
+use crate::process::outcome::Retry;
+use crate::process::report::{guarded, statement};
+
+/// Locks the leased rows instead of renewing them, because a snapshot transaction cannot update a row that was renewed.
+///
+/// A row below the watermark is locked too, because the purge keeps its claim only while it is unfinished.
+pub(super) async fn hold<Db: InboxDatabase>(
+    group: &Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Retry> {
+    let has_snapshot = group.handler.spec.isolation != Isolation::ReadCommitted;
+    let rows = group
+        .claimed()
+        .filter_map(|member| match member.is_below_watermark() {
+            true => member.message.own_row(),
+            false => member.message.stored_row().filter(|_| has_snapshot),
+        });
+    let leases: Vec<_> = rows.map(|row| row.lease).collect();
+    for lease in leases {
+        Box::pin(guarded(session.messages().hold(lease))).await?;
+    }
+    Ok(())
+}
+
+/// Writes a rerun's name to its claim. The claim remembers only the last rerun, so the lease must keep an earlier or a
+/// canceled one from committing.
+pub(super) async fn record_rerun<Db: InboxDatabase>(
+    group: &Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<(), Retry> {
+    let (member, message) = (&group.members[0], &group.members[0].message);
+    let (Some(row), Some(won)) = (message.rerun_row(), member.won()) else {
+        return Ok(());
+    };
+    Box::pin(guarded(session.messages().hold(row.lease))).await?;
+    let claim = Claim::new(member.key(group.handler), message.content).for_rerun(message.rerun);
+    Box::pin(statement(
+        "recording the rerun",
+        session.record_rerun(&claim, won.mark),
+    ))
+    .await
+}
+
+/// Returns the rows that a transaction marks as done. Serializable transactions would all conflict on the table's
+/// indexes, so they only lock their rows, which the ack then marks.
+pub(super) fn done_rows<'g, Db: InboxDatabase>(
+    group: &'g Group<'_, Db>,
+) -> impl Iterator<Item = &'g LeasedRow> {
+    let marks = group.handler.spec.isolation != Isolation::Serializable;
+    group.stored_rows().filter(move |_| marks)
+}
+
+/// Records after the commit that the ack need not mark these rows.
+pub(super) fn record_done<Db: InboxDatabase>(group: &Group<'_, Db>) {
+    done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
+}
