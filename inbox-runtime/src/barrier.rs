@@ -9,6 +9,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use inbox_core::__private::StoredId;
 use inbox_core::Envelope;
 use sqlx::{Connection as _, Pool};
 use tokio::sync::oneshot;
@@ -36,7 +37,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The claim of a trial commit. It is deleted before the commit, and no consumer can have this name.
-const TRIAL: ClaimKey<'static> = ClaimKey::new(" inbox", "trial commit");
+const TRIAL: ClaimKey<'static> = ClaimKey::new(" inbox", StoredId::from_encoded("trial commit"));
 
 /// Selects the records whose standbys a wait includes.
 #[derive(Clone, Copy)]

@@ -142,7 +142,7 @@ fn any_id_and_tenant_are_rejected_or_can_be_stored_and_separated() {
         let Ok(id) = MessageId::new(&text) else { return Ok(()) };
         prop_assert_eq!((id.as_str(), id.tenant()), (&*text, None));
         if let Ok(Ok(id)) = Tenant::new(&name).map(|tenant| id.with_tenant(&tenant)) {
-            prop_assert!(id.stored().len() <= MAX_ID_BYTES && !id.stored().contains('\0'));
+            prop_assert!(id.stored().encoded().len() <= MAX_ID_BYTES && !id.stored().encoded().contains('\0'));
             let read = MessageId::from_stored(id.stored())?;
             prop_assert_eq!((read.as_str(), read.tenant()), (&*text, Some(&*name)));
         }

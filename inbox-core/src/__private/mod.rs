@@ -23,7 +23,7 @@ pub use crate::handler::{
     StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
 };
 pub use crate::message::{
-    broker_side_time, read_document, restore_unsigned, split_stored_id, stored_id, take_unsigned,
+    StoredId, broker_side_time, read_document, restore_unsigned, stored_id, take_unsigned,
     write_document,
 };
 pub use crate::outgoing::{Cause, RunningCall, Target};

@@ -99,20 +99,20 @@ impl MessageId {
     /// Returns the id as a string slice, without the tenant.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        split_stored_id(&self.0).0
+        self.stored().id()
     }
 
     /// Returns the message's [tenant](Tenant), or `None` if it has none.
     #[must_use]
     pub fn tenant(&self) -> Option<&str> {
-        split_stored_id(&self.0).1
+        self.stored().tenant()
     }
 
     /// Returns the stored form.
     #[doc(hidden)]
     #[must_use]
-    pub fn stored(&self) -> &str {
-        &self.0
+    pub fn stored(&self) -> StoredId<'_> {
+        StoredId(&self.0)
     }
 
     pub(crate) fn to_stored(&self) -> Arc<str> {
@@ -121,15 +121,15 @@ impl MessageId {
 
     /// Parses the stored form.
     #[doc(hidden)]
-    pub fn from_stored(stored: &str) -> Result<Self, InvalidMessageId> {
-        match split_stored_id(stored) {
+    pub fn from_stored(stored: StoredId<'_>) -> Result<Self, InvalidMessageId> {
+        match stored.split() {
             (id, None) => Self::new(id),
             (id, Some(tenant)) => Self::new(id)?.within(tenant),
         }
     }
 }
 
-/// Returns the stored form of an id and a tenant, without validating them.
+/// Encodes an id or an ordering key with its tenant, without validating them.
 #[must_use]
 pub fn stored_id<'a>(id: &'a str, tenant: Option<&str>) -> Cow<'a, str> {
     match tenant {
@@ -143,13 +143,46 @@ pub(super) fn added_by(tenant: &Tenant) -> usize {
     tenant.as_str().len() + 2 * SEPARATOR.len_utf8()
 }
 
-/// Splits the stored form into the id and the tenant.
-#[must_use]
-pub fn split_stored_id(stored: &str) -> (&str, Option<&str>) {
-    let joined = stored.strip_suffix(SEPARATOR);
-    match joined.and_then(|joined| joined.rsplit_once(SEPARATOR)) {
-        Some((id, tenant)) => (id, Some(tenant)),
-        None => (stored, None),
+/// An id in its stored form, which includes its tenant. Unlike a [`MessageId`], it need not be valid.
+///
+/// It does not implement `Display` or convert to a string implicitly, so each use has to choose between the
+/// [encoded](Self::encoded) form, for SQL, and the producer's [id](Self::id), for people. It sorts as the tables do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct StoredId<'a>(&'a str);
+
+impl<'a> StoredId<'a> {
+    /// Wraps the value of a column, the result of [`stored_id`], or an id that has no tenant.
+    #[must_use]
+    pub const fn from_encoded(encoded: &'a str) -> Self {
+        Self(encoded)
+    }
+
+    /// Returns the value of a `message_id` column.
+    #[must_use]
+    pub const fn encoded(self) -> &'a str {
+        self.0
+    }
+
+    /// Returns the producer's id, without the tenant.
+    #[must_use]
+    pub fn id(self) -> &'a str {
+        self.split().0
+    }
+
+    /// Returns the tenant, if there is one.
+    #[must_use]
+    pub fn tenant(self) -> Option<&'a str> {
+        self.split().1
+    }
+
+    /// Returns the producer's id and the tenant.
+    #[must_use]
+    pub fn split(self) -> (&'a str, Option<&'a str>) {
+        let joined = self.0.strip_suffix(SEPARATOR);
+        match joined.and_then(|joined| joined.rsplit_once(SEPARATOR)) {
+            Some((id, tenant)) => (id, Some(tenant)),
+            None => (self.0, None),
+        }
     }
 }
 
@@ -227,13 +260,13 @@ mod tests {
     fn no_id_or_tenant_can_imitate_the_stored_form_of_another() {
         let acme = Tenant::new("acme").unwrap();
         let of_acme = |id: &str| MessageId::new(id)?.with_tenant(&acme);
-        assert_eq!(of_acme("1").unwrap().stored(), "1\x1Facme\x1F");
+        assert_eq!(of_acme("1").unwrap().stored().encoded(), "1\x1Facme\x1F");
         assert!(MessageId::new("1\x1Facme\x1F").is_err());
         assert!(Tenant::new("b\x1Facme").is_err());
         for text in ["1\x1Fb", "\x1F1", &"a".repeat(249)] {
             let id = MessageId::from_stored(of_acme(text).unwrap().stored()).unwrap();
             assert_eq!((id.as_str(), id.tenant()), (text, Some("acme")));
-            assert_eq!(split_stored_id(text), (text, None));
+            assert_eq!(StoredId(text).split(), (text, None));
         }
         assert_eq!(
             of_acme(&"a".repeat(250)),

@@ -30,7 +30,7 @@ pub use due::InvalidTime;
 pub use encoding::CONTENT_ENCODING;
 pub use envelope::{Envelope, UnreadablePayload};
 pub use headers::Headers;
-pub use id::{InvalidMessageId, MAX_ID_BYTES, MessageId, split_stored_id, stored_id};
+pub use id::{InvalidMessageId, MAX_ID_BYTES, MessageId, StoredId, stored_id};
 pub use identify::IdProblem;
 pub(crate) use json::without_values;
 pub use payload_hash::PayloadHash;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::__private::StoredId;
 use inbox_core::PayloadHash;
 
 use super::content::Content;
@@ -105,8 +106,8 @@ pub(super) fn read_history<Db: Driver>(
 pub struct ClaimKey<'a> {
     /// The consumer's name.
     pub consumer: &'a str,
-    /// The message's id.
-    pub message_id: &'a str,
+    /// The message's id and tenant.
+    pub message_id: StoredId<'a>,
     /// The message's creation time, if its consumer reads one. It selects the claim's partition.
     pub created_at: Option<SystemTime>,
 }
@@ -114,7 +115,7 @@ pub struct ClaimKey<'a> {
 impl<'a> ClaimKey<'a> {
     /// Creates the key of a message without a creation time.
     #[must_use]
-    pub const fn new(consumer: &'a str, message_id: &'a str) -> Self {
+    pub const fn new(consumer: &'a str, message_id: StoredId<'a>) -> Self {
         Self {
             consumer,
             message_id,
@@ -168,7 +169,9 @@ impl<'a> ClaimKey<'a> {
 
     /// Builds a query with the message id as `$1` and the consumer as `$2`.
     pub(super) fn query<Db: Driver>(self, text: String) -> Query<'a, Db> {
-        Query::new(text).id(self.message_id).id(self.consumer)
+        Query::new(text)
+            .id(self.message_id.encoded())
+            .id(self.consumer)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
+use inbox_core::__private::StoredId;
 use inbox_core::MessageId;
 
 use super::attempts;
@@ -71,7 +72,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .dead_letter
             .fill(&[("reopens", reopens)]);
         let stored = Query::<Db>::new(insert)
-            .id(letter.id.map(|id| storable(id.into())).as_deref())
+            .id(letter.id.map(|id| storable(id.encoded().into())).as_deref())
             .id(letter.consumer)
             .bytes(&letter.entry_key())
             .text(letter.source)
@@ -332,7 +333,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         .as_deref()
         .filter(|_| reason != DeadLetterReason::InvalidId.as_str())
         .filter(|_| reason != DeadLetterReason::InvalidTenant.as_str())
-        .and_then(|id| MessageId::from_stored(id).ok());
+        .and_then(|id| MessageId::from_stored(StoredId::from_encoded(id)).ok());
     Ok(DeadLetterEntry {
         id: row.integer("id")?,
         source: row.text("source")?,

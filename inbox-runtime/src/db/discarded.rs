@@ -36,7 +36,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         letter: &DeadLetter<'_>,
         retries_vary: bool,
     ) -> sqlx::Result<bool> {
-        let Some(id) = letter.id.map(|id| storable(id.into())) else {
+        let Some(id) = letter.id.map(|id| storable(id.encoded().into())) else {
             return Ok(false);
         };
         // If an entry was replayed before its discard, this may be the replayed message, which is the only copy.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use inbox_core::__private::split_stored_id;
+use inbox_core::__private::StoredId;
 
 use super::dead_letters::IS_OPEN_LETTER;
 use super::dialect::Dialect;
@@ -327,7 +327,7 @@ pub(crate) async fn existing_ids<Db: Dialect>(
                 format!("SELECT message_id FROM {table} WHERE TRUE{matches}")
             });
             for row in query.all(conn).await? {
-                existing.insert(split_stored_id(&row.text(0)?).0.to_owned());
+                existing.insert(StoredId::from_encoded(&row.text(0)?).id().to_owned());
             }
         }
     }

@@ -91,10 +91,10 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         let Some(row) = self.query(select).id(step).optional(self.conn).await? else {
             return Ok(StepState::Busy);
         };
-        let json = row.bytes(0)?;
+        let json = row.bytes("result")?;
         Ok(StepState::Completed {
             result: StepResult { json },
-            payload_hash: row.optional_bytes(1)?,
+            payload_hash: row.optional_bytes("payload_hash")?,
         })
     }
 

@@ -86,7 +86,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             self.tables.dead_letters, self.tables.attempts,
         ));
         let row = select
-            .id(key.message_id)
+            .id(key.message_id.encoded())
             .id(key.consumer)
             .one(self.conn)
             .await?;

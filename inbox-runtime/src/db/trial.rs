@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::__private::{Target, WorkerTx};
+use inbox_core::__private::{StoredId, Target, WorkerTx};
 use inbox_core::{Envelope, Isolation};
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
@@ -30,7 +30,7 @@ pub(crate) async fn trial_claim<Db: InboxDatabase>(
     let message_id = format!("{:032x}", fastrand::u128(..));
     let key = ClaimKey {
         consumer,
-        message_id: &message_id,
+        message_id: StoredId::from_encoded(&message_id),
         // This time needs no partition, so a missing one does not prevent startup.
         created_at: is_timed.then_some(UNIX_EPOCH),
     };

@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use inbox_core::__private::split_stored_id;
-
 /// A point in the pipeline at which a test can observe a message or simulate a crash.
 ///
 /// Every message that is processed successfully passes the points in [`ALL`](Self::ALL). The other points apply only to
@@ -73,9 +71,9 @@ impl FailPointHook {
         Self(Some(Arc::new(hook)))
     }
 
-    pub(crate) fn reach(&self, point: FailPoint, stored_id: &str) {
+    pub(crate) fn reach(&self, point: FailPoint, id: &str) {
         if let Some(hook) = &self.0 {
-            hook(point, split_stored_id(stored_id).0);
+            hook(point, id);
         }
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     let mut messages: SmallVec<[_; 4]> = messages.collect();
     messages.sort_unstable_by_key(|(key, ..)| key.message_id);
     let claim = |(key, content, row): (ClaimKey<'a>, Content<'a>, Option<&'a LeasedRow>)| {
-        cx.hook.reach(FailPoint::BeforeClaim, key.message_id);
+        cx.hook.reach(FailPoint::BeforeClaim, key.message_id.id());
         let mut claim =
             Claim::new(key, content).for_rerun(row.and_then(|row| row.rerun.as_deref()));
         claim.ordering_key = row.and_then(|row| Some(row.ordering_key.as_ref()?.as_str()));
@@ -353,7 +353,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     /// Calls the test hook for each claimed member.
     pub(super) fn reach(&self, cx: &Context<Db>, point: FailPoint) {
         for member in self.claimed() {
-            cx.hook.reach(point, member.id.stored());
+            cx.hook.reach(point, member.id.as_str());
         }
     }
 

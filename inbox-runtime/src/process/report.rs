@@ -1,7 +1,5 @@
 //! Runs the inbox's own statements with a time limit, and reports their errors.
 
-use inbox_core::__private::split_stored_id;
-
 use super::message::Message;
 use super::outcome::Retry;
 use crate::connection::{STATEMENT_LIMIT, limited};
@@ -75,7 +73,7 @@ pub(super) fn report_collision<Db: InboxDatabase>(
     if cx.varying_sources.contains(message.source) {
         return;
     }
-    let (message_id, tenant) = split_stored_id(key.message_id);
+    let (message_id, tenant) = key.message_id.split();
     tracing::error!(
         consumer = key.consumer,
         message_id,

@@ -153,7 +153,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         self.conn
             .cx
             .hook
-            .reach(FailPoint::AfterCall, self.key.message_id);
+            .reach(FailPoint::AfterCall, self.key.message_id.id());
         let mut stored = self.try_store(step, result).await;
         for _ in 1..MAX_STORE_TRIES {
             if stored.is_err() {

@@ -5,6 +5,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::__private::StoredId;
 use inbox_core::{Capabilities, Delivery, Envelope, MessageId, Peer};
 
 use super::leases::Leases;
@@ -54,10 +55,10 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         };
         let id = message
             .message_id
-            .and_then(|id| MessageId::from_stored(&id).ok());
+            .and_then(|id| MessageId::from_stored(StoredId::from_encoded(&id)).ok());
         dispatcher.cx.hook.reach(
             FailPoint::AfterLease,
-            id.as_ref().map_or("", MessageId::stored),
+            id.as_ref().map_or("", MessageId::as_str),
         );
         let (received, unreadable) = match message.received {
             Ok(received) => (received, None),

@@ -136,7 +136,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 dispatcher
                     .cx
                     .hook
-                    .reach(FailPoint::AfterStore, arrival.placement.id.stored());
+                    .reach(FailPoint::AfterStore, arrival.placement.id.as_str());
                 if arrival.placement.not_before.is_some() {
                     dispatcher.backlog.scheduled.notify_one();
                 }
@@ -239,7 +239,7 @@ async fn insert<Db: InboxDatabase>(
     }
     for arrival in batch {
         cx.hook
-            .reach(FailPoint::BeforeStore, arrival.placement.id.stored());
+            .reach(FailPoint::BeforeStore, arrival.placement.id.as_str());
     }
     Ok(results)
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub use inbox_core::__private::StoredId;
 use inbox_core::Tables;
 use sqlx::Pool;
 

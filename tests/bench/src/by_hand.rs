@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::Isolation;
 use inbox_runtime::testing::storage::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,
-    Session, inspect,
+    Session, StoredId, inspect,
 };
 use sqlx::{Connection as _, PgConnection, PgPool};
 use tokio::task::JoinSet;
@@ -156,7 +156,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
             let mut session = Session::open(&pool, session_config).await?;
             while let Some(message) = work.take() {
                 let (id, order) = read(message)?;
-                let key = ClaimKey::new(CONSUMER, id);
+                let key = ClaimKey::new(CONSUMER, StoredId::from_encoded(id));
                 let claims = [Claim::new(key, message).looking_up(HistoryLookup::AnyDeadLetter)];
                 let claims = Claims {
                     begin: &begin,

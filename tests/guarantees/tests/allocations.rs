@@ -18,7 +18,7 @@ use inbox_core::{
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
 use inbox_runtime::testing::storage::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,
-    Session, inspect,
+    Session, StoredId, inspect,
 };
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler};
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
@@ -227,7 +227,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     for at in 0..n {
         let message = &messages[at];
         let id = MessageId::new(message.id.as_deref().unwrap()).unwrap();
-        let key = ClaimKey::new("session", id.as_str());
+        let key = ClaimKey::new("session", id.stored());
         if !claimed {
             let claims = [Claim::new(key, message).looking_up(HistoryLookup::AnyDeadLetter)];
             let claims = Claims {
@@ -249,7 +249,10 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
             isolation: Isolation::ReadCommitted,
         };
         let next = messages.get(at + 1).map(|next| {
-            let key = ClaimKey::new("session", next.id.as_deref().unwrap());
+            let key = ClaimKey::new(
+                "session",
+                StoredId::from_encoded(next.id.as_deref().unwrap()),
+            );
             [Claim::new(key, next).looking_up(HistoryLookup::AnyDeadLetter)]
         });
         let next = next.as_ref().map(|claims| Claims {

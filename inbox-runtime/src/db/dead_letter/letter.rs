@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use inbox_core::__private::StoredId;
 use sha2::{Digest as _, Sha256};
 
 use super::failure_text::FailureText;
@@ -34,7 +35,7 @@ pub struct DeadLetter<'a> {
     /// The handler's name, for display only.
     pub handler: Option<&'a str>,
     /// The message id, or the invalid value if the reason is [`InvalidId`](DeadLetterReason::InvalidId).
-    pub id: Option<&'a str>,
+    pub id: Option<StoredId<'a>>,
     /// The message's tenant. It is known even if the message has no valid id.
     pub tenant: Option<&'a str>,
     /// The creation time under which the message is claimed.
@@ -88,7 +89,7 @@ impl<'a> DeadLetter<'a> {
             self.reason,
             DeadLetterReason::InvalidId | DeadLetterReason::InvalidTenant
         );
-        let (kind, id): (&[u8], &[u8]) = match self.id {
+        let (kind, id): (&[u8], &[u8]) = match self.id.map(StoredId::encoded) {
             // A copy with a corrected header must not take over this entry.
             Some(id) if self.reason == DeadLetterReason::InvalidCreatedAt => {
                 (b"untimed", id.as_bytes())
@@ -129,7 +130,7 @@ mod tests {
         let envelope = Envelope::new("body");
         let text = FailureText::new("x");
         let mut base = DeadLetter::new("orders", &envelope, DeadLetterReason::Undecodable, &text);
-        base.id = Some("m-1");
+        base.id = Some(StoredId::from_encoded("m-1"));
         let with = |f: &dyn Fn(&mut DeadLetter<'_>)| {
             let mut letter = base.clone();
             f(&mut letter);
@@ -137,7 +138,10 @@ mod tests {
         };
         let other = Envelope::new("other");
         assert_eq!(base.entry_key(), with(&|l| l.attempts = 7));
-        assert_ne!(base.entry_key(), with(&|l| l.id = Some("m-2")));
+        assert_ne!(
+            base.entry_key(),
+            with(&|l| l.id = Some(StoredId::from_encoded("m-2")))
+        );
         assert_ne!(base.entry_key(), with(&|l| l.consumer = Some("billing")));
         assert_ne!(
             base.entry_key(),

@@ -116,7 +116,7 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
         };
         format!(
             "({}, {}, {}, {}, {}, {}, {received_at})",
-            binary(claim.key.message_id),
+            binary(claim.key.message_id.encoded()),
             binary(claim.key.consumer),
             text(claim.message_type.as_deref()),
             text(claim.correlation_id.as_deref()),
@@ -129,7 +129,7 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
 
 /// Returns the statement that looks for a dead letter of any of these messages.
 fn any_dead_letter(statements: &Statements, claims: &[Claim<'_>]) -> String {
-    let ids = list(claims, |claim| binary(claim.key.message_id));
+    let ids = list(claims, |claim| binary(claim.key.message_id.encoded()));
     let consumer = binary(claims.first().map_or("", |claim| claim.key.consumer));
     let values = [("ids", &*ids), ("consumer", &*consumer)];
     statements.sql.any_dead_letter.fill(&values)

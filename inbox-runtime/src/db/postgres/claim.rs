@@ -150,7 +150,13 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         pipeline.extend(citus.lock_keys(claims));
         pipeline.extend(timed.map(|oldest| citus.lock_watermark(oldest)));
     }
-    let ids = || texts(claims.iter().map(|claim| Some(claim.key.message_id)));
+    let ids = || {
+        texts(
+            claims
+                .iter()
+                .map(|claim| Some(claim.key.message_id.encoded())),
+        )
+    };
     let consumer = text(claims.first().map(|claim| claim.key.consumer));
     let history = group.reads_history().then(|| {
         let ids = ids();
@@ -189,7 +195,7 @@ fn push_insert(
     if let [claim] = claims
         && !is_timed
     {
-        let id = text(claim.key.message_id);
+        let id = text(claim.key.message_id.encoded());
         let kind = text(claim.message_type.as_deref());
         let correlation = text(claim.correlation_id.as_deref());
         let hash = Hex(claim.payload_hash.as_bytes());
@@ -198,7 +204,11 @@ fn push_insert(
             format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}"),
         );
     }
-    let ids = texts(claims.iter().map(|claim| Some(claim.key.message_id)));
+    let ids = texts(
+        claims
+            .iter()
+            .map(|claim| Some(claim.key.message_id.encoded())),
+    );
     let kinds = texts(claims.iter().map(|claim| claim.message_type.as_deref()));
     let correlations = texts(claims.iter().map(|claim| claim.correlation_id.as_deref()));
     let hashes = plain_array(claims.iter().map(|it| Hex(it.payload_hash.as_bytes())));
@@ -269,7 +279,7 @@ impl SentClaims<'_> {
         let position = self
             .group
             .claims
-            .binary_search_by_key(&id, |it| it.key.message_id);
+            .binary_search_by_key(&id, |it| it.key.message_id.encoded());
         let outcome = position.ok().and_then(|at| outcomes.get_mut(at));
         outcome.ok_or_else(garbled)
     }
@@ -279,7 +289,7 @@ fn push_existing(pipeline: &mut Pipeline<'_>, keys: &[ClaimKey<'_>]) -> usize {
     if let Some(select) = select_existing(pipeline.statements, keys) {
         return pipeline.push(select);
     }
-    let ids = texts(keys.iter().map(|key| Some(key.message_id)));
+    let ids = texts(keys.iter().map(|key| Some(key.message_id.encoded())));
     let consumer = text(keys.first().map(|key| key.consumer));
     pipeline.execute_by_index(Prepared::Existing, format_args!("{ids},{consumer}"))
 }
@@ -296,7 +306,7 @@ pub(super) fn select_existing(statements: &Statements, keys: &[ClaimKey<'_>]) ->
 }
 
 fn select_timed(statements: &Statements, keys: &[ClaimKey<'_>]) -> String {
-    let ids = texts(keys.iter().map(|key| Some(key.message_id)));
+    let ids = texts(keys.iter().map(|key| Some(key.message_id.encoded())));
     let consumer = text(keys.first().map(|key| key.consumer));
     let created = || keys.iter().map(|key| key.created_at);
     statements.sql.existing_timed.fill(&[
@@ -326,7 +336,7 @@ pub(super) fn read_existing(
     }
     let existing = |key: &ClaimKey<'_>| {
         found
-            .remove(key.message_id)
+            .remove(key.message_id.encoded())
             .unwrap_or(ExistingClaim::Absent)
     };
     Ok(keys.iter().map(existing).collect())

@@ -115,7 +115,7 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     }
     let consumer = text(done.keys.first().map(|key| key.consumer));
     if let (Some(response), [key]) = (done.response.map(encode), done.keys) {
-        let (id, response) = (text(key.message_id), Hex(&response));
+        let (id, response) = (text(key.message_id.encoded()), Hex(&response));
         pipeline.execute(
             Prepared::Response,
             format_args!("{id},{consumer},'{response}'"),
@@ -130,7 +130,7 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
         }
     }
     if has_attempts {
-        let ids = texts(done.keys.iter().map(|key| Some(key.message_id))).to_string();
+        let ids = texts(done.keys.iter().map(|key| Some(key.message_id.encoded()))).to_string();
         let consumer = consumer.to_string();
         let values = [("ids", &*ids), ("consumer", &*consumer)];
         pipeline.extend(has_old_history.then(|| statements.sql.touch_attempts.fill(&values)));

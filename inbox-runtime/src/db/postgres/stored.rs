@@ -56,7 +56,7 @@ impl Storing for Postgres {
             new.iter().map(value).collect()
         }
         let insert = sqlx::query(AssertSqlSafe(rows.statements.sql.store.text()))
-            .bind(column(new, |one| one.message.key.message_id))
+            .bind(column(new, |one| one.message.key.message_id.encoded()))
             .bind(column(new, |one| one.message.key.consumer))
             .bind(column(new, |one| one.message.source))
             .bind(column(new, |one| one.message.content.document()))

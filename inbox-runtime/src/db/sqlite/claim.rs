@@ -47,7 +47,7 @@ impl Claiming for Sqlite {
         let results = claims
             .claims
             .iter()
-            .map(|claim| won.remove(claim.key.message_id));
+            .map(|claim| won.remove(claim.key.message_id.encoded()));
         let mut results = Vec::from_iter(results.map(|won| won.unwrap_or(ClaimOutcome::Duplicate)));
         let watermark = watermark::<Self>(conn, statements, claims.timed()).await?;
         claims.apply_watermark(watermark, &mut results);
@@ -75,7 +75,9 @@ impl Claiming for Sqlite {
             let age = Duration::from_micros(row.integer(2)?);
             found.insert(row.text(0)?, ExistingClaim::Claim { payload_hash, age });
         }
-        let results = keys.iter().map(|key| found.remove(key.message_id));
+        let results = keys
+            .iter()
+            .map(|key| found.remove(key.message_id.encoded()));
         Ok(results
             .map(|found| found.unwrap_or(ExistingClaim::Absent))
             .collect())
@@ -110,7 +112,7 @@ fn insert<'a>(
     let insert = Query::new(statements.sql.claim.fill(&values));
     claims.iter().fold(insert, |insert, claim| {
         insert
-            .id(claim.key.message_id)
+            .id(claim.key.message_id.encoded())
             .id(claim.key.consumer)
             .text(claim.message_type.as_deref())
             .text(claim.correlation_id.as_deref())
@@ -132,7 +134,7 @@ async fn select(
         let mut select =
             Query::new(template.fill(&[("ids", &ids)])).id(chunk.first().map(|key| key.consumer));
         for key in chunk {
-            select = select.id(key.message_id);
+            select = select.id(key.message_id.encoded());
         }
         rows.extend(select.all(conn).await?);
     }

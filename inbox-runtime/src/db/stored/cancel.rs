@@ -2,7 +2,7 @@
 //!
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
-use inbox_core::__private::stored_id;
+use inbox_core::__private::{StoredId, stored_id};
 
 use super::rows::StoredRows;
 use super::waiting::{IS_WAITING, StoredMessage};
@@ -97,7 +97,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             }
         } else {
             letter.consumer = Some(&entry.consumer);
-            letter.id = id.as_deref();
+            letter.id = id.as_deref().map(StoredId::from_encoded);
             letter.tenant = entry.tenant.as_deref();
             letter.created_at = message.created_at;
             letter.attempts = entry.attempts;

@@ -2,7 +2,7 @@
 //!
 //! Like all other code, this module takes locks in the order claim, dead letter, order lock, row.
 
-use inbox_core::__private::stored_id;
+use inbox_core::__private::{StoredId, stored_id};
 
 use super::lease::Lease;
 use super::message::StoredKey;
@@ -75,7 +75,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 row.text("message_id")?,
                 row.text("ordering_key")?,
             );
-            let key = ClaimKey::new(&consumer, &stored_id);
+            let key = ClaimKey::new(&consumer, StoredId::from_encoded(&stored_id));
             let (message_id, tenant) = id_and_tenant(&stored_id);
             keys.push(BlockedKey {
                 head: row.integer("id")?,
@@ -93,7 +93,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// Unblocks an ordering key by skipping its head. Returns `false` if that head no longer blocks it.
     pub(crate) async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
         let id = stored_id(&blocked.message_id, blocked.tenant.as_deref());
-        let Some(row) = self.lock_row(ClaimKey::new(&blocked.consumer, &id)).await? else {
+        let key = ClaimKey::new(&blocked.consumer, StoredId::from_encoded(&id));
+        let Some(row) = self.lock_row(key).await? else {
             return Ok(false);
         };
         let head = format!("id = {} AND status = 'stopped'", blocked.head);

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::SystemTime;
 
+use inbox_core::__private::StoredId;
+
 use super::rows::StoredRows;
 use super::unidentified::Origin;
 use super::waiting::IS_WAITING;
@@ -190,7 +192,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     async fn is_claimed(&mut self, consumer: &str, row: &Selected) -> sqlx::Result<bool> {
-        let Some(message_id) = &row.message_id else {
+        let Some(message_id) = row.message_id.as_deref().map(StoredId::from_encoded) else {
             return Ok(false);
         };
         let key = ClaimKey {

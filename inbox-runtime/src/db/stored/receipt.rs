@@ -55,7 +55,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     async fn known(&mut self, batch: &[NewMessage<'_>]) -> sqlx::Result<Vec<StoreOutcome>> {
         let consumer = batch.first().map_or("", |first| first.message.key.consumer);
-        let ids: Vec<_> = batch.iter().map(|one| one.message.key.message_id).collect();
+        let ids: Vec<_> = batch
+            .iter()
+            .map(|one| one.message.key.message_id.encoded())
+            .collect();
         let select = Db::find_copies(self.statements, consumer, &ids);
         let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
         // Not cached, because a plan made for empty tables would become slow as they grow.
@@ -71,19 +74,19 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let keys = Vec::from_iter(batch.iter().map(|one| one.message.key));
         for (key, found) in keys.iter().zip(Db::find_other_claims(self, &keys).await?) {
             if let ExistingClaim::Claim { payload_hash, .. } = found {
-                claims.insert(key.message_id.to_owned(), payload_hash);
+                claims.insert(key.message_id.encoded().to_owned(), payload_hash);
             }
         }
         let timed = keys.into_iter().find(ClaimKey::is_timed);
         let watermark = watermark::<Db>(self.conn, self.statements, timed).await?;
         let known = |received: &NewMessage<'_>| {
             let WaitingMessage { key, content, .. } = received.message;
-            let by_claim = claims.get(key.message_id).map(|hash| StoredCopy {
+            let by_claim = claims.get(key.message_id.encoded()).map(|hash| StoredCopy {
                 is_dead: false,
                 has_other_payload: PayloadHash::of(&content.original.payload)
                     .differs_from(hash.as_deref()),
             });
-            let copy = by_claim.or(rows.get(key.message_id).map(|copies| StoredCopy {
+            let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|copies| StoredCopy {
                 is_dead: copies.iter().any(|(status, _)| status == "dead"),
                 has_other_payload: copies.iter().all(|(status, payload)| {
                     let may_be_erased =

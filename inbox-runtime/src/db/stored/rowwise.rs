@@ -24,7 +24,7 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
     for (received, (headers, kind)) in new.iter().zip(&texts) {
         let message = &received.message;
         insert = insert
-            .id(message.key.message_id)
+            .id(message.key.message_id.encoded())
             .id(message.key.consumer)
             .text(message.source)
             .text(headers.as_str())

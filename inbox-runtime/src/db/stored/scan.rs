@@ -73,7 +73,6 @@ impl<'a> Scan<'a> {
 pub(crate) struct RowKey {
     pub(super) id: i64,
     pub(crate) consumer: String,
-    pub(crate) message_id: String,
     pub(super) ordering_key: Option<String>,
 }
 
@@ -82,7 +81,6 @@ impl RowKey {
         Ok(Self {
             id: row.integer("id")?,
             consumer: row.text("consumer_name")?,
-            message_id: row.text("message_id")?,
             ordering_key: row.optional_text("ordering_key")?,
         })
     }

@@ -1,6 +1,6 @@
 //! Writes dead letters. Writing one twice is harmless, so any error simply leads to a retry.
 
-use inbox_core::__private::{split_stored_id, stored_id};
+use inbox_core::__private::{StoredId, stored_id};
 use inbox_core::{IdProblem, InvalidCreatedAt, InvalidTenant, MessageId, Tenant};
 
 use super::hook::Hook;
@@ -75,7 +75,7 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
                 .as_ref()
                 .map(|id| stored_id(id.as_str(), Some(UNKNOWN_TENANT)));
             let mut letter = letter_of(message, None, DeadLetterReason::InvalidTenant, &text);
-            letter.id = id.as_deref();
+            letter.id = id.as_deref().map(StoredId::from_encoded);
             return store(conn, message, &letter).await;
         }
         Invalid::NoCreatedAt(problem) => {
@@ -88,7 +88,10 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
             let remedy = if is_missing { WHERE_THE_ID_IS } else { "" };
             let text = FailureText::new(format!("{problem}{remedy}"));
             // A value that imitates the stored id of another tenant's message would block that message.
-            let found = problem.found().filter(|found| !found.contains('\x1F'));
+            let found = problem
+                .found()
+                .filter(|found| !found.contains('\x1F'))
+                .map(StoredId::from_encoded);
             let mut letter = letter_of(message, found, DeadLetterReason::InvalidId, &text);
             letter.tenant = tenant;
             return store(conn, message, &letter).await;
@@ -303,7 +306,7 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
 
 fn letter_of<'a>(
     message: &'a Message<'_>,
-    id: Option<&'a str>,
+    id: Option<StoredId<'a>>,
     reason: DeadLetterReason,
     text: &'a FailureText,
 ) -> DeadLetter<'a> {
@@ -312,7 +315,7 @@ fn letter_of<'a>(
     letter.waited_in = message.row.and_then(|row| row.unidentified.as_ref());
     letter.handler = message.spec.map(|spec| spec.name);
     letter.id = id;
-    letter.tenant = id.and_then(|id| split_stored_id(id).1);
+    letter.tenant = id.and_then(StoredId::tenant);
     letter.created_at = message.created_at;
     letter.rerun = message.rerun;
     letter
@@ -442,7 +445,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
     }
     tracing::error!(
         consumer = letter.consumer,
-        message_id = letter.id.map(|id| split_stored_id(id).0),
+        message_id = letter.id.map(StoredId::id),
         tenant = letter.tenant,
         source = letter.source,
         reason = letter.reason.as_str(),

@@ -60,7 +60,7 @@ async fn call_with_each<Db: InboxDatabase>(
             .instrument(span.clone())
             .await;
         record_error(&span, error_type::of_call(&called));
-        cx.hook.reach(FailPoint::AfterHandler, member.id.stored());
+        cx.hook.reach(FailPoint::AfterHandler, member.id.as_str());
         response::set(&mut member.message, called?).map_err(Unhandled::Failed)?;
         if !is_single {
             fail_if_lock_was_met(session)?;

@@ -12,7 +12,7 @@ use inbox_runtime::admin::DeadLetterReason;
 use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::storage::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter,
-    ExistingEntry, FailureText, Session, SessionConfig, inspect,
+    ExistingEntry, FailureText, Session, SessionConfig, StoredId, inspect,
 };
 use inbox_runtime::{Envelope, MessageId};
 use sqlx::{Pool, Sqlite};
@@ -69,7 +69,7 @@ impl Work {
 const CONSUMER: &str = "billing";
 
 const fn key(id: &str) -> ClaimKey<'_> {
-    ClaimKey::new(CONSUMER, id)
+    ClaimKey::new(CONSUMER, StoredId::from_encoded(id))
 }
 
 const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> CommitRequest<'a> {

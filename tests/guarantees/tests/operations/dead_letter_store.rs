@@ -14,7 +14,7 @@ use inbox_runtime::admin::{
     Admin, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter, Page, ReplayOutcome,
 };
 use inbox_runtime::testing::storage::{
-    DeadLetter, ExistingEntry, FailureText, SessionConfig, inspect, store_dead_letter,
+    DeadLetter, ExistingEntry, FailureText, SessionConfig, StoredId, inspect, store_dead_letter,
 };
 use inbox_runtime::{
     AdminError, Envelope, HandlerError, MessageId, Retention, State, Tables, Tx, inbox_handler,
@@ -59,7 +59,7 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
              AND COALESCE(message_id, '') = '{}' AND {hex} = '{payload}'",
             letter.source,
             letter.consumer.unwrap_or_default(),
-            letter.id.unwrap_or_default(),
+            letter.id.map_or("", StoredId::encoded),
         );
         self.sandbox.number(&sql).await
     }
@@ -69,7 +69,7 @@ impl<'a, Db: TestDatabase> Keeper<'a, Db> {
         let text = FailureText::new("it failed");
         let mut letter = DeadLetter::new("orders", envelope, reason, &text);
         letter.consumer = Some("billing");
-        letter.id = envelope.id.as_deref();
+        letter.id = envelope.id.as_deref().map(StoredId::from_encoded);
         letter.attempts = 2;
         let failures = format!(
             "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
@@ -151,7 +151,7 @@ on_each_database_tiered!(
             };
             let source = if number % 5 == 0 { "shop" } else { "orders" };
             let mut letter = DeadLetter::new(source, &envelope, reason, &text);
-            letter.id = envelope.id.as_deref();
+            letter.id = envelope.id.as_deref().map(StoredId::from_encoded);
             letter.consumer = (number % 2 == 0).then_some("billing");
             letter.recipients = letter.consumer.is_none().then_some("billing");
             all.push(keeper.keep_as(&letter, ExistingEntry::Reopen).await);
@@ -683,7 +683,7 @@ on_each_database_tiered!(
         ] {
             let mut letter =
                 DeadLetter::new(source, &envelope, DeadLetterReason::UnknownType, &text);
-            letter.id = envelope.id.as_deref();
+            letter.id = envelope.id.as_deref().map(StoredId::from_encoded);
             letter.recipients = Some("audit billing");
             let id = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
             assert_eq!(
@@ -878,7 +878,7 @@ on_each_database_tiered!(
         let text = FailureText::new("");
         let mut letter = DeadLetter::new("other", &bystander, DeadLetterReason::Rejected, &text);
         letter.consumer = Some("billing");
-        letter.id = Some("m-x");
+        letter.id = Some(StoredId::from_encoded("m-x"));
         keeper.keep_as(&letter, ExistingEntry::Reopen).await;
 
         let (query, mut seen) = (Filter::new().all_consumers().source("orders"), Vec::new());
@@ -1213,7 +1213,7 @@ on_each_database_tiered!(
             FailureText::new("no handler"),
         );
         let mut letter = DeadLetter::new("orders", &envelope, DeadLetterReason::UnknownType, &text);
-        letter.id = Some("m-1");
+        letter.id = Some(StoredId::from_encoded("m-1"));
         letter.recipients = Some("billing");
         let unrouted = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
         let unidentified = keeper.keep(DeadLetterReason::InvalidId, &envelope).await;

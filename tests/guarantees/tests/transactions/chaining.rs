@@ -7,7 +7,7 @@ use inbox_core::Isolation::{self, ReadCommitted, Serializable};
 use inbox_guarantees::{TestDatabase as _, order};
 use inbox_runtime::testing::storage::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,
-    Session, inspect,
+    Session, StoredId, inspect,
 };
 use sqlx::{Executor as _, Postgres};
 
@@ -19,7 +19,10 @@ async fn process_in_a_row(levels: &[Isolation], last: &'static str) {
         .await
         .unwrap();
     let ids = Vec::from_iter((0..levels.len()).map(|number| format!("m-{number}")));
-    let keys = Vec::from_iter(ids.iter().map(|id| ClaimKey::new("billing", id)));
+    let keys = Vec::from_iter(
+        ids.iter()
+            .map(|id| ClaimKey::new("billing", StoredId::from_encoded(id))),
+    );
     let done = |number: usize| CommitRequest {
         keys: &keys[number..=number],
         leases: &[],

@@ -56,7 +56,7 @@ impl Citus {
         if is_in_doubt {
             let mut ids = self.unexplained();
             keys.iter()
-                .for_each(|key| ids.push_front(key.message_id.to_owned()));
+                .for_each(|key| ids.push_front(key.message_id.encoded().to_owned()));
             ids.truncate(MAX_UNEXPLAINED);
         }
         is_in_doubt
@@ -65,7 +65,10 @@ impl Citus {
     /// Returns the statement that forces two-phase commit, if this message has had an unexplained failure.
     pub(in crate::db) fn explain_commit(&self, keys: &[ClaimKey<'_>]) -> Option<String> {
         let [key] = keys else { return None };
-        let has_failed = self.unexplained().iter().any(|id| id == key.message_id);
+        let has_failed = self
+            .unexplained()
+            .iter()
+            .any(|id| id == key.message_id.encoded());
         has_failed.then(|| self.sql.force_two_phase.text())
     }
 
@@ -78,7 +81,9 @@ impl Citus {
     /// Returns a SELECT of the existing claims under these keys of one consumer. It reads only their tenants' shards.
     pub(in crate::db) fn find_claims(&self, tables: &TableNames, keys: &[ClaimKey<'_>]) -> String {
         let tenant = tables.tenant.as_deref().unwrap_or_default();
-        let tenants = list(keys, |key| format!("{tenant}({})", text(key.message_id)));
+        let tenants = list(keys, |key| {
+            format!("{tenant}({})", text(key.message_id.encoded()))
+        });
         let consumer = text(keys.first().map(|key| key.consumer)).to_string();
         let select = |table: &str, condition: String| {
             self.sql.find_claims.fill(&[
@@ -99,7 +104,7 @@ impl Citus {
             format!(
                 "({}, {})",
                 time_literal::<Postgres>(key.created_at),
-                text(key.message_id)
+                text(key.message_id.encoded())
             )
         });
         // Each half may get its own snapshot, so read in the direction in which a dropped partition's claims move.
@@ -128,7 +133,7 @@ impl Citus {
         let first = ordered.clone().next()?.key;
         Some(self.sql.lock_keys.fill(&[
             ("consumer", &text(first.consumer).to_string()),
-            ("id", &text(first.message_id).to_string()),
+            ("id", &text(first.message_id.encoded()).to_string()),
             (
                 "keys",
                 &texts(ordered.map(|claim| claim.ordering_key)).to_string(),
@@ -143,5 +148,5 @@ impl Citus {
 }
 
 fn ids(keys: &[ClaimKey<'_>]) -> String {
-    texts(keys.iter().map(|key| Some(key.message_id))).to_string()
+    texts(keys.iter().map(|key| Some(key.message_id.encoded()))).to_string()
 }
