@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use sqlx::{Connection as _, Database, Pool};
 use sqlx_core::transaction::TransactionManager as _;
 
-use crate::db::{InboxDatabase, Session, SessionConfig};
+use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
 
 /// The timeout for the inbox's own statements. A claim adds its lock wait to this, and COMMIT has its own timeout.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
@@ -48,6 +48,17 @@ pub(crate) async fn read<'a, Db: InboxDatabase, T>(
     reading.rollback().await?;
     conn.done();
     Ok(result)
+}
+
+/// Reads the records of all consumers.
+pub(crate) async fn read_consumers<Db: InboxDatabase>(
+    pool: &Pool<Db>,
+    statements: &Db::Statements,
+) -> sqlx::Result<Vec<ConsumerRow>> {
+    let reading = read(pool, statements, |conn, statements| {
+        Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
+    });
+    Box::pin(reading).await
 }
 
 /// A connection for statements that need no transaction. It is closed unless [`finish`](Self::finish) succeeds.

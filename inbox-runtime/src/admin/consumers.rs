@@ -3,7 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError};
-use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
+use crate::connection::read_consumers;
+use crate::db::{ConsumerRow, InboxDatabase};
 use crate::maintenance::FINGERPRINT_DIGITS;
 use crate::settings::RoutingEntry;
 
@@ -76,10 +77,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     pub(super) async fn consumer_rows(&self) -> Result<Vec<ConsumerRow>, AdminError> {
-        self.read(|conn, statements| {
-            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-        })
-        .await
+        Ok(read_consumers::<Db>(&self.pool, self.statements()).await?)
     }
 
     /// Pauses a consumer in all processes until you [`resume`](Self::resume) it.

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
 use crate::barrier::{Barrier, try_commit};
-use crate::connection::{STATEMENT_LIMIT, limited, read, timed_out};
-use crate::db::{Begin, ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
+use crate::connection::{STATEMENT_LIMIT, limited, read_consumers, timed_out};
+use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};
 use crate::observe::{AlertKind, Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 
@@ -112,10 +112,7 @@ impl<Db: InboxDatabase> Context<Db> {
 
     /// Reads the records of all consumers, on a connection of its own.
     pub(crate) async fn consumer_records(&self) -> sqlx::Result<Vec<ConsumerRow>> {
-        let statements = self.session_config.statements();
-        let reading = read(&self.pool, statements, |conn, statements| {
-            Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-        });
+        let reading = read_consumers::<Db>(&self.pool, self.session_config.statements());
         limited(STATEMENT_LIMIT, "reading the consumer records", reading).await
     }
 
