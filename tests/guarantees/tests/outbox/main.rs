@@ -14,6 +14,8 @@ mod ids;
 #[cfg(feature = "servers")]
 mod permanent_failures;
 mod publishing;
+#[cfg(feature = "servers")]
+mod record;
 mod relay;
 #[cfg(feature = "servers")]
 mod steps;
