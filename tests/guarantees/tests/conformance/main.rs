@@ -2,6 +2,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
+/// Runs only these cases, for a variant of an adapter that passes the whole suite.
+macro_rules! cases {
+    ($rig:ty; $($name:ident: $case:ident,)+) => {$(
+        #[test]
+        fn $name() {
+            inbox_conformance::test::<$rig>(inbox_conformance::Case::$case, module_path!());
+        }
+    )+};
+}
+
 #[cfg(feature = "servers")]
 mod faults;
 #[cfg(feature = "servers")]

@@ -131,11 +131,29 @@ mod itself {
 #[cfg(feature = "servers")]
 mod slow_as_rabbitmq {
     use super::*;
-    suite!(Memory<AsRabbitMq>);
+
+    // The cases that depend on delays and the ack deadline.
+    cases! {
+        Memory<AsRabbitMq>;
+        deliveries_are_counted: Counted,
+        a_failed_message_is_retried_without_blocking_others: Retried,
+        poison_messages_are_dead_lettered_and_others_are_processed: Poison,
+        a_message_takes_effect_once_for_each_consumer: FanOut,
+        a_graceful_shutdown_finishes_running_handlers: GracefulShutdown,
+        a_message_takes_effect_once_when_its_delivery_is_revoked: Window,
+    }
 }
 
 #[cfg(feature = "servers")]
 mod slow_as_jetstream {
     use super::*;
-    suite!(Memory<AsJetStream>);
+
+    // The cases that depend on delays and leases.
+    cases! {
+        Memory<AsJetStream>;
+        a_message_nacked_with_a_delay_is_redelivered_after_the_delay: Delayed,
+        a_failed_message_is_retried_without_blocking_others: Retried,
+        leases_of_unsettled_deliveries_are_extended: Lease,
+        a_message_takes_effect_once_when_its_delivery_is_revoked: Window,
+    }
 }

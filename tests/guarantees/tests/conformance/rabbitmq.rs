@@ -145,5 +145,18 @@ mod quorum {
 
 mod slow_classic {
     use super::*;
-    suite!(Rabbit<false>);
+
+    // The cases that depend on how the queue stores and requeues messages.
+    cases! {
+        Rabbit<false>;
+        published_messages_arrive_unchanged: Unchanged,
+        unsettled_messages_are_redelivered: Unsettled,
+        acks_in_any_order_settle_only_their_own_deliveries: AnyOrder,
+        a_nacked_message_is_redelivered: Nacked,
+        unsettled_deliveries_never_exceed_the_prefetch: Prefetch,
+        a_message_takes_effect_once_when_its_ack_is_lost: LostAck,
+        a_failed_message_is_retried_without_blocking_others: Retried,
+        poison_messages_are_dead_lettered_and_others_are_processed: Poison,
+        the_inbox_recovers_after_a_broker_crash: Crash,
+    }
 }

@@ -113,19 +113,11 @@ fn a_message_that_outlasts_an_unextended_visibility_timeout_takes_effect_once() 
 }
 
 /// The cases that a locked group or a deduplication id can break.
-macro_rules! on_fifo {
-    ($($name:ident: $case:ident,)+) => {$(
-        #[test]
-        fn $name() {
-            conformance::test::<Fifo>(Case::$case, module_path!());
-        }
-    )+};
-}
-
 mod slow_fifo {
     use super::*;
 
-    on_fifo! {
+    cases! {
+        Fifo;
         unsettled_messages_are_redelivered: Unsettled,
         a_nacked_message_is_redelivered: Nacked,
         a_message_takes_effect_once_when_its_ack_is_lost: LostAck,
