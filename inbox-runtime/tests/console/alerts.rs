@@ -16,7 +16,7 @@ use sqlx::{Pool, Postgres};
 use tokio::sync::watch;
 
 use crate::cli::{asked, inbox, url_of};
-use crate::scene::{Scene, Served, World};
+use crate::incident::{Incident, Served, World};
 
 const HOUR: Duration = Duration::from_hours(1);
 const LONG_AGO: &str = "'2020-01-01 00:00:00'";
@@ -67,19 +67,19 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn each_long_wait_raises_an_alert_that_names_its_message() {
-        let scene = Scene::<Db>::new().await;
-        let pool = &scene.sandbox.pool;
-        scene.sandbox.broker.publish(
+        let incident = Incident::<Db>::new().await;
+        let pool = &incident.sandbox.pool;
+        incident.sandbox.broker.publish(
             "bills",
             order("ok-4")
                 .key("eve")
                 .header("due", "2062-01-01T00:00:00Z"),
         );
-        scene
+        incident
             .sandbox
             .broker
             .publish("bills", order("slow-2").key("joe"));
-        scene
+        incident
             .sandbox
             .until_count(
                 1,
@@ -93,7 +93,7 @@ on_each_database_tiered!(
         .await;
         until_alerts(pool, 0, "inbox waiting show").await;
 
-        scene
+        incident
             .sandbox
             .broker
             .publish("bills", order("ok-5").key("eve"));
@@ -119,7 +119,7 @@ on_each_database_tiered!(
             ),
             ("slow-1", "`removed` has been due for more than 5 minutes"),
         ] {
-            let id = scene
+            let id = incident
                 .id(&format!("inbox_messages WHERE message_id = '{message}'"))
                 .await;
             until_alerts(pool, 1, &format!("{alert}; run `inbox waiting show {id}`")).await;
@@ -127,8 +127,10 @@ on_each_database_tiered!(
 
         // A replayed message starts over.
         let (url, id) = (
-            &url_of(&scene.sandbox),
-            scene.id("inbox_messages WHERE message_id = 'slow-2'").await,
+            &url_of(&incident.sandbox),
+            incident
+                .id("inbox_messages WHERE message_id = 'slow-2'")
+                .await,
         );
         inbox(url, &format!("waiting dead-letter {id} --yes"), 0).await;
         inbox(
@@ -137,14 +139,14 @@ on_each_database_tiered!(
             0,
         )
         .await;
-        scene
+        incident
             .sandbox
             .until_count(
                 1,
                 "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'",
             )
             .await;
-        scene.running.stop().await;
+        incident.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@ use sqlx::Postgres;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::scene::{Scene, Served as _};
+use crate::incident::{Incident, Served as _};
 
 pub(crate) fn url_of<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
     let scheme = if sandbox.url.starts_with('/') {
@@ -56,8 +56,8 @@ pub(crate) async fn asked(url: &str, arguments: &str, status: i32) -> Value {
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_incident_is_diagnosed_and_resolved() {
-        let scene = Scene::<Db>::new().await;
-        let url = &url_of(&scene.sandbox);
+        let incident = Incident::<Db>::new().await;
+        let url = &url_of(&incident.sandbox);
         let billing = json!({ "processed": 2, "duplicates": 1, "dead_letters": 2, "failures": 1, "processes": 1 });
         eventually("the figures of billing", || async {
             let found = &asked(url, "status", 1).await["consumers"][0];
@@ -80,7 +80,7 @@ on_each_database_tiered!(
         assert_eq!(status["processes"][0]["sources_up"], "bills, orders");
         assert_eq!(status["unused_subscriptions"], json!([]));
 
-        let hostile = scene
+        let hostile = incident
             .id("inbox_dead_letters WHERE length(message_id) > 9")
             .await;
         for arguments in [
@@ -121,7 +121,7 @@ on_each_database_tiered!(
             asked(url, "outbox redirect receipts letters --yes", 0).await["changed"],
             1
         );
-        scene
+        incident
             .sandbox
             .until_count(
                 1,
@@ -129,7 +129,7 @@ on_each_database_tiered!(
             )
             .await;
 
-        scene.world.fix();
+        incident.world.fix();
         let question = inbox(url, "dead-letters discard --all --consumer billing", 1).await;
         assert!(
             question.contains("2 dead letters") && question.contains("--yes"),
@@ -149,7 +149,7 @@ on_each_database_tiered!(
             1
         );
         for (act, id) in [("resume", "bad-2"), ("skip", "bad-3")] {
-            let head = scene
+            let head = incident
                 .id(&format!("inbox_messages WHERE message_id = '{id}'"))
                 .await;
             inbox(url, &format!("blocked {act} {head} --yes"), 0).await;
@@ -175,12 +175,12 @@ on_each_database_tiered!(
             1
         );
         inbox(url, "outbox retry --all --yes", 0).await;
-        scene
+        incident
             .sandbox
             .until_count(1, "inbox_outbox WHERE status = 'sent'")
             .await;
-        scene.sandbox.until_count(7, "ledger").await;
-        let replayed = scene
+        incident.sandbox.until_count(7, "ledger").await;
+        let replayed = incident
             .id("inbox_dead_letters WHERE message_id = 'bad-1'")
             .await;
         assert_eq!(
@@ -188,12 +188,12 @@ on_each_database_tiered!(
             0
         );
         let booked = ["ok-1", "bad-1", "slow-1", "loud-1", "bad-2", "ok-2", "ok-3"];
-        scene
+        incident
             .sandbox
             .assert_stored_exactly(booked.map(str::to_owned))
             .await;
 
-        scene
+        incident
             .sandbox
             .until_count(3, "inbox_messages WHERE status = 'done'")
             .await;
@@ -218,7 +218,7 @@ on_each_database_tiered!(
             let replay = "stored replay --consumer invoices --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --reason vat --yes";
             assert_eq!(asked(url, replay, 0).await["changed"], changed);
         }
-        scene
+        incident
             .sandbox
             .until_count(2, "ledger WHERE msg_id = 'ok-2'")
             .await;
@@ -241,7 +241,7 @@ on_each_database_tiered!(
                 && changes[9].is_object()
         );
 
-        scene.running.stop().await;
+        incident.running.stop().await;
         let status = asked(url, "status", 1).await;
         assert!(
             status["alerts"]
@@ -253,21 +253,21 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_second_replay_and_changed_id_rules_need_an_explicit_command() {
-        let scene = Scene::<Db>::new().await;
-        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
-        scene.world.fix();
+        let incident = Incident::<Db>::new().await;
+        let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
+        incident.world.fix();
         let replay = format!(
             "dead-letters replay {}",
-            scene
+            incident
                 .id("inbox_dead_letters WHERE message_id = 'bad-1'")
                 .await
         );
         inbox(url, &replay, 0).await;
-        scene
+        incident
             .sandbox
             .until_count(1, "ledger WHERE msg_id = 'bad-1'")
             .await;
-        scene
+        incident
             .sandbox
             .until_count(0, "inbox_messages WHERE message_id = 'bad-1'")
             .await;
@@ -278,19 +278,19 @@ on_each_database_tiered!(
         .await;
         assert!(inbox(url, &replay, 2).await.contains("--force"));
         inbox(url, &format!("{replay} --force --yes"), 0).await;
-        scene
+        incident
             .sandbox
             .until_count(2, "ledger WHERE msg_id = 'bad-1'")
             .await;
-        scene.running.stop().await;
+        incident.running.stop().await;
 
         let scoped = || {
             let [charge, _] = Db::handlers();
-            let orders = SourceConfig::new(scene.sandbox.broker.queue("orders")).id_scope("eu");
+            let orders = SourceConfig::new(incident.sandbox.broker.queue("orders")).id_scope("eu");
             Inbox::builder(pool.clone())
                 .source("orders", orders)
                 .register(charge)
-                .state(scene.world.clone())
+                .state(incident.world.clone())
                 .build()
         };
         let refused = scoped().await.unwrap_err().to_string();
@@ -309,9 +309,9 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn size_and_purge_use_the_retention_that_each_consumer_has_recorded() {
-        let scene = Scene::<Db>::new().await;
-        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
-        scene.running.stop().await;
+        let incident = Incident::<Db>::new().await;
+        let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
+        incident.running.stop().await;
         for (id, days) in [("ok-1", 20), ("loud-1", 10)] {
             let then = Db::in_seconds(-days * 86_400);
             Db::run(pool, &format!("UPDATE inbox_processed_messages SET received_at = {then} WHERE message_id = '{id}'")).await;
@@ -340,7 +340,7 @@ on_each_database_tiered!(
             asked(url, "purge --all-consumers --yes", 0).await["changed"],
             1
         );
-        assert_eq!(scene.sandbox.claims("loud-1").await, 1);
+        assert_eq!(incident.sandbox.claims("loud-1").await, 1);
         assert_eq!(
             asked(url, "consumers reset-durability billing --yes", 0).await["changed"],
             1
@@ -358,9 +358,9 @@ on_each_database_tiered!(
         );
 
         let [charge, _] = Db::handlers();
-        let keeper = scene.sandbox.inbox_on(pool.clone()).register(charge);
+        let keeper = incident.sandbox.inbox_on(pool.clone()).register(charge);
         let keeper = keeper
-            .state(scene.world)
+            .state(incident.world)
             .retention(Retention::forever())
             .report_interval(Duration::from_millis(200));
         let running = keeper.start().await;

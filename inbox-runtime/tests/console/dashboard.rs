@@ -10,7 +10,7 @@ use sqlx::{PgPool, Postgres};
 use tokio::net::TcpListener;
 
 use crate::browser::Browser;
-use crate::scene::Scene;
+use crate::incident::Incident;
 
 /// Serves the dashboard and returns its URL.
 pub(crate) async fn serve(pool: &PgPool) -> String {
@@ -80,8 +80,8 @@ pub(crate) async fn look_at(browser: &Browser, url: &str, views: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
-    let (scene, client) = (Scene::<Postgres>::new().await, Client::default());
-    let url = serve(&scene.sandbox.pool).await;
+    let (incident, client) = (Incident::<Postgres>::new().await, Client::default());
+    let url = serve(&incident.sandbox.pool).await;
     let page = client.get(&url).await;
     assert!(
         page.header("content-security-policy")
@@ -126,7 +126,7 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     );
     let unscoped = format!("token={token}&action=discard-all&sure=yes");
     assert_eq!(client.post(&url, &[cookie], unscoped).await.status, 400);
-    scene.sandbox.until_count(4, "inbox_dead_letters").await;
+    incident.sandbox.until_count(4, "inbox_dead_letters").await;
     let done = client.post(&url, &[cookie], form(token)).await;
     assert_eq!(done.status, 303);
     let result = format!("{url}{}", done.header("location").unwrap());
@@ -136,11 +136,11 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
             .contains("Asked to discard dead letters (no filter): 4 changed")
     })
     .await;
-    scene
+    incident
         .sandbox
         .until_count(0, "inbox_dead_letters WHERE discarded_at IS NULL")
         .await;
-    scene.running.stop().await;
+    incident.running.stop().await;
 }
 
 mod slow {
@@ -148,9 +148,9 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_operator_finds_reads_and_replays_a_failure_and_sees_it_processed() {
-        let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
-        let url = serve(&scene.sandbox.pool).await;
-        let hostile = scene
+        let (incident, browser) = tokio::join!(Incident::<Postgres>::new(), Browser::start());
+        let url = serve(&incident.sandbox.pool).await;
+        let hostile = incident
             .id("inbox_dead_letters WHERE length(message_id) > 9")
             .await;
         let letter = format!("dead-letters&id={hostile}");
@@ -173,15 +173,15 @@ mod slow {
         browser.click("#", "bad-1").await;
         browser.sees("the account acc-1 is closed").await;
         browser.sees("\"amount\": 100").await;
-        scene.world.fix();
+        incident.world.fix();
         browser.click("Replay", "").await;
         browser.sees("replayed and processed").await;
-        scene.sandbox.assert_stored_once("bad-1").await;
+        incident.sandbox.assert_stored_once("bad-1").await;
 
         // The page refreshes automatically.
         browser.click("Overview", "").await;
         browser.sees("replay dead letter").await;
-        scene
+        incident
             .sandbox
             .broker
             .publish_copies("orders", order("ok-1"), 76);
@@ -200,20 +200,20 @@ mod slow {
             ("Resume", "bad-2", "ok-2"),
         ] {
             browser.click(button, row).await;
-            scene
+            incident
                 .sandbox
                 .until_count(1, &format!("ledger WHERE msg_id = '{booked}'"))
                 .await;
         }
         browser.click("Skip", "bad-3").await;
         browser.click("Confirm", "").await;
-        scene
+        incident
             .sandbox
             .until_count(1, "ledger WHERE msg_id = 'ok-3'")
             .await;
         browser.click("Outbox", "").await;
         browser.click("Retry", "receipts").await;
-        scene
+        incident
             .sandbox
             .until_count(1, "inbox_outbox WHERE status = 'sent'")
             .await;
@@ -228,17 +228,17 @@ mod slow {
             .sees("The audit log will show ada as the operator")
             .await;
         let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
-        scene.sandbox.run(fails_again).await;
+        incident.sandbox.run(fails_again).await;
         browser.click("Confirm", "").await;
         browser.sees("2 changed").await;
-        scene
+        incident
             .sandbox
             .until_count(
                 1,
                 "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'bad-1'",
             )
             .await;
-        scene.running.stop().await;
+        incident.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -21,7 +21,7 @@ use tokio::net::TcpListener;
 use crate::browser::Browser;
 use crate::cli::{asked, inbox, url_of};
 use crate::dashboard::{look_at, serve};
-use crate::scene::{Scene, Served, World, book};
+use crate::incident::{Incident, Served, World, book};
 
 /// Returns an order with `TENANT-secret` in its payload and in a header.
 fn secret(tenant: &str, id: &str) -> Envelope {
@@ -32,7 +32,7 @@ fn secret(tenant: &str, id: &str) -> Envelope {
 }
 
 /// Returns the tables in which a tenant's secret occurs.
-async fn leaks<Db: Served>(scene: &Scene<Db>, tenant: &str) -> Vec<&'static str> {
+async fn leaks<Db: Served>(incident: &Incident<Db>, tenant: &str) -> Vec<&'static str> {
     let mut tables = Vec::new();
     for (table, columns) in [
         ("attempts", "last_failure"),
@@ -48,7 +48,7 @@ async fn leaks<Db: Served>(scene: &Scene<Db>, tenant: &str) -> Vec<&'static str>
         };
         let condition = Vec::from_iter(columns.split(' ').map(has_secret)).join(" OR ");
         let select = format!("SELECT count(*) FROM inbox_{table} WHERE {condition}");
-        tables.extend((scene.sandbox.number(&select).await > 0).then_some(table));
+        tables.extend((incident.sandbox.number(&select).await > 0).then_some(table));
     }
     tables
 }
@@ -168,12 +168,12 @@ on_each_database_tiered!(
             .poll_interval(Duration::from_millis(50));
         let service = service.build().await.unwrap();
         let admin = service.admin();
-        let scene = Scene {
+        let incident = Incident {
             sandbox,
             world,
             running: Running::start(service),
         };
-        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
+        let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
         let request = async || {
             let headers = [
                 ("idempotency-key", "k"),
@@ -195,10 +195,10 @@ on_each_database_tiered!(
             ("acme", "bad-10"),
             ("zeta", "loud-1"),
         ] {
-            scene.sandbox.broker.publish("cards", secret(tenant, id));
+            incident.sandbox.broker.publish("cards", secret(tenant, id));
         }
-        scene.sandbox.until_count(2, "inbox_dead_letters").await;
-        scene
+        incident.sandbox.until_count(2, "inbox_dead_letters").await;
+        incident
             .sandbox
             .until_count(2, "inbox_outbox WHERE status = 'dead'")
             .await;
@@ -224,7 +224,7 @@ on_each_database_tiered!(
             Err(AdminError::EmptyFilter)
         ));
 
-        scene.world.fix();
+        incident.world.fix();
         for command in [
             "dead-letters replay --message-id bad-1",
             "dead-letters discard --forget",
@@ -232,11 +232,11 @@ on_each_database_tiered!(
         ] {
             inbox(url, &format!("{command} --all --all-consumers --yes"), 0).await;
         }
-        scene
+        incident
             .sandbox
             .until_count(3, "inbox_messages WHERE status = 'done'")
             .await;
-        scene
+        incident
             .sandbox
             .until_count(2, "inbox_outbox WHERE status = 'sent'")
             .await;
@@ -256,14 +256,17 @@ on_each_database_tiered!(
                 "acme/published/receipts/erased",
             ]
         );
-        assert_eq!(leaks(&scene, "acme").await.len(), 5);
+        assert_eq!(leaks(&incident, "acme").await.len(), 5);
         inbox(url, "erase --all-consumers --tenant acme --yes", 0).await;
-        assert_eq!(leaks(&scene, "acme").await, [""; 0]);
-        assert_eq!(leaks(&scene, "zeta").await, ["messages", "outbox", "steps"]);
+        assert_eq!(leaks(&incident, "acme").await, [""; 0]);
+        assert_eq!(
+            leaks(&incident, "zeta").await,
+            ["messages", "outbox", "steps"]
+        );
 
         let replay = admin
             .dead_letters()
-            .force_replay(scene.id("inbox_dead_letters").await, "ada")
+            .force_replay(incident.id("inbox_dead_letters").await, "ada")
             .await;
         assert!(
             matches!(replay, Err(AdminError::Erased { .. })),
@@ -286,21 +289,21 @@ on_each_database_tiered!(
         )
         .await;
         for id in ["loud-1", "bad-1", "bad-10"] {
-            scene.sandbox.broker.publish("cards", secret("acme", id));
+            incident.sandbox.broker.publish("cards", secret("acme", id));
         }
-        scene.sandbox.until_acked().await;
-        scene
+        incident.sandbox.until_acked().await;
+        incident
             .sandbox
             .until_count(
                 1,
                 "inbox_attempts WHERE last_failure LIKE '%operator erased%'",
             )
             .await;
-        scene
+        incident
             .sandbox
             .until_count(0, "inbox_dead_letters WHERE reason = 'collision'")
             .await;
-        scene.sandbox.until_count(4, "ledger").await;
+        incident.sandbox.until_count(4, "ledger").await;
         assert_eq!(calls.load(SeqCst), 4);
 
         assert!(
@@ -308,8 +311,8 @@ on_each_database_tiered!(
                 .await
                 .contains("in any tenant")
         );
-        scene.sandbox.broker.publish("cards", order("stray"));
-        scene.sandbox.until_acked().await;
+        incident.sandbox.broker.publish("cards", order("stray"));
+        incident.sandbox.until_acked().await;
         assert_eq!(
             found(url, "stray").await,
             ["cards/dead-lettered/invalid_tenant"]
@@ -325,17 +328,17 @@ on_each_database_tiered!(
             0,
         )
         .await;
-        scene
+        incident
             .sandbox
             .until_count(2, "inbox_dead_letters WHERE reason = 'invalid_tenant'")
             .await;
-        scene.running.stop().await;
+        incident.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replayed_dead_letter_expires_and_gets_its_payload_back_if_it_fails_again() {
-        let scene = Scene::<Db>::new().await;
-        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
+        let incident = Incident::<Db>::new().await;
+        let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
         assert_eq!(
             found(url, "ok-2").await,
             ["invoices/waiting/behind a message with its ordering key"]
@@ -348,25 +351,25 @@ on_each_database_tiered!(
             Db::run(pool, &update).await;
         }
         inbox(url, "purge --all-consumers --yes", 0).await;
-        scene
+        incident
             .sandbox
             .until_count(1, "inbox_dead_letters WHERE length(payload) = 0")
             .await;
-        let id = scene
+        let id = incident
             .id("inbox_dead_letters WHERE length(payload) = 0")
             .await;
-        scene.sandbox.publish(order("bad-1"));
-        scene
+        incident.sandbox.publish(order("bad-1"));
+        incident
             .sandbox
             .until_count(3, "inbox_dead_letters WHERE replayed_at IS NULL")
             .await;
-        scene.world.fix();
+        incident.world.fix();
         inbox(url, &format!("dead-letters replay {id}"), 0).await;
-        scene
+        incident
             .sandbox
             .until_count(1, "ledger WHERE msg_id = 'bad-1'")
             .await;
-        scene.running.stop().await;
+        incident.running.stop().await;
 
         // Without a consumer, the replay waits under another id.
         Db::run(
@@ -384,21 +387,21 @@ on_each_database_tiered!(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
-    let scene = Scene::<Postgres>::new().await;
-    scene
+    let incident = Incident::<Postgres>::new().await;
+    incident
         .sandbox
         .broker
         .publish("bills", order("ok-8").key("8"));
-    scene
+    incident
         .sandbox
         .broker
         .publish("bills", order("ok-9").key("9"));
-    scene
+    incident
         .sandbox
         .until_count(2, "inbox_messages WHERE done_at IS NOT NULL")
         .await;
-    scene.running.stop().await;
-    let pool = &scene.sandbox.pool;
+    incident.running.stop().await;
+    let pool = &incident.sandbox.pool;
     let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
     // The winner's change commits once the loser waits for it.
     let winner = async |update: &'static str| {
@@ -436,7 +439,7 @@ async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
     let (replayed, ()) = tokio::join!(messages.replay(&second, request, |_| ()), commit(erase));
     assert_eq!(replayed.unwrap().queued, 0);
     assert_eq!(
-        found(&scene.sandbox.url, "ok-9").await,
+        found(&incident.sandbox.url, "ok-9").await,
         ["invoices/processed", "invoices/stored/erased"]
     );
 }
@@ -484,8 +487,8 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_dashboard_finds_and_erases_a_message() {
-        let (scene, browser) = tokio::join!(Scene::<Postgres>::new(), Browser::start());
-        let url = serve(&scene.sandbox.pool).await;
+        let (incident, browser) = tokio::join!(Incident::<Postgres>::new(), Browser::start());
+        let url = serve(&incident.sandbox.pool).await;
         look_at(
             &browser,
             &url,
@@ -500,9 +503,9 @@ mod slow {
         browser.click("Erase", "").await;
         browser.sees("Nothing was erased").await;
         browser.click("Open", "dead-lettered").await;
-        scene.world.fix();
+        incident.world.fix();
         browser.click("Replay", "").await;
-        scene
+        incident
             .sandbox
             .until_count(1, "ledger WHERE msg_id = 'bad-1'")
             .await;
@@ -512,6 +515,6 @@ mod slow {
         browser.click("Erase", "").await;
         browser.click("Confirm", "").await;
         browser.sees("1 erased").await;
-        scene.running.stop().await;
+        incident.running.stop().await;
     }
 }

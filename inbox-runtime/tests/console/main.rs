@@ -7,8 +7,8 @@ mod browser;
 mod cli;
 mod dashboard;
 mod find;
+mod incident;
 mod partitions;
-mod scene;
 mod tenants;
 
 mod slow {

@@ -12,7 +12,7 @@ use sqlx::Postgres;
 use crate::browser::Browser;
 use crate::cli::{asked, inbox, url_of};
 use crate::dashboard::{look_at, serve};
-use crate::scene::{Scene, Served, World};
+use crate::incident::{Incident, Served, World};
 
 /// Returns an order that is booked to the account `TENANT-1`.
 fn order_of(tenant: &str, id: &str) -> Envelope {
@@ -23,7 +23,7 @@ fn order_of(tenant: &str, id: &str) -> Envelope {
 }
 
 /// Each tenant has two dead letters, a postponed message, a blocked key, and a key that waits for the year 2062.
-async fn incident<Db: Served>() -> Scene<Db> {
+async fn tenant_incident<Db: Served>() -> Incident<Db> {
     let (sandbox, world) = (Db::fresh(10).await, World::default());
     let ([charge, invoice], vault) = (Db::handlers(), world.clone());
     let queue = sandbox
@@ -59,13 +59,13 @@ async fn incident<Db: Served>() -> Scene<Db> {
         }
     }
     sandbox.until_acked().await;
-    let scene = Scene {
+    let incident = Incident {
         sandbox,
         world,
         running,
     };
-    scene.sandbox.until_count(4, "inbox_dead_letters").await;
-    scene
+    incident.sandbox.until_count(4, "inbox_dead_letters").await;
+    incident
 }
 
 /// Runs a list command, and returns some columns of its rows, sorted.
@@ -93,27 +93,29 @@ async fn changed(url: &str, arguments: &str) -> Value {
 }
 
 /// Waits until a tenant's ledger has exactly these ids, in any order.
-async fn booked<Db: Served>(scene: &Scene<Db>, tenant: &str, ids: &[&str]) {
+async fn booked<Db: Served>(incident: &Incident<Db>, tenant: &str, ids: &[&str]) {
     let rows = format!("ledger WHERE account = '{tenant}-1'");
-    scene.sandbox.until_count(ids.len() as i64, &rows).await;
+    incident.sandbox.until_count(ids.len() as i64, &rows).await;
     let select = format!("SELECT msg_id FROM {rows} ORDER BY msg_id");
-    assert_eq!(scene.sandbox.texts(&select).await, ids);
+    assert_eq!(incident.sandbox.texts(&select).await, ids);
 }
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn one_tenant_is_repaired_without_touching_the_other() {
-        let scene = incident::<Db>().await;
+        let incident = tenant_incident::<Db>().await;
         let (url, columns) = (
-            &url_of(&scene.sandbox),
+            &url_of(&incident.sandbox),
             ["tenant", "message_id", "ordering_key"],
         );
         // This id begins like the stored form of another.
-        scene.sandbox.publish(order_of("é_acme", "bad-1\x1Facme"));
-        scene
+        incident
+            .sandbox
+            .publish(order_of("é_acme", "bad-1\x1Facme"));
+        incident
             .sandbox
             .publish(Envelope::new("{}").header("tenant", "acme"));
-        scene.sandbox.until_count(6, "inbox_dead_letters").await;
+        incident.sandbox.until_count(6, "inbox_dead_letters").await;
         for (list, rows) in [
             (
                 "dead-letters list --message-id bad-1",
@@ -131,13 +133,13 @@ on_each_database_tiered!(
         ] {
             assert_eq!(listed(url, list, &columns).await, rows, "{list}");
         }
-        let admin = scene.sandbox.admin().await;
+        let admin = incident.sandbox.admin().await;
         for count in [500, 2000] {
             let ids = Filter::new().message_ids((0..count).map(|n| format!("bad-{n}")));
             assert_eq!(admin.dead_letters().count(&ids).await.unwrap(), 4);
         }
 
-        scene.world.fix();
+        incident.world.fix();
         assert_eq!(
             changed(
                 url,
@@ -150,7 +152,7 @@ on_each_database_tiered!(
             changed(url, "waiting retry --all --all-consumers --tenant acme").await,
             1
         );
-        booked(&scene, "acme", &["bad-1", "bad-2", "ok-2", "slow-1"]).await;
+        booked(&incident, "acme", &["bad-1", "bad-2", "ok-2", "slow-1"]).await;
         let head = listed(url, "blocked list", &["head"]).await.join(" ");
         changed(url, &format!("blocked skip {head}")).await;
         assert_eq!(
@@ -161,7 +163,7 @@ on_each_database_tiered!(
             .await,
             3
         );
-        scene
+        incident
             .sandbox
             .until_count(3, "inbox_messages WHERE status = 'done'")
             .await;
@@ -170,18 +172,18 @@ on_each_database_tiered!(
             ["é_acme ok-2 null"]
         );
         assert_eq!(changed(url, "stored replay --all-consumers --tenant é_acme --message-id ok-2 --replay-id 7 --reason vat").await, 1);
-        booked(&scene, "é_acme", &["ok-2", "ok-2"]).await;
-        scene.running.stop().await;
+        booked(&incident, "é_acme", &["ok-2", "ok-2"]).await;
+        incident.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn dead_letters_are_replayed_by_cause_and_discarded_by_time() {
-        let scene = incident::<Db>().await;
-        let url = &url_of(&scene.sandbox);
-        scene
+        let incident = tenant_incident::<Db>().await;
+        let url = &url_of(&incident.sandbox);
+        incident
             .sandbox
             .publish(order_of("acme", "bad-3").with_body(r#"{"account":"main","amount":1}"#));
-        scene.sandbox.until_count(5, "inbox_dead_letters").await;
+        incident.sandbox.until_count(5, "inbox_dead_letters").await;
         assert_eq!(
             listed(
                 url,
@@ -195,7 +197,7 @@ on_each_database_tiered!(
                 "2 invoices the account * is closed",
             ]
         );
-        scene.world.fix();
+        incident.world.fix();
         let largest = listed(
             url,
             "dead-letters causes --consumer billing --limit 1",
@@ -211,13 +213,13 @@ on_each_database_tiered!(
             .await,
             2
         );
-        booked(&scene, "acme", &["bad-1"]).await;
+        booked(&incident, "acme", &["bad-1"]).await;
 
         let set = format!(
             "first_failed_at = {0}, last_failed_at = {0}",
             Db::in_seconds(-3600)
         );
-        scene
+        incident
             .sandbox
             .run(&format!(
                 "UPDATE inbox_dead_letters SET {set} WHERE tenant <> 'acme'"
@@ -234,14 +236,14 @@ on_each_database_tiered!(
                 .contains(last)
         );
         assert_eq!(changed(url, &format!("{discard} --since {last}")).await, 1);
-        booked(&scene, "acme", &["bad-1", "ok-2"]).await;
-        scene.running.stop().await;
+        booked(&incident, "acme", &["bad-1", "ok-2"]).await;
+        incident.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn every_waiting_message_can_be_inspected_and_has_an_exit() {
-        let scene = incident::<Db>().await;
-        let (url, pool) = (&url_of(&scene.sandbox), &scene.sandbox.pool);
+        let incident = tenant_incident::<Db>().await;
+        let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
         let far = waiting_id(url, "é_acme", "far").await;
         let behind = waiting_id(url, "é_acme", "ok-3").await;
         assert!(
@@ -255,7 +257,7 @@ on_each_database_tiered!(
                 .contains("scheduled for 2062")
         );
         changed(url, &format!("waiting retry {far}")).await;
-        booked(&scene, "é_acme", &["far", "ok-3"]).await;
+        booked(&incident, "é_acme", &["far", "ok-3"]).await;
         assert!(
             inbox(url, &format!("waiting dead-letter {far} --yes"), 2)
                 .await
@@ -272,9 +274,9 @@ on_each_database_tiered!(
             &format!("UPDATE inbox_messages SET {orphan} WHERE id = {removed}"),
         )
         .await;
-        scene.sandbox.deliver(order_of("acme", "sealed")).await;
+        incident.sandbox.deliver(order_of("acme", "sealed")).await;
         let unrouted = async || {
-            scene
+            incident
                 .id("inbox_messages WHERE message_id IS NULL")
                 .await
                 .to_string()
@@ -294,18 +296,18 @@ on_each_database_tiered!(
             );
             changed(url, &format!("waiting dead-letter {id}")).await;
         }
-        scene.world.fix();
-        scene
+        incident.world.fix();
+        incident
             .sandbox
             .broker
             .publish_redelivered("orders", order_of("acme", "slow-1"));
-        scene.sandbox.until_acked().await;
-        booked(&scene, "acme", &["ok-3"]).await;
+        incident.sandbox.until_acked().await;
+        booked(&incident, "acme", &["ok-3"]).await;
         assert_eq!(
             changed(url, "dead-letters discard --all --consumer removed").await,
             1
         );
-        scene
+        incident
             .sandbox
             .until_count(
                 0,
@@ -317,14 +319,14 @@ on_each_database_tiered!(
         let set_recipients = |recipients| {
             format!("UPDATE inbox_dead_letters SET recipients = {recipients} WHERE tenant IS NULL")
         };
-        let letter = scene
+        let letter = incident
             .id("inbox_dead_letters WHERE recipients = 'billing'")
             .await;
         Db::run(pool, &set_recipients("'removed'")).await;
         changed(url, &format!("dead-letters replay {letter}")).await;
         changed(url, &format!("waiting dead-letter {}", unrouted().await)).await;
         assert_eq!(
-            scene
+            incident
                 .id("inbox_dead_letters WHERE tenant IS NULL AND replayed_at IS NULL")
                 .await,
             letter
@@ -339,22 +341,27 @@ on_each_database_tiered!(
             .await,
             4
         );
-        booked(&scene, "acme", &["far", "ok-3", "sealed", "slow-1"]).await;
+        booked(&incident, "acme", &["far", "ok-3", "sealed", "slow-1"]).await;
         changed(
             url,
             "dead-letters discard --all --all-consumers --tenant acme",
         )
         .await;
-        booked(&scene, "acme", &["far", "ok-2", "ok-3", "sealed", "slow-1"]).await;
-        scene.running.stop().await;
+        booked(
+            &incident,
+            "acme",
+            &["far", "ok-2", "ok-3", "sealed", "slow-1"],
+        )
+        .await;
+        incident.running.stop().await;
     }
 );
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_is_leased_at_the_same_time_is_not_dead_lettered() {
-    let Scene {
+    let Incident {
         sandbox, running, ..
-    } = incident::<Postgres>().await;
+    } = tenant_incident::<Postgres>().await;
     running.stop().await;
     let id = waiting_id(&sandbox.url, "acme", "far")
         .await
@@ -380,9 +387,9 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_dashboard_replays_a_cause_and_resolves_waiting_messages_of_one_tenant() {
-        let (scene, browser) = tokio::join!(incident::<Postgres>(), Browser::start());
-        let url = serve(&scene.sandbox.pool).await;
-        let slow = waiting_id(&scene.sandbox.url, "acme", "slow-1").await;
+        let (incident, browser) = tokio::join!(tenant_incident::<Postgres>(), Browser::start());
+        let url = serve(&incident.sandbox.pool).await;
+        let slow = waiting_id(&incident.sandbox.url, "acme", "slow-1").await;
         let views = [
             "dead-letters&tenant=acme",
             "waiting&tenant=acme",
@@ -391,7 +398,7 @@ mod slow {
         look_at(&browser, &url, &views).await;
         browser.sees("the bank is down").await;
 
-        scene.world.fix();
+        incident.world.fix();
         browser.click("Causes", "").await;
         browser.enter("tenant", "acme").await;
         browser.sees("\t1\t").await;
@@ -408,13 +415,13 @@ mod slow {
         browser.go(&format!("{url}?view=waiting&tenant=acme")).await;
         browser.click("Run now", "far").await;
         browser.click("Confirm", "").await;
-        booked(&scene, "acme", &["bad-1", "far", "ok-3"]).await;
+        booked(&incident, "acme", &["bad-1", "far", "ok-3"]).await;
         browser.go(&format!("{url}?view=waiting")).await;
         browser.click("#", "far").await;
         browser.click("Dead-letter", "").await;
         browser.click("Confirm", "").await;
         browser.sees("dead-lettered.").await;
-        booked(&scene, "é_acme", &["ok-3"]).await;
-        scene.running.stop().await;
+        booked(&incident, "é_acme", &["ok-3"]).await;
+        incident.running.stop().await;
     }
 }

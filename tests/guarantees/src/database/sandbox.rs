@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_runtime::adapter::{Capabilities, Disposition};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{Admin, Envelope, Inbox, InboxBuilder, Tables};
-use sqlx::Pool;
+use sqlx::{ConnectOptions as _, Pool};
 
 use super::operations::TestDatabase;
 use crate::waiting::{all_acked, eventually};
@@ -115,6 +115,17 @@ impl<Db: TestDatabase> Sandbox<Db> {
 
 /// Direct access to the database.
 impl<Db: TestDatabase> Sandbox<Db> {
+    /// Wraps a database that the test has set up itself, and creates no tables.
+    #[must_use]
+    pub fn on_pool(pool: Pool<Db>) -> Self {
+        Self {
+            url: pool.connect_options().to_url_lossy().into(),
+            pool,
+            broker: MemoryBroker::new(),
+            folder: TemporaryFolder(None),
+        }
+    }
+
     /// Runs SQL outside any inbox.
     pub async fn run(&self, sql: &str) {
         Db::run(&self.pool, sql).await;

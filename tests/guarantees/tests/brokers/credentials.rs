@@ -21,7 +21,7 @@ use sqlx::{MySql, Sqlite};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
-use super::scene::{billing, until_billed, until_reported};
+use super::support::{billing, until_billed, until_reported};
 
 type Vault = watch::Sender<Endpoint>;
 

@@ -15,7 +15,7 @@ use serde_json::json;
 use sqlx::Sqlite;
 use tokio::sync::watch;
 
-use super::scene::{billing, until_billed};
+use super::support::{billing, until_billed};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 

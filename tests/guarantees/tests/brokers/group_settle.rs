@@ -21,7 +21,7 @@ use sqlx::Postgres;
 const NACK: Disposition = Disposition::Nack { delay: None };
 
 /// A queue whose messages m-1, m-2, .. are all delivered, plus one that stays in flight. A tap records the frames.
-struct Scene {
+struct TappedQueue {
     queue: TestQueue,
     tap: Tap,
     frames: SettleFrames,
@@ -30,7 +30,7 @@ struct Scene {
     tokens: Vec<Option<SettleToken>>,
 }
 
-impl Scene {
+impl TappedQueue {
     async fn with(messages: usize) -> Self {
         let messages = messages + 1;
         let queue = TestQueue::new(QueueKind::Classic).await;
@@ -133,53 +133,53 @@ async fn next(assignment: &mut Assignment) -> Delivery {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_acks_in_one_call_are_one_frame() {
-    let mut scene = Scene::with(100).await;
+    let mut tapped = TappedQueue::with(100).await;
     // The order of completion does not matter.
     let messages: Vec<usize> = (1..=100).rev().collect();
-    scene.ack(&messages, &[SettleFrame::AckUpTo(100)]).await;
-    scene.comes_again([]).await;
+    tapped.ack(&messages, &[SettleFrame::AckUpTo(100)]).await;
+    tapped.comes_again([]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_in_flight_delivery_is_not_acked_with_later_ones() {
-    let mut scene = Scene::with(20).await;
+    let mut tapped = TappedQueue::with(20).await;
     let others: Vec<usize> = (1..=20).filter(|n| *n != 9).collect();
     let singly = (10..=20).map(SettleFrame::Ack);
     let frames: Vec<_> = [SettleFrame::AckUpTo(8)]
         .into_iter()
         .chain(singly)
         .collect();
-    scene.ack(&others, &frames).await;
-    scene.comes_again([9]).await;
+    tapped.ack(&others, &frames).await;
+    tapped.comes_again([9]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn work_that_ends_out_of_order_is_acked_once_each() {
     use SettleFrame::{Ack, AckUpTo, Nack};
-    let mut scene = Scene::with(12).await;
-    scene.ack(&[3], &[Ack(3)]).await;
-    scene.ack(&[5, 2], &[Ack(2), Ack(5)]).await;
+    let mut tapped = TappedQueue::with(12).await;
+    tapped.ack(&[3], &[Ack(3)]).await;
+    tapped.ack(&[5, 2], &[Ack(2), Ack(5)]).await;
     // 2 and 3 are already settled, so a frame that ended at either would close the channel.
-    scene.ack(&[1], &[Ack(1)]).await;
-    scene.ack(&[6, 4], &[AckUpTo(6)]).await;
+    tapped.ack(&[1], &[Ack(1)]).await;
+    tapped.ack(&[6, 4], &[AckUpTo(6)]).await;
     let asked = [(7, Disposition::Ack), (8, NACK), (9, Disposition::Ack)];
-    scene.settle(&asked, &[Nack(8), AckUpTo(9)]).await;
-    scene.ack(&[11], &[Ack(11)]).await;
-    scene.comes_again([8, 10, 12]).await;
+    tapped.settle(&asked, &[Nack(8), AckUpTo(9)]).await;
+    tapped.ack(&[11], &[Ack(11)]).await;
+    tapped.comes_again([8, 10, 12]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
-    let mut scene = Scene::with(4).await;
-    let old = scene.dispositions(&[(1, Disposition::Ack), (2, Disposition::Ack), (3, NACK)]);
-    scene.tap.cut();
-    let lost = Arc::clone(&scene.assignment.settle);
+    let mut tapped = TappedQueue::with(4).await;
+    let old = tapped.dispositions(&[(1, Disposition::Ack), (2, Disposition::Ack), (3, NACK)]);
+    tapped.tap.cut();
+    let lost = Arc::clone(&tapped.assignment.settle);
     eventually("the lost connection is detected", || async {
         lost.is_gone()
     })
     .await;
 
-    let source = scene.queue.source_through(scene.tap.address());
+    let source = tapped.queue.source_through(tapped.tap.address());
     let mut assignment = source.open(NonZeroUsize::new(5).unwrap()).await.unwrap();
     let mut tokens = Vec::new();
     for _ in 0..5 {
@@ -193,7 +193,7 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
             assert!(matches!(answer, Err(SettleError::Gone)), "{answer:?}");
         }
     }
-    assert_eq!(scene.frames.take(), []);
+    assert_eq!(tapped.frames.take(), []);
     let acks = tokens
         .into_iter()
         .take(4)
@@ -202,9 +202,9 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
     for answer in assignment.settle.settle(acks).await {
         answer.unwrap();
     }
-    scene.sends(&[SettleFrame::AckUpTo(4)]).await;
-    scene.assignment = assignment;
-    scene.comes_again([]).await;
+    tapped.sends(&[SettleFrame::AckUpTo(4)]).await;
+    tapped.assignment = assignment;
+    tapped.comes_again([]).await;
 }
 
 /// The broker checks every frame: one that is out of order has an unknown tag, which closes the channel.
@@ -212,7 +212,7 @@ async fn a_token_of_a_lost_connection_settles_nothing_on_the_next_one() {
 async fn concurrent_calls_ack_only_their_own_deliveries() {
     const MESSAGES: usize = 2_000;
     const WORKERS: usize = 8;
-    let mut scene = Scene::with(MESSAGES).await;
+    let mut tapped = TappedQueue::with(MESSAGES).await;
     let stays_in_flight = |n: usize| n.is_multiple_of(97);
     let mut calls: Vec<Vec<Vec<(SettleToken, Disposition)>>> =
         (0..WORKERS).map(|_| Vec::new()).collect();
@@ -226,9 +226,9 @@ async fn concurrent_calls_ack_only_their_own_deliveries() {
             .collect();
         n += together;
         let worker = n % WORKERS;
-        calls[worker].push(scene.dispositions(&asked));
+        calls[worker].push(tapped.dispositions(&asked));
     }
-    let settle: Arc<dyn Settle> = Arc::clone(&scene.assignment.settle);
+    let settle: Arc<dyn Settle> = Arc::clone(&tapped.assignment.settle);
     let mut workers = tokio::task::JoinSet::new();
     for calls in calls {
         let settle = Arc::clone(&settle);
@@ -244,15 +244,15 @@ async fn concurrent_calls_ack_only_their_own_deliveries() {
         ended.unwrap();
     }
     // Once this returns, the broker has processed all earlier frames.
-    scene.assignment.deliveries.stop().await;
-    let frames = scene.frames.take();
+    tapped.assignment.deliveries.stop().await;
+    let frames = tapped.frames.take();
     // Only the first three messages are certain to have no unsettled message before them.
     assert!(
         frames.contains(&SettleFrame::AckUpTo(3)),
         "nothing was acked together"
     );
     let in_flight = (1..=MESSAGES).filter(|n| stays_in_flight(*n));
-    scene.comes_again(in_flight).await;
+    tapped.comes_again(in_flight).await;
 }
 
 #[inbox_handler(consumer = "billing", on = "OrderPlaced")]

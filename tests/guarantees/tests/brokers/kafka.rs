@@ -27,7 +27,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 
-use super::scene::{Runs, recorded};
+use super::support::{Runs, recorded};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 

@@ -13,10 +13,10 @@ mod rabbitmq_queues;
 mod redelivery_order;
 mod redis;
 mod relay;
-mod scene;
 mod schemes;
 mod signed_ids;
 mod sqs;
+mod support;
 mod surroundings;
 mod webhooks;
 

@@ -24,7 +24,7 @@ use inbox_runtime::{
 use serde_json::json;
 use sqlx::Postgres;
 
-use super::scene::{Runs, recorded, until_reported};
+use super::support::{Runs, recorded, until_reported};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -22,7 +22,7 @@ use lapin::types::AMQPValue;
 use sqlx::pool::PoolOptions;
 use tokio::sync::Barrier;
 
-use super::scene::{Runs, recorded};
+use super::support::{Runs, recorded};
 
 /// Longer than any delay here, so that nothing is parked.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);

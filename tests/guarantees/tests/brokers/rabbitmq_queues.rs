@@ -17,7 +17,7 @@ use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use sqlx::Sqlite;
 
-use super::scene::{billing, until_billed};
+use super::support::{billing, until_billed};
 
 /// More than RabbitMQ 4 allows by default.
 const REDELIVERIES: usize = 25;

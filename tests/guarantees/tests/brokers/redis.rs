@@ -14,7 +14,7 @@ use inbox_runtime::testing::TimeLimit;
 use redis::streams::StreamInfoConsumersReply;
 use sqlx::Sqlite;
 
-use super::scene::{billing, until_billed, until_reported};
+use super::support::{billing, until_billed, until_reported};
 
 const SHORT: Duration = Duration::from_secs(1);
 

@@ -21,7 +21,7 @@ use sqlx::Sqlite;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::scene::{Runs, billing, recorded, until_reported};
+use super::support::{Runs, billing, recorded, until_reported};
 
 const RECEIVE: &str = "ReceiveMessage";
 const DELETE: &str = "DeleteMessageBatch";

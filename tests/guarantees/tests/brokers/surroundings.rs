@@ -14,7 +14,7 @@ use serde_json::json;
 use sqlx::Sqlite;
 use tokio::time::timeout;
 
-use super::scene::{billing, until_billed, until_reported};
+use super::support::{billing, until_billed, until_reported};
 
 async fn assert_shared<S: Source>(one: S, other: S, what: Option<&str>) {
     let sandbox = Sqlite::fresh(3).await;

@@ -63,14 +63,14 @@ fn quick_ids(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("quick-{number}")).collect()
 }
 
-struct Scene<Db: TestDatabase> {
+struct StalledInbox<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
     record: Record,
     valve: Valve,
     running: Running,
 }
 
-impl<Db: TestDatabase> Scene<Db> {
+impl<Db: TestDatabase> StalledInbox<Db> {
     /// Starts two workers with this backlog.
     async fn with(
         messages: impl IntoIterator<Item = Envelope>,
@@ -204,14 +204,14 @@ inbox_guarantees::on_each_server_tiered!(
     async fn a_message_that_cannot_join_a_batch_is_processed_while_the_batch_runs() {
         let ids = quick_ids(8);
         let messages = std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id)));
-        let scene = Scene::<Db>::with(messages, |builder| {
+        let stalled = StalledInbox::<Db>::with(messages, |builder| {
             builder
                 .register(InBatches(charge_slowly::handler()))
                 .register(charge::handler())
         })
         .await;
-        scene.are_done(&ids).await;
-        let sandbox = scene.end().await;
+        stalled.are_done(&ids).await;
+        let sandbox = stalled.end().await;
         sandbox.assert_stored_once("slow").await;
         assert_eq!(sandbox.ledger_total().await, 9);
     }
@@ -223,16 +223,16 @@ inbox_guarantees::on_each_server_tiered!(
         let ids = quick_ids(12);
         let messages =
             std::iter::once(slow("slow")).chain(ids.iter().map(|id| order(id).key("acc-1")));
-        let scene = Scene::<Db>::with(messages, |builder| {
+        let stalled = StalledInbox::<Db>::with(messages, |builder| {
             builder
                 .register(InBatches(charge_slowly::handler()))
                 .register(charge::handler())
         })
         .await;
-        scene.are_done(&ids).await;
-        let in_order = scene.sandbox.ledger().await;
+        stalled.are_done(&ids).await;
+        let in_order = stalled.sandbox.ledger().await;
         assert_eq!(in_order, ids);
-        scene.end().await.assert_stored_once("slow").await;
+        stalled.end().await.assert_stored_once("slow").await;
     }
 
     /// The message belongs to the same handler, but cannot join a batch.
@@ -242,16 +242,16 @@ inbox_guarantees::on_each_server_tiered!(
             Envelope::new(format!(r#"{{"account":"acc-1","amount":{n}}}"#)).message_type("Slow")
         };
         let messages = std::iter::once(slow("slow")).chain((0..3).map(without));
-        let scene = Scene::<Db>::with(messages, |builder| {
+        let stalled = StalledInbox::<Db>::with(messages, |builder| {
             builder.register(InBatches(charge_slowly::handler()))
         })
         .await;
-        scene.valve.is_reached().await;
+        stalled.valve.is_reached().await;
         eventually("their dead letters", || async {
-            scene.sandbox.dead_letters().await == ["invalid_id"; 3]
+            stalled.sandbox.dead_letters().await == ["invalid_id"; 3]
         })
         .await;
-        let sandbox = scene.end().await;
+        let sandbox = stalled.end().await;
         sandbox.assert_stored_once("slow").await;
         assert_eq!(sandbox.ledger_total().await, 1);
     }
@@ -260,14 +260,14 @@ inbox_guarantees::on_each_server_tiered!(
     async fn messages_that_shared_a_transaction_with_a_failed_one_do_not_wait_for_its_retry() {
         let ids = quick_ids(11);
         let messages = std::iter::once(order("first")).chain(ids.iter().map(|id| order(id)));
-        let scene = Scene::<Db>::with(messages, |builder| {
+        let stalled = StalledInbox::<Db>::with(messages, |builder| {
             builder
                 .register(fail_first::handler().messages_per_transaction(16))
                 .skip_slow_start()
         })
         .await;
-        scene.are_done(&ids).await;
-        let sandbox = scene.end().await;
+        stalled.are_done(&ids).await;
+        let sandbox = stalled.end().await;
         sandbox.assert_stored_once("first").await;
         assert_eq!(sandbox.ledger_total().await, 12);
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
@@ -278,31 +278,32 @@ inbox_guarantees::on_each_server_tiered!(
     async fn a_message_picked_before_a_failed_commit_does_not_wait_for_the_retry() {
         let go = Go(Arc::new(Semaphore::new(0)));
         let entangled = |id: &str| order(id).message_type("Entangled");
-        let scene = Scene::<Db>::with([entangled("first"), entangled("second")], |builder| {
-            builder
-                .register(InBatches(forget_a_savepoint::handler()))
-                .register(charge::handler())
-                .register(charge_slowly::handler())
-                .state(go.clone())
-        })
-        .await;
+        let stalled =
+            StalledInbox::<Db>::with([entangled("first"), entangled("second")], |builder| {
+                builder
+                    .register(InBatches(forget_a_savepoint::handler()))
+                    .register(charge::handler())
+                    .register(charge_slowly::handler())
+                    .state(go.clone())
+            })
+            .await;
         // Occupies the other worker.
-        scene.sandbox.publish(slow("slow"));
-        scene.valve.is_reached().await;
+        stalled.sandbox.publish(slow("slow"));
+        stalled.valve.is_reached().await;
         let ids = quick_ids(1);
-        scene.sandbox.publish(order(&ids[0]));
+        stalled.sandbox.publish(order(&ids[0]));
         eventually("all are delivered", || async {
-            scene.record.deliveries(&ids[0]) == 1
+            stalled.record.deliveries(&ids[0]) == 1
         })
         .await;
         go.0.add_permits(1);
         eventually("the next try waits too", || async {
-            scene.valve.reached.load(Ordering::SeqCst) == 2
+            stalled.valve.reached.load(Ordering::SeqCst) == 2
         })
         .await;
-        scene.valve.let_one_pass();
-        scene.are_done(&ids).await;
-        let sandbox = scene.end().await;
+        stalled.valve.let_one_pass();
+        stalled.are_done(&ids).await;
+        let sandbox = stalled.end().await;
         for id in ["first", "second", "slow", "quick-0"] {
             sandbox.assert_stored_once(id).await;
         }
@@ -311,30 +312,30 @@ inbox_guarantees::on_each_server_tiered!(
     /// The recorded start belongs to the process that holds the claim, so the redelivery need not run exclusively.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_of_a_message_in_flight_elsewhere_does_not_run_exclusively() {
-        let scene = Scene::<Db>::with([slow("slow")], |builder| {
+        let stalled = StalledInbox::<Db>::with([slow("slow")], |builder| {
             builder
                 .register(charge_slowly::handler())
                 .register(charge::handler())
         })
         .await;
-        scene.valve.is_reached().await;
-        let elsewhere = in_work_elsewhere(&scene.sandbox, "'m-1'").await;
+        stalled.valve.is_reached().await;
+        let elsewhere = in_work_elsewhere(&stalled.sandbox, "'m-1'").await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                      VALUES ('m-1', 'billing', 0, 1, '')";
-        scene.sandbox.run(start).await;
-        scene.sandbox.publish(order("m-1"));
+        stalled.sandbox.run(start).await;
+        stalled.sandbox.publish(order("m-1"));
         // Each redelivery means that a claim found the row locked.
         eventually("some redeliveries", || async {
-            scene.record.deliveries("m-1") >= 4
+            stalled.record.deliveries("m-1") >= 4
         })
         .await;
         let ids = quick_ids(4);
         for id in &ids {
-            scene.sandbox.publish(order(id));
+            stalled.sandbox.publish(order(id));
         }
-        scene.are_done(&ids).await;
+        stalled.are_done(&ids).await;
         elsewhere.rollback().await.unwrap();
-        let sandbox = scene.end().await;
+        let sandbox = stalled.end().await;
         for id in ["slow", "m-1"] {
             sandbox.assert_stored_once(id).await;
         }
@@ -345,25 +346,25 @@ inbox_guarantees::on_each_server_tiered!(
     /// A reconnect alone records no start, so nothing runs exclusively.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_without_an_unfinished_start_does_not_run_exclusively() {
-        let scene = Scene::<Db>::with([slow("slow")], |builder| {
+        let stalled = StalledInbox::<Db>::with([slow("slow")], |builder| {
             builder
                 .register(charge_slowly::handler())
                 .register(charge::handler())
         })
         .await;
-        scene.valve.is_reached().await;
-        let elsewhere = in_work_elsewhere(&scene.sandbox, "'quick-0', 'quick-1'").await;
+        stalled.valve.is_reached().await;
+        let elsewhere = in_work_elsewhere(&stalled.sandbox, "'quick-0', 'quick-1'").await;
         let ids = quick_ids(2);
         for id in &ids {
-            scene.sandbox.publish(order(id));
+            stalled.sandbox.publish(order(id));
         }
         eventually("each comes twice", || async {
-            ids.iter().all(|id| scene.record.deliveries(id) >= 2)
+            ids.iter().all(|id| stalled.record.deliveries(id) >= 2)
         })
         .await;
         elsewhere.rollback().await.unwrap();
-        scene.are_done(&ids).await;
-        let sandbox = scene.end().await;
+        stalled.are_done(&ids).await;
+        let sandbox = stalled.end().await;
         assert_eq!(sandbox.ledger_total().await, 3);
         let counted = sandbox.count("inbox_attempts").await;
         assert_eq!(counted, 0);
@@ -372,7 +373,7 @@ inbox_guarantees::on_each_server_tiered!(
     /// Messages that wait for an exclusive run are nacked when shutdown begins, not when that run ends.
     #[tokio::test(flavor = "multi_thread")]
     async fn shutdown_nacks_messages_that_wait_for_an_exclusive_run() {
-        let scene = Scene::<Db>::with([], |builder| {
+        let stalled = StalledInbox::<Db>::with([], |builder| {
             builder
                 .register(charge_slowly::handler())
                 .register(charge::handler())
@@ -381,13 +382,13 @@ inbox_guarantees::on_each_server_tiered!(
         .await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                      VALUES ('killer', 'billing', 0, 1, '')";
-        scene.sandbox.run(start).await;
-        let Scene {
+        stalled.sandbox.run(start).await;
+        let StalledInbox {
             sandbox,
             record,
             valve,
             running,
-        } = scene;
+        } = stalled;
         let elsewhere = in_work_elsewhere(&sandbox, "'killer'").await;
         sandbox.publish(slow("killer"));
         eventually("a redelivery", || async {

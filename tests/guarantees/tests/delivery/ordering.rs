@@ -85,14 +85,14 @@ fn id(key: &str, number: usize) -> String {
 }
 
 /// An inbox with four workers, or one on SQLite.
-struct Shop<Db: TestDatabase> {
+struct KeyedInbox<Db: TestDatabase> {
     sandbox: Sandbox<Db>,
     witness: Witness,
     monitor: Monitor,
     running: Running,
 }
 
-impl<Db: TestDatabase> Shop<Db> {
+impl<Db: TestDatabase> KeyedInbox<Db> {
     async fn with<H: Handler<Db = Db>>(
         handler: H,
         keys: &[&str],
@@ -183,14 +183,14 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn messages_with_the_same_key_never_run_concurrently_and_keep_their_order() {
-        let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| builder).await;
+        let inbox = KeyedInbox::<Db>::with(charge::handler(), &KEYS, |builder| builder).await;
         // Adjacent messages share a key, so that all workers compete for it. On SQLite, this tests only the order.
         for key in KEYS {
-            shop.publish(&[key], 40);
+            inbox.publish(&[key], 40);
         }
-        shop.sandbox.until_acked().await;
-        shop.every_effect_is_there_once(&KEYS, 40).await;
-        shop.witness.seen(|seen| {
+        inbox.sandbox.until_acked().await;
+        inbox.every_effect_is_there_once(&KEYS, 40).await;
+        inbox.witness.seen(|seen| {
             assert_eq!(seen.overlapping, HashSet::new());
             assert!(
                 seen.most > 1 || workers::<Db>(4) == 1,
@@ -201,113 +201,116 @@ on_each_database_tiered!(
                 assert_eq!(seen.begun[key], in_order);
             }
         });
-        shop.running.stop().await;
+        inbox.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn transactions_that_share_rows_by_key_alone_never_deadlock() {
-        let shop = Shop::<Db>::with(
+        let inbox = KeyedInbox::<Db>::with(
             charge::handler().messages_per_transaction(16),
             &KEYS,
             |builder| builder,
         )
         .await;
-        shop.publish(&KEYS, 60);
-        shop.sandbox.until_acked().await;
-        shop.every_effect_is_there_once(&KEYS, 60).await;
+        inbox.publish(&KEYS, 60);
+        inbox.sandbox.until_acked().await;
+        inbox.every_effect_is_there_once(&KEYS, 60).await;
         // On PostgreSQL, any short lock wait makes a transaction give way, so a handler may run again.
         if let Some(deadlocks) = Db::DEADLOCKS {
             // The server's statistics lag, and it takes a second to detect a deadlock.
-            assert_eq!(shop.sandbox.number(deadlocks).await, 0);
+            assert_eq!(inbox.sandbox.number(deadlocks).await, 0);
         } else {
             // A second run would mean that a transaction failed.
-            shop.witness
+            inbox
+                .witness
                 .seen(|seen| assert!(seen.begun.values().all(|begun| begun.len() == 60)));
             // A deadlock during the claim runs no handler, so it shows only in the counters.
-            let total = shop.monitor.total();
+            let total = inbox.monitor.total();
             assert_eq!(
                 (total.conflicts, total.in_progress_elsewhere),
                 (0, 0),
                 "{total:?}"
             );
         }
-        shop.running.stop().await;
+        inbox.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_continues_past_a_failed_message_which_is_retried_later() {
         // Long enough for all other messages to finish before the last run.
         let retry = RetryPolicy::default().first_delay(Duration::from_millis(600));
-        let shop = Shop::<Db>::with(charge::handler(), &KEYS, |builder| builder.retry(retry)).await;
+        let inbox =
+            KeyedInbox::<Db>::with(charge::handler(), &KEYS, |builder| builder.retry(retry)).await;
         // The message may fail in a group, which is not counted. It must fail alone at least once.
         let failures = 2.max(*runs(1).end());
-        shop.witness
+        inbox
+            .witness
             .seen(|seen| seen.failing.insert(id("a", 1), failures));
-        shop.publish(&KEYS, 10);
-        shop.sandbox.until_acked().await;
-        shop.every_effect_is_there_once(&KEYS, 10).await;
-        shop.witness.seen(|seen| {
+        inbox.publish(&KEYS, 10);
+        inbox.sandbox.until_acked().await;
+        inbox.every_effect_is_there_once(&KEYS, 10).await;
+        inbox.witness.seen(|seen| {
             assert_eq!(seen.overlapping, HashSet::new());
             // A failure breaks the order, because later messages do not wait for the retry.
             assert_eq!(seen.begun["a"].last(), Some(&id("a", 1)));
         });
-        shop.running.stop().await;
+        inbox.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_with_many_slow_messages_holds_up_no_other() {
         let keys = ["slow", "b", "c"];
-        let shop = Shop::<Db>::with(charge::handler(), &keys, |builder| builder).await;
-        shop.witness.hold(Some(id("slow", 0)));
+        let inbox = KeyedInbox::<Db>::with(charge::handler(), &keys, |builder| builder).await;
+        inbox.witness.hold(Some(id("slow", 0)));
         for number in 0..20 {
-            shop.sandbox.publish(keyed("slow", number));
+            inbox.sandbox.publish(keyed("slow", number));
         }
-        shop.publish(&["b", "c"], 30);
+        inbox.publish(&["b", "c"], 30);
         eventually("all are taken", || async {
-            shop.sandbox.broker.queue_state("orders").ready == 0
+            inbox.sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
         // Messages that share a transaction with a slow one wait for it.
-        shop.witness.hold((!is_shared()).then(|| id("slow", 19)));
+        inbox.witness.hold((!is_shared()).then(|| id("slow", 19)));
         // A single worker alternates between the keys.
         let others = if workers::<Db>(4) == 1 { 10 } else { 30 };
         eventually("the others are done", || async {
-            shop.sandbox.balance("b").await >= others && shop.sandbox.balance("c").await >= others
+            inbox.sandbox.balance("b").await >= others && inbox.sandbox.balance("c").await >= others
         })
         .await;
-        shop.witness.hold(None);
-        shop.sandbox.until_acked().await;
-        assert_eq!(shop.sandbox.balance("slow").await, 20);
-        shop.running.stop().await;
+        inbox.witness.hold(None);
+        inbox.sandbox.until_acked().await;
+        assert_eq!(inbox.sandbox.balance("slow").await, 20);
+        inbox.running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn shutdown_nacks_messages_queued_behind_their_ordering_key() {
-        let shop = Shop::<Db>::with(charge::handler(), &["slow"], |builder| builder).await;
-        shop.witness.hold(Some(id("slow", 0)));
+        let inbox = KeyedInbox::<Db>::with(charge::handler(), &["slow"], |builder| builder).await;
+        inbox.witness.hold(Some(id("slow", 0)));
         for number in 0..30 {
-            shop.sandbox.publish(keyed("slow", number));
+            inbox.sandbox.publish(keyed("slow", number));
         }
         eventually("the first one runs", || async {
-            shop.witness.seen(|seen| seen.begun.contains_key("slow"))
-                && shop.sandbox.broker.queue_state("orders").ready == 0
+            inbox.witness.seen(|seen| seen.begun.contains_key("slow"))
+                && inbox.sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
-        let begun_before = shop.witness.seen(|seen| seen.begun["slow"].len());
-        let (stopped, ()) = tokio::join!(shop.running.stop(), async {
+        let begun_before = inbox.witness.seen(|seen| seen.begun["slow"].len());
+        let (stopped, ()) = tokio::join!(inbox.running.stop(), async {
             eventually("the shutdown", || async {
-                shop.monitor.health().is_stopping
+                inbox.monitor.health().is_stopping
             })
             .await;
-            shop.witness.hold(None);
+            inbox.witness.hold(None);
         });
-        let begun = shop.witness.seen(|seen| seen.begun["slow"].len());
+        let begun = inbox.witness.seen(|seen| seen.begun["slow"].len());
         assert!(
             begun <= begun_before + in_one_transaction().end(),
             "a handler was started after the stop"
         );
         assert_eq!(stopped.nacked, 30 - begun);
         let done = i64::try_from(begun).unwrap();
-        assert_eq!(shop.sandbox.balance("slow").await, done);
+        assert_eq!(inbox.sandbox.balance("slow").await, done);
     }
 );

@@ -50,13 +50,14 @@ async fn rejects(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError>
     Err(HandlerError::reject("unknown currency"))
 }
 
-struct Shop {
+/// The settings that successive deploys of a handler share.
+struct Deploys {
     sandbox: Sandbox<Sqlite>,
     capabilities: Capabilities,
     probe_interval: Duration,
 }
 
-impl Shop {
+impl Deploys {
     async fn with_orders(orders: usize) -> Self {
         let sandbox = Sqlite::fresh(4).await;
         (0..orders).for_each(|n| sandbox.publish(order(&format!("m-{n}"))));
@@ -82,14 +83,6 @@ impl Shop {
             accept_ids(&self.sandbox.admin().await, &refused).await;
         }
     }
-
-    async fn until_booked(&self, orders: usize) {
-        self.sandbox.until_count(orders as i64, "ledger").await;
-    }
-
-    async fn parked(&self) -> i64 {
-        self.sandbox.count("inbox_messages").await
-    }
 }
 
 fn open_breakers(monitor: &Monitor) -> Vec<String> {
@@ -105,36 +98,45 @@ async fn until_open(monitor: &Monitor) {
 
 /// Deploys a bug with a breaker that never probes, then with one that does, and finally deploys the fix.
 async fn survives<H: Handler<Db = Sqlite>>(mistake: fn() -> H, reason: &str, name: &str) {
-    let mut shop = Shop::with_orders(ALL).await;
-    let quick = std::mem::replace(&mut shop.probe_interval, HOUR);
-    let running = shop.builder(mistake()).start().await;
+    let mut deploys = Deploys::with_orders(ALL).await;
+    let quick = std::mem::replace(&mut deploys.probe_interval, HOUR);
+    let running = deploys.builder(mistake()).start().await;
     let monitor = running.monitor();
     until_open(&monitor).await;
     eventually("the prefetch is full", || async {
-        shop.sandbox.broker.queue_state("orders").ready == ALL - THRESHOLD - PREFETCH
+        deploys.sandbox.broker.queue_state("orders").ready == ALL - THRESHOLD - PREFETCH
     })
     .await;
     let health = monitor.health();
     assert!(health.needs_attention() && health.is_ready(), "{health:?}");
     assert_eq!(open_breakers(&monitor), [name]);
     assert_eq!(
-        shop.sandbox.broker.settled().len(),
+        deploys.sandbox.broker.settled().len(),
         THRESHOLD,
         "the rest is neither acked nor nacked"
     );
     running.stop().await;
 
-    shop.probe_interval = quick;
-    let running = shop.builder(mistake()).start().await;
-    shop.sandbox.until_acked().await;
+    deploys.probe_interval = quick;
+    let running = deploys.builder(mistake()).start().await;
+    deploys.sandbox.until_acked().await;
     running.stop().await;
-    assert_eq!(shop.parked().await, (ALL - 2 * THRESHOLD) as i64);
+    assert_eq!(
+        deploys.sandbox.count("inbox_messages").await,
+        (ALL - 2 * THRESHOLD) as i64
+    );
 
-    shop.accept_the_fix().await;
-    let running = shop.builder(charge::handler()).start().await;
-    shop.until_booked(ALL - 2 * THRESHOLD).await;
+    deploys.accept_the_fix().await;
+    let running = deploys.builder(charge::handler()).start().await;
+    deploys
+        .sandbox
+        .until_count((ALL - 2 * THRESHOLD) as i64, "ledger")
+        .await;
     running.stop().await;
-    assert_eq!(shop.sandbox.dead_letters().await, [reason; 2 * THRESHOLD]);
+    assert_eq!(
+        deploys.sandbox.dead_letters().await,
+        [reason; 2 * THRESHOLD]
+    );
 }
 
 #[tokio::test]
@@ -146,28 +148,31 @@ async fn a_bad_deploy_dead_letters_only_a_few_messages_and_the_fix_processes_the
 
 #[tokio::test]
 async fn rejections_never_open_it() {
-    let mut shop = Shop::with_orders(ALL).await;
-    shop.probe_interval = HOUR;
-    let running = shop.builder(rejects::handler()).start().await;
+    let mut deploys = Deploys::with_orders(ALL).await;
+    deploys.probe_interval = HOUR;
+    let running = deploys.builder(rejects::handler()).start().await;
     let monitor = running.monitor();
-    shop.sandbox.until_acked().await;
+    deploys.sandbox.until_acked().await;
     assert_eq!(open_breakers(&monitor), [""; 0]);
     running.stop().await;
-    assert_eq!(shop.sandbox.dead_letters().await, ["rejected"; ALL]);
+    assert_eq!(deploys.sandbox.dead_letters().await, ["rejected"; ALL]);
 }
 
 #[tokio::test]
 async fn parked_probes_of_a_type_that_is_now_ignored_are_dropped() {
-    let shop = Shop::with_orders(THRESHOLD + 2).await;
-    let running = shop.builder(typo::handler()).start().await;
-    shop.sandbox.until_acked().await;
+    let deploys = Deploys::with_orders(THRESHOLD + 2).await;
+    let running = deploys.builder(typo::handler()).start().await;
+    deploys.sandbox.until_acked().await;
     running.stop().await;
-    assert_eq!(shop.parked().await, 2);
-    let builder = shop.builder(typo::handler()).ignore(["OrderPlaced"]);
+    assert_eq!(deploys.sandbox.count("inbox_messages").await, 2);
+    let builder = deploys.builder(typo::handler()).ignore(["OrderPlaced"]);
     let running = builder.start().await;
-    eventually("they are dropped", || async { shop.parked().await == 0 }).await;
+    eventually("they are dropped", || async {
+        deploys.sandbox.count("inbox_messages").await == 0
+    })
+    .await;
     running.stop().await;
-    assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);
+    assert_eq!(deploys.sandbox.dead_letters().await.len(), THRESHOLD);
 }
 
 #[inbox_handler(consumer = "shipping")]
@@ -177,42 +182,49 @@ async fn ship(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<
 
 #[tokio::test]
 async fn messages_rejected_by_a_wrong_id_rule_are_replayed_only_for_their_consumer() {
-    let shop = Shop::with_orders(2).await;
-    let running = shop.builder(other_id::handler()).start().await;
-    shop.sandbox.until_acked().await;
-    let letters = shop.sandbox.admin().await.dead_letters();
+    let deploys = Deploys::with_orders(2).await;
+    let running = deploys.builder(other_id::handler()).start().await;
+    deploys.sandbox.until_acked().await;
+    let letters = deploys.sandbox.admin().await.dead_letters();
     letters.replay(1, "ada").await.unwrap();
     eventually("it is rejected again", || async {
-        shop.sandbox.dead_letters().await.len() == 3
+        deploys.sandbox.dead_letters().await.len() == 3
     })
     .await;
     running.stop().await;
 
-    shop.accept_the_fix().await;
-    let corrected = shop.builder(charge::handler()).register(ship::handler());
+    deploys.accept_the_fix().await;
+    let corrected = deploys.builder(charge::handler()).register(ship::handler());
     let running = corrected.start().await;
     letters.force_replay(1, "ada").await.unwrap();
     for number in [2, 3] {
         letters.replay(number, "ada").await.unwrap();
     }
-    let waiting = || shop.sandbox.count("inbox_messages");
+    let waiting = || deploys.sandbox.count("inbox_messages");
     eventually("all are done", || async { waiting().await == 0 }).await;
     running.stop().await;
-    shop.sandbox
+    deploys
+        .sandbox
         .assert_stored_exactly(["m-0", "m-1"].map(String::from))
         .await;
 }
 
 #[tokio::test]
 async fn a_forgotten_migration_opens_it_until_it_is_run() {
-    let shop = Shop::with_orders(ALL).await;
-    shop.sandbox.run("ALTER TABLE ledger RENAME TO old").await;
-    let running = shop.builder(charge::handler()).start().await;
+    let deploys = Deploys::with_orders(ALL).await;
+    deploys
+        .sandbox
+        .run("ALTER TABLE ledger RENAME TO old")
+        .await;
+    let running = deploys.builder(charge::handler()).start().await;
     let monitor = running.monitor();
     until_open(&monitor).await;
-    shop.sandbox.run("ALTER TABLE old RENAME TO ledger").await;
+    deploys
+        .sandbox
+        .run("ALTER TABLE old RENAME TO ledger")
+        .await;
     eventually("all are booked", || async {
-        shop.sandbox.ledger_total().await == ALL as i64
+        deploys.sandbox.ledger_total().await == ALL as i64
     })
     .await;
     assert_eq!(open_breakers(&monitor), [""; 0]);
@@ -222,22 +234,27 @@ async fn a_forgotten_migration_opens_it_until_it_is_run() {
 
 #[tokio::test]
 async fn it_gets_past_more_bad_messages_than_the_prefetch_and_dead_letters_them_after_a_success() {
-    let shop = Shop::with_orders(0).await;
-    let running = shop.builder(charge::handler()).start().await;
+    let deploys = Deploys::with_orders(0).await;
+    let running = deploys.builder(charge::handler()).start().await;
     let monitor = running.monitor();
     for (round, bad) in [4, 4, 4, THRESHOLD + 2 * PREFETCH].into_iter().enumerate() {
         for n in 0..bad {
             let envelope = Envelope::new("{").id(format!("bad-{round}-{n}"));
-            shop.sandbox.publish(envelope.message_type("OrderPlaced"));
+            deploys
+                .sandbox
+                .publish(envelope.message_type("OrderPlaced"));
         }
-        shop.sandbox.deliver(order(&format!("m-{round}"))).await;
+        deploys.sandbox.deliver(order(&format!("m-{round}"))).await;
     }
-    eventually("nothing is parked", || async { shop.parked().await == 0 }).await;
+    eventually("nothing is parked", || async {
+        deploys.sandbox.count("inbox_messages").await == 0
+    })
+    .await;
     assert_eq!(
-        shop.sandbox.dead_letters().await,
+        deploys.sandbox.dead_letters().await,
         ["undecodable"; 12 + THRESHOLD + 2 * PREFETCH]
     );
-    assert_eq!(shop.sandbox.ledger_total().await, 4);
+    assert_eq!(deploys.sandbox.ledger_total().await, 4);
     assert_eq!(open_breakers(&monitor), [""; 0]);
     running.stop().await;
 }
@@ -253,15 +270,15 @@ async fn charge_once(
 
 #[tokio::test]
 async fn probes_spend_no_attempt_and_a_parked_one_can_close_it() {
-    let shop = Shop::with_orders(ALL).await;
+    let deploys = Deploys::with_orders(ALL).await;
     let refuse =
         "CREATE TRIGGER refuse BEFORE INSERT ON ledger BEGIN SELECT RAISE(ABORT, 'no'); END";
-    shop.sandbox.run(refuse).await;
-    let running = shop.builder(charge_once::handler()).start().await;
-    shop.sandbox.until_acked().await;
-    shop.sandbox.run("DROP TRIGGER refuse").await;
+    deploys.sandbox.run(refuse).await;
+    let running = deploys.builder(charge_once::handler()).start().await;
+    deploys.sandbox.until_acked().await;
+    deploys.sandbox.run("DROP TRIGGER refuse").await;
     eventually("the rest is booked", || async {
-        shop.sandbox.ledger_total().await == (ALL - THRESHOLD) as i64
+        deploys.sandbox.ledger_total().await == (ALL - THRESHOLD) as i64
     })
     .await;
     running.stop().await;
@@ -274,40 +291,41 @@ async fn quick_typo(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerErr
 
 #[tokio::test]
 async fn an_open_breaker_does_not_use_up_the_deliveries_that_a_broker_allows() {
-    let mut shop = Shop::with_orders(THRESHOLD + 1).await;
-    shop.capabilities = Capabilities::new().settle_window(Duration::from_secs(2));
-    shop.probe_interval = HOUR;
-    shop.sandbox.broker.limit_deliveries("orders", 8);
-    let running = shop.builder(quick_typo::handler()).start().await;
-    shop.sandbox.until_acked().await;
+    let mut deploys = Deploys::with_orders(THRESHOLD + 1).await;
+    deploys.capabilities = Capabilities::new().settle_window(Duration::from_secs(2));
+    deploys.probe_interval = HOUR;
+    deploys.sandbox.broker.limit_deliveries("orders", 8);
+    let running = deploys.builder(quick_typo::handler()).start().await;
+    deploys.sandbox.until_acked().await;
     running.stop().await;
     assert!(
-        shop.sandbox
+        deploys
+            .sandbox
             .broker
             .settled()
             .iter()
             .any(|settled| settled.disposition != Disposition::Ack)
     );
-    assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);
-    assert_eq!(shop.parked().await, 1);
+    assert_eq!(deploys.sandbox.dead_letters().await.len(), THRESHOLD);
+    assert_eq!(deploys.sandbox.count("inbox_messages").await, 1);
 }
 
 #[tokio::test]
 async fn reconnects_do_not_close_it() {
-    let mut shop = Shop::with_orders(THRESHOLD + 1).await;
-    shop.capabilities = Capabilities::new().settle_window(Duration::from_mins(30));
-    shop.probe_interval = HOUR;
-    let running = shop.builder(typo::handler()).start().await;
+    let mut deploys = Deploys::with_orders(THRESHOLD + 1).await;
+    deploys.capabilities = Capabilities::new().settle_window(Duration::from_mins(30));
+    deploys.probe_interval = HOUR;
+    let running = deploys.builder(typo::handler()).start().await;
     let monitor = running.monitor();
     until_open(&monitor).await;
     for _ in 0..8 {
         eventually("it is delivered", || async {
-            shop.sandbox.broker.queue_state("orders").ready == 0
+            deploys.sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
-        shop.sandbox.broker.disconnect("orders");
+        deploys.sandbox.broker.disconnect("orders");
     }
     running.stop().await;
-    assert_eq!(shop.sandbox.dead_letters().await.len(), THRESHOLD);
-    assert_eq!(shop.parked().await, 0);
+    assert_eq!(deploys.sandbox.dead_letters().await.len(), THRESHOLD);
+    assert_eq!(deploys.sandbox.count("inbox_messages").await, 0);
 }

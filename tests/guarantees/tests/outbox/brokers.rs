@@ -4,13 +4,13 @@ use inbox_guarantees::{BuilderExt as _, on_each_database_tiered};
 use inbox_runtime::Inbox;
 use inbox_runtime::brokers::{MemoryBroker, Publisher as _};
 
-use crate::scene::Scene;
+use crate::producer::Producer;
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_relay_to_another_broker_is_rejected_until_an_operator_accepts_it() {
-        let scene = Scene::<Db>::new().await;
-        let pool = scene.sandbox.another_pool(8).await;
+        let producer = Producer::<Db>::new().await;
+        let pool = producer.sandbox.another_pool(8).await;
         let relay = |broker: &MemoryBroker| Inbox::builder(pool.clone()).relay(broker.clone());
         let (one, other) = (MemoryBroker::new(), MemoryBroker::new());
         let (first, second) = tokio::join!(relay(&one).build(), relay(&other).build());
@@ -22,7 +22,7 @@ on_each_database_tiered!(
         };
 
         // The other relay is rejected although no relay is running.
-        scene.publish(&["a-1", "a-2"]).await;
+        producer.publish(&["a-1", "a-2"]).await;
         let rejected = relay(&other).build().await.unwrap_err().to_string();
         assert!(
             rejected.contains(&format!(
@@ -32,12 +32,12 @@ on_each_database_tiered!(
             "{rejected}"
         );
         let running = relay(&own).start().await;
-        scene.until_rows(2, "status = 'sent'").await;
+        producer.until_rows(2, "status = 'sent'").await;
         running.stop().await;
         assert_eq!(own.queue_state("events").ready, 2);
 
         assert!(
-            scene
+            producer
                 .outbox()
                 .await
                 .accept_broker(&other.broker_name(), "ada")

@@ -14,41 +14,41 @@ use inbox_runtime::{
 };
 use sqlx::Sqlite;
 
-use crate::scene::Scene;
+use crate::producer::Producer;
 
 #[derive(Clone, Default)]
 struct Broken(Arc<AtomicBool>);
 
 /// Waits until nothing is left to do. Returns how many messages an inbox would process, and how many were sent.
-async fn sent<Db: TestDatabase>(scene: &Scene<Db>) -> (usize, usize) {
-    scene.sandbox.until_acked().await;
+async fn sent<Db: TestDatabase>(producer: &Producer<Db>) -> (usize, usize) {
+    producer.sandbox.until_acked().await;
     let unfinished = "inbox_messages WHERE status IN ('waiting', 'pending', 'processing')";
     eventually("no message waits", || async {
-        scene.sandbox.count(unfinished).await == 0
+        producer.sandbox.count(unfinished).await == 0
     })
     .await;
-    scene.until_rows(0, "status <> 'sent'").await;
+    producer.until_rows(0, "status <> 'sent'").await;
     (
-        scene.post.names().len(),
-        scene.sandbox.count("inbox_outbox").await as usize,
+        producer.post.names().len(),
+        producer.sandbox.count("inbox_outbox").await as usize,
     )
 }
 
 /// Delivers messages as if a restore had removed their claims. Returns the result of [`sent`].
 async fn deliver<Db: TestDatabase>(
-    scene: &Scene<Db>,
+    producer: &Producer<Db>,
     inbox: InboxBuilder<Db>,
     ids: &[&str],
 ) -> (usize, usize) {
-    scene
+    producer
         .sandbox
         .run("DELETE FROM inbox_processed_messages")
         .await;
     for id in ids {
-        scene.sandbox.publish(order(id));
+        producer.sandbox.publish(order(id));
     }
-    let running = inbox.relay(scene.post.clone()).start().await;
-    let counts = sent(scene).await;
+    let running = inbox.relay(producer.post.clone()).start().await;
+    let counts = sent(producer).await;
     running.stop().await;
     counts
 }
@@ -77,57 +77,57 @@ on_each_database!(
         announce(order, tx, broken).await
     }
 
-    async fn admin(scene: &Scene<Db>) -> Admin<Db> {
-        scene.sandbox.admin().await
+    async fn admin(producer: &Producer<Db>) -> Admin<Db> {
+        producer.sandbox.admin().await
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn replaying_a_dead_letter_gives_new_ids_only_if_its_message_was_processed() {
-        let (scene, broken) = (Scene::<Db>::new().await, Broken::default());
+        let (producer, broken) = (Producer::<Db>::new().await, Broken::default());
         let inbox = || {
-            scene
+            producer
                 .inbox()
                 .register(announce::handler())
                 .state(broken.clone())
         };
-        assert_eq!(deliver(&scene, inbox(), &["m-1"]).await, (1, 1));
+        assert_eq!(deliver(&producer, inbox(), &["m-1"]).await, (1, 1));
         broken.0.store(true, SeqCst);
-        assert_eq!(deliver(&scene, inbox(), &["m-1"]).await, (1, 1));
+        assert_eq!(deliver(&producer, inbox(), &["m-1"]).await, (1, 1));
 
-        let letters = admin(&scene).await.dead_letters();
-        let running = inbox().relay(scene.post.clone()).start().await;
+        let letters = admin(&producer).await.dead_letters();
+        let running = inbox().relay(producer.post.clone()).start().await;
         // This database does not know that the message was processed, so forcing changes nothing.
         letters.force_replay(1, "ada").await.unwrap();
-        assert_eq!(sent(&scene).await, (1, 1));
+        assert_eq!(sent(&producer).await, (1, 1));
         broken.0.store(false, SeqCst);
         letters.replay(1, "ada").await.unwrap();
-        assert_eq!(sent(&scene).await, (1, 2));
+        assert_eq!(sent(&producer).await, (1, 2));
 
         // A rerun that fails is still a rerun when its dead letter is replayed.
         broken.0.store(true, SeqCst);
         letters.force_replay(1, "ada").await.unwrap();
-        assert_eq!(sent(&scene).await, (1, 2));
+        assert_eq!(sent(&producer).await, (1, 2));
         broken.0.store(false, SeqCst);
         letters.replay(1, "ada").await.unwrap();
-        assert_eq!(sent(&scene).await, (2, 3));
+        assert_eq!(sent(&producer).await, (2, 3));
 
         letters.force_replay(1, "ada").await.unwrap();
-        assert_eq!(sent(&scene).await, (3, 4));
+        assert_eq!(sent(&producer).await, (3, 4));
         running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn each_replay_of_a_stored_message_gives_new_ids() {
-        let (scene, broken) = (Scene::<Db>::new().await, Broken::default());
-        let inbox = scene
+        let (producer, broken) = (Producer::<Db>::new().await, Broken::default());
+        let inbox = producer
             .inbox()
             .register(announce_stored::handler())
             .state(broken.clone());
-        let running = inbox.relay(scene.post.clone()).start().await;
-        scene.sandbox.publish(order("m-1"));
-        assert_eq!(sent(&scene).await, (1, 1));
+        let running = inbox.relay(producer.post.clone()).start().await;
+        producer.sandbox.publish(order("m-1"));
+        assert_eq!(sent(&producer).await, (1, 1));
 
-        let (admin, all) = (admin(&scene).await, Filter::new().consumer("billing"));
+        let (admin, all) = (admin(&producer).await, Filter::new().consumer("billing"));
         let request = |id| ReplayRequest {
             id,
             by: "ada",
@@ -138,7 +138,7 @@ on_each_database!(
             .replay(&all, request("first"), |_| {})
             .await
             .unwrap();
-        assert_eq!(sent(&scene).await, (2, 2));
+        assert_eq!(sent(&producer).await, (2, 2));
 
         broken.0.store(true, SeqCst);
         admin
@@ -146,10 +146,10 @@ on_each_database!(
             .replay(&all, request("ada's second"), |_| {})
             .await
             .unwrap();
-        assert_eq!(sent(&scene).await, (2, 2));
+        assert_eq!(sent(&producer).await, (2, 2));
         broken.0.store(false, SeqCst);
         admin.dead_letters().replay(1, "ada").await.unwrap();
-        assert_eq!(sent(&scene).await, (3, 3));
+        assert_eq!(sent(&producer).await, (3, 3));
         running.stop().await;
     }
 
@@ -178,23 +178,23 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_conditional_message_does_not_shift_the_ids_of_other_types() {
-        let scene = Scene::<Db>::new().await;
+        let producer = Producer::<Db>::new().await;
         for ids in [["m-1", "m-2"], ["m-2", "m-1"]] {
             deliver(
-                &scene,
-                scene.inbox().register(reserve::handler()).concurrency(1),
+                &producer,
+                producer.inbox().register(reserve::handler()).concurrency(1),
                 &ids,
             )
             .await;
-            scene.sandbox.run("DELETE FROM ledger").await;
+            producer.sandbox.run("DELETE FROM ledger").await;
         }
         let shipping =
-            Inbox::builder(scene.sandbox.another_pool(8).await).register(ship::handler());
+            Inbox::builder(producer.sandbox.another_pool(8).await).register(ship::handler());
         let shipping = shipping.ignore(["SoldOut"]).build().await.unwrap();
-        for (_, message) in scene.post.arrived() {
+        for (_, message) in producer.post.arrived() {
             assert!(shipping.process(message).await.unwrap() <= Outcome::Processed);
         }
-        assert_eq!(scene.sandbox.ledger_total().await, 2);
+        assert_eq!(producer.sandbox.ledger_total().await, 2);
     }
 
     #[inbox_handler(consumer = "billing")]
@@ -203,9 +203,9 @@ on_each_database!(
     }
 
     /// Processes `m-1`, and returns its idempotency key and its outgoing id.
-    async fn derived(scene: &Scene<Db>, inbox: InboxBuilder<Db>) -> (String, String) {
-        deliver(scene, inbox.register(publish_key::handler()), &["m-1"]).await;
-        let (_, last) = scene.post.arrived().pop().unwrap();
+    async fn derived(producer: &Producer<Db>, inbox: InboxBuilder<Db>) -> (String, String) {
+        deliver(producer, inbox.register(publish_key::handler()), &["m-1"]).await;
+        let (_, last) = producer.post.arrived().pop().unwrap();
         (
             serde_json::from_slice(&last.payload).unwrap(),
             last.id.unwrap(),
@@ -214,7 +214,7 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn two_installations_share_keys_and_ids_only_if_they_are_given_one_namespace() {
-        let (one, other) = (Scene::<Db>::new().await, Scene::<Db>::new().await);
+        let (one, other) = (Producer::<Db>::new().await, Producer::<Db>::new().await);
         let (first, second) = (
             derived(&one, one.inbox()).await,
             derived(&other, other.inbox()).await,
@@ -283,20 +283,20 @@ async fn in_batches(orders: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> sqlx::Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_do_not_depend_on_grouping_retries_savepoints_or_other_messages() {
-    let (scene, ids) = (Scene::<Sqlite>::new().await, ["m-1", "m-2", "m-3"]);
-    let alone = scene.inbox().register(twice::handler());
-    assert_eq!(deliver(&scene, alone, &ids).await, (6, 6));
-    let shared = scene
+    let (producer, ids) = (Producer::<Sqlite>::new().await, ["m-1", "m-2", "m-3"]);
+    let alone = producer.inbox().register(twice::handler());
+    assert_eq!(deliver(&producer, alone, &ids).await, (6, 6));
+    let shared = producer
         .inbox()
         .register(twice::handler().messages_per_transaction(16))
         .skip_slow_start();
-    assert_eq!(deliver(&scene, shared, &ids).await, (6, 12));
-    let batches = scene.inbox().register(in_batches::handler());
-    assert_eq!(deliver(&scene, batches, &ids).await, (6, 18));
-    let detours = scene.inbox().register(with_detours::handler());
-    assert_eq!(deliver(&scene, detours, &ids).await, (12, 30));
+    assert_eq!(deliver(&producer, shared, &ids).await, (6, 12));
+    let batches = producer.inbox().register(in_batches::handler());
+    assert_eq!(deliver(&producer, batches, &ids).await, (6, 18));
+    let detours = producer.inbox().register(with_detours::handler());
+    assert_eq!(deliver(&producer, detours, &ids).await, (12, 30));
 
-    let mut names = scene.post.names();
+    let mut names = producer.post.names();
     names.sort();
     assert_eq!(
         names,
@@ -320,28 +320,28 @@ async fn careless(orders: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> Result<(),
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_handler_must_name_one_of_its_messages_as_the_cause() {
-    let scene = Scene::<Sqlite>::new().await;
+    let producer = Producer::<Sqlite>::new().await;
     for (id, says) in [
         ("unnamed", ".caused_by(message.id())"),
         ("misnamed", "\"stranger\" is not being handled"),
     ] {
-        let inbox = scene.inbox().register(careless::handler());
-        assert_eq!(deliver(&scene, inbox, &[id]).await, (0, 0));
-        let failure = scene.sandbox.dead_letter_texts().await.pop().unwrap();
+        let inbox = producer.inbox().register(careless::handler());
+        assert_eq!(deliver(&producer, inbox, &[id]).await, (0, 0));
+        let failure = producer.sandbox.dead_letter_texts().await.pop().unwrap();
         assert!(failure.contains(says), "{failure}");
     }
 }
 
 #[tokio::test]
 async fn a_transaction_of_the_application_gets_a_new_id_unless_it_sets_one() {
-    let scene = Scene::<Sqlite>::new().await;
-    let mut tx = scene.sandbox.pool.begin().await.unwrap();
+    let producer = Producer::<Sqlite>::new().await;
+    let mut tx = producer.sandbox.pool.begin().await.unwrap();
     let first = tx.publish("orders", "x").await.unwrap();
     assert_ne!(tx.publish("orders", "x").await.unwrap(), first);
     tx.publish("orders", "x").id("order-7").await.unwrap();
     tx.commit().await.unwrap();
     assert_eq!(
-        scene
+        producer
             .sandbox
             .count("inbox_outbox WHERE message_id = 'order-7'")
             .await,

@@ -4,7 +4,7 @@
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 mod post;
-mod scene;
+mod producer;
 
 #[cfg(feature = "servers")]
 mod brokers;

@@ -10,27 +10,27 @@ use inbox_runtime::outbox::RelayPolicy;
 use sqlx::Sqlite;
 
 use crate::post::Fault;
-use crate::scene::{HOUR, Scene, several_polls};
+use crate::producer::{HOUR, Producer, several_polls};
 
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_key_waits_for_its_dead_letter_until_that_is_retried_or_discarded() {
-        let scene = Scene::<Db>::new().await;
-        scene.post.fail_these(&["a-1", "b-1"], Fault::Invalid);
-        scene
+        let producer = Producer::<Db>::new().await;
+        producer.post.fail_these(&["a-1", "b-1"], Fault::Invalid);
+        producer
             .publish(&["a-1", "a-2", "b-1", "b-2", "c-1", "x"])
             .await;
-        let running = scene.relay().start().await;
+        let running = producer.relay().start().await;
         let monitor = running.monitor();
-        scene.post.expect(&["c-1", "x"]).await;
-        scene.until_rows(2, "status = 'waiting'").await;
+        producer.post.expect(&["c-1", "x"]).await;
+        producer.until_rows(2, "status = 'waiting'").await;
         eventually("an alert is raised", || async {
             monitor.health().needs_attention()
         })
         .await;
         assert_eq!(monitor.relay().unwrap().broker, Condition::Up);
 
-        let outbox = scene.outbox().await;
+        let outbox = producer.outbox().await;
         let dead = outbox
             .list(OutboxState::Dead, &Filter::new())
             .await
@@ -57,13 +57,16 @@ on_each_database_tiered!(
             dead[1..]
         );
 
-        scene.post.recover();
+        producer.post.recover();
         several_polls().await;
-        assert_eq!(scene.post.names().len(), 2);
+        assert_eq!(producer.post.names().len(), 2);
         outbox.retry(a.id, "ada").await.unwrap();
         outbox.discard(b.id, "ada").await.unwrap();
-        scene.post.expect(&["a-1", "a-2", "b-2", "c-1", "x"]).await;
-        scene.until_rows(0, "status <> 'sent'").await;
+        producer
+            .post
+            .expect(&["a-1", "a-2", "b-2", "c-1", "x"])
+            .await;
+        producer.until_rows(0, "status <> 'sent'").await;
         for again in [
             outbox.retry(a.id, "ada").await,
             outbox.discard(a.id, "ada").await,
@@ -79,37 +82,37 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_redirect_moves_only_messages_for_the_wrong_destination_and_keeps_their_order() {
-        let scene = Scene::<Db>::new().await;
-        scene.post.fail_these(&["a-2"], Fault::Invalid);
-        scene.publish(&["a-1", "a-2", "a-3", "a-4"]).await;
-        let running = scene.relay().start().await;
-        scene.until_rows(1, "status = 'dead'").await;
+        let producer = Producer::<Db>::new().await;
+        producer.post.fail_these(&["a-2"], Fault::Invalid);
+        producer.publish(&["a-1", "a-2", "a-3", "a-4"]).await;
+        let running = producer.relay().start().await;
+        producer.until_rows(1, "status = 'dead'").await;
         running.stop().await;
-        scene.publish(&["a-5", "x"]).await;
+        producer.publish(&["a-5", "x"]).await;
         let next_week = Db::in_seconds(7 * 86_400);
         let sql = format!(
             "UPDATE inbox_outbox SET status = 'waiting', next_attempt_at = {next_week} WHERE ordering_key IS NULL"
         );
-        scene.sandbox.run(&sql).await;
-        scene
+        producer.sandbox.run(&sql).await;
+        producer
             .sandbox
             .run("UPDATE inbox_outbox SET destination = 'Events' WHERE id = 4")
             .await;
 
-        scene.post.recover();
-        let outbox = scene.outbox().await;
+        producer.post.recover();
+        let outbox = producer.outbox().await;
         assert!(matches!(
             outbox.redirect("events", " ", "ada").await,
             Err(AdminError::InvalidText { .. })
         ));
         assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 4);
-        let running = scene.relay().start().await;
-        scene
+        let running = producer.relay().start().await;
+        producer
             .post
             .expect(&["a-1", "a-2", "a-3", "a-4", "a-5", "x"])
             .await;
         running.stop().await;
-        let with_key = scene
+        let with_key = producer
             .post
             .arrived()
             .into_iter()
@@ -123,9 +126,9 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unroutable_message_is_dead_lettered_after_its_timeout_which_an_outage_restarts() {
-        let scene = Scene::<Db>::new().await;
-        scene.post.fail_these(&["a-1"], Fault::Unroutable);
-        scene.publish(&["a-1", "a-2"]).await;
+        let producer = Producer::<Db>::new().await;
+        producer.post.fail_these(&["a-1"], Fault::Unroutable);
+        producer.publish(&["a-1", "a-2"]).await;
         let long_ago = format!(
             "UPDATE inbox_outbox SET unroutable_since = {} WHERE attempts > 0",
             Db::in_seconds(-7200)
@@ -133,47 +136,47 @@ on_each_database_tiered!(
         let policy = RelayPolicy::default()
             .unroutable_for(HOUR)
             .on_dead_letter(OnDeadLetter::Continue);
-        let running = scene.relay().relay_policy(policy).start().await;
-        scene.until_rows(1, "unroutable_since IS NOT NULL").await;
+        let running = producer.relay().relay_policy(policy).start().await;
+        producer.until_rows(1, "unroutable_since IS NOT NULL").await;
         running.stop().await;
 
-        scene.sandbox.run(&long_ago).await;
-        scene.post.fail_these(&["a-1"], Fault::Down);
-        let running = scene.relay().relay_policy(policy).start().await;
-        scene.until_rows(0, "unroutable_since IS NOT NULL").await;
+        producer.sandbox.run(&long_ago).await;
+        producer.post.fail_these(&["a-1"], Fault::Down);
+        let running = producer.relay().relay_policy(policy).start().await;
+        producer.until_rows(0, "unroutable_since IS NOT NULL").await;
         assert_eq!(
-            scene
+            producer
                 .sandbox
                 .count("inbox_outbox WHERE status = 'dead'")
                 .await,
             0
         );
-        scene.post.fail_these(&["a-1"], Fault::Unroutable);
-        scene.until_rows(1, "unroutable_since IS NOT NULL").await;
-        scene.sandbox.run(&long_ago).await;
-        scene.post.expect(&["a-2"]).await;
-        scene
+        producer.post.fail_these(&["a-1"], Fault::Unroutable);
+        producer.until_rows(1, "unroutable_since IS NOT NULL").await;
+        producer.sandbox.run(&long_ago).await;
+        producer.post.expect(&["a-2"]).await;
+        producer
             .until_rows(1, "status = 'dead' AND failure LIKE '%cannot route%'")
             .await;
 
-        scene.post.recover();
-        assert_eq!(scene.outbox().await.retry_all("ada").await.unwrap(), 1);
-        scene.post.expect(&["a-2", "a-1"]).await;
+        producer.post.recover();
+        assert_eq!(producer.outbox().await.retry_all("ada").await.unwrap(), 1);
+        producer.post.expect(&["a-2", "a-1"]).await;
         running.stop().await;
     }
 );
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_row_is_dead_lettered_with_a_reason_without_blocking_others() {
-    let scene = Scene::<Sqlite>::new().await;
-    scene.publish(&["corrupt", "x"]).await;
-    scene
+    let producer = Producer::<Sqlite>::new().await;
+    producer.publish(&["corrupt", "x"]).await;
+    producer
         .sandbox
         .run("UPDATE inbox_outbox SET headers = 'oops' WHERE id = 1")
         .await;
-    let running = scene.relay().start().await;
-    scene.post.expect(&["x"]).await;
-    scene
+    let running = producer.relay().start().await;
+    producer.post.expect(&["x"]).await;
+    producer
         .until_rows(1, "status = 'dead' AND failure LIKE '%stored headers%'")
         .await;
     running.stop().await;

@@ -13,7 +13,7 @@ use inbox_runtime::{
 };
 use sqlx::Sqlite;
 
-use crate::scene::Scene;
+use crate::producer::Producer;
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -45,28 +45,31 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn only_the_attempt_that_commits_publishes_and_a_duplicate_does_not() {
-        let scene = Scene::<Db>::new().await;
-        let running = scene
+        let producer = Producer::<Db>::new().await;
+        let running = producer
             .inbox()
             .register(charge::handler())
-            .relay(scene.post.clone())
+            .relay(producer.post.clone())
             .start()
             .await;
         let first = order("m-1")
             .correlation_id("cart-7")
             .header("traceparent", TRACEPARENT);
-        scene.sandbox.broker.publish_repeated("orders", first, 2);
-        scene.sandbox.publish(order("m-2"));
-        scene.sandbox.until_acked().await;
-        scene.until_rows(1, "status = 'sent'").await;
+        producer.sandbox.broker.publish_repeated("orders", first, 2);
+        producer.sandbox.publish(order("m-2"));
+        producer.sandbox.until_acked().await;
+        producer.until_rows(1, "status = 'sent'").await;
         running.stop().await;
 
-        assert_eq!(scene.sandbox.count("inbox_outbox").await, 1);
-        let [(destination, sent)] = &scene.post.arrived()[..] else {
-            panic!("{:?}", scene.post.arrived())
+        assert_eq!(producer.sandbox.count("inbox_outbox").await, 1);
+        let [(destination, sent)] = &producer.post.arrived()[..] else {
+            panic!("{:?}", producer.post.arrived())
         };
         let id = sent.id.as_deref().unwrap();
-        assert_eq!(scene.sandbox.texts("SELECT msg_id FROM ledger").await, [id]);
+        assert_eq!(
+            producer.sandbox.texts("SELECT msg_id FROM ledger").await,
+            [id]
+        );
         assert_eq!((id.len(), &id[14..15]), (36, "8"), "{id} is no UUIDv8");
         assert_eq!(
             (&**destination, &sent.payload),
@@ -89,8 +92,8 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_transaction_of_the_application_publishes_any_bytes_if_it_commits() {
-        let scene = Scene::<Db>::new().await;
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let producer = Producer::<Db>::new().await;
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         tx.publish("events", "rolled back").await.unwrap();
         tx.rollback().await.unwrap();
         // Large payloads are read separately, and these do not fit into one round.
@@ -99,7 +102,7 @@ on_each_database!(
             fastrand::fill(&mut payload[..bytes.min(1000)]);
             payload
         });
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         for payload in &payloads {
             let key = "\0 is no text, and this is long ".repeat(20);
             tx.publish_bytes("größe", payload.clone())
@@ -110,10 +113,10 @@ on_each_database!(
         }
         tx.commit().await.unwrap();
 
-        let running = scene.relay().start().await;
-        scene.until_rows(8, "status = 'sent'").await;
+        let running = producer.relay().start().await;
+        producer.until_rows(8, "status = 'sent'").await;
         running.stop().await;
-        let arrived = scene.post.arrived();
+        let arrived = producer.post.arrived();
         assert!(arrived.iter().map(|(_, one)| &one.payload).eq(&payloads));
         assert_eq!(
             (&*arrived[0].0, arrived[0].1.headers.get("odd")),
@@ -124,19 +127,19 @@ on_each_database!(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_without_a_cause_is_dated_when_it_is_due_unless_its_time_is_set() {
-    let scene = Scene::<Sqlite>::new().await;
+    let producer = Producer::<Sqlite>::new().await;
     let (delay, own) = (
         Duration::from_mins(30),
         UNIX_EPOCH + Duration::from_secs(1 << 30),
     );
     let earliest = SystemTime::now() + delay - Duration::from_millis(1);
-    let mut tx = scene.sandbox.pool.begin().await.unwrap();
+    let mut tx = producer.sandbox.pool.begin().await.unwrap();
     let id = tx.publish("events", &1).delay(delay).await.unwrap();
     let copied = tx.publish("events", &2).header(CREATED_AT, "copied");
     copied.created_at(own).delay(delay).await.unwrap();
     tx.commit().await.unwrap();
 
-    let rows = scene
+    let rows = producer
         .sandbox
         .texts("SELECT headers FROM inbox_outbox ORDER BY id")
         .await;
@@ -168,24 +171,24 @@ async fn together(orders: Batch<OrderPlaced>, tx: &mut Tx<Sqlite>) -> sqlx::Resu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_causation_id_is_set_per_message_in_a_shared_transaction_and_where_a_batch_names_it() {
-    let scene = Scene::<Sqlite>::new().await;
+    let producer = Producer::<Sqlite>::new().await;
     for number in 1..=9 {
-        scene.sandbox.publish(order(&format!("m{number}")));
+        producer.sandbox.publish(order(&format!("m{number}")));
     }
-    let inbox = scene
+    let inbox = producer
         .inbox()
         .register(one_by_one::handler())
         .register(together::handler());
     let running = inbox
         .skip_slow_start()
-        .relay(scene.post.clone())
+        .relay(producer.post.clone())
         .start()
         .await;
-    scene.sandbox.until_acked().await;
-    scene.until_rows(0, "status <> 'sent'").await;
+    producer.sandbox.until_acked().await;
+    producer.until_rows(0, "status <> 'sent'").await;
     running.stop().await;
-    assert!(scene.post.arrived().len() > 18);
-    for (destination, sent) in scene.post.arrived() {
+    assert!(producer.post.arrived().len() > 18);
+    for (destination, sent) in producer.post.arrived() {
         let cause = (destination != "sums").then(|| serde_json::from_slice(&sent.payload).unwrap());
         assert_eq!(sent.headers.get_str(CAUSATION_ID), cause);
         assert_eq!(sent.correlation_id.as_deref(), cause);
@@ -199,8 +202,8 @@ async fn to_nowhere(_: OrderPlaced, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unpublishable_message_is_rejected_when_it_is_written() {
-    let scene = Scene::<Sqlite>::new().await;
-    let mut tx = Tx::for_test(&scene.sandbox.pool).await.unwrap();
+    let producer = Producer::<Sqlite>::new().await;
+    let mut tx = Tx::for_test(&producer.sandbox.pool).await.unwrap();
     let no_json = HashMap::from([((1, 2), 3)]);
     for (refused, word) in [
         (tx.publish("", "x").await, "1 to 1000 bytes"),
@@ -234,16 +237,16 @@ async fn an_unpublishable_message_is_rejected_when_it_is_written() {
     assert_eq!(rows, 1);
     drop(tx);
 
-    let running = scene
+    let running = producer
         .inbox()
         .register(to_nowhere::handler())
-        .relay(scene.post.clone())
+        .relay(producer.post.clone())
         .start()
         .await;
-    scene.sandbox.deliver(order("m-1")).await;
+    producer.sandbox.deliver(order("m-1")).await;
     running.stop().await;
     assert!(
-        scene.sandbox.dead_letter_texts().await[0].contains("`impossible` cannot be published")
+        producer.sandbox.dead_letter_texts().await[0].contains("`impossible` cannot be published")
     );
-    assert_eq!(scene.sandbox.count("inbox_outbox").await, 0);
+    assert_eq!(producer.sandbox.count("inbox_outbox").await, 0);
 }

@@ -13,7 +13,7 @@ use inbox_runtime::{Publish as _, PurgePolicy, Retention};
 use sqlx::Sqlite;
 
 use crate::post::{Fault, Post};
-use crate::scene::{HOUR, SECOND, Scene, several_polls, write};
+use crate::producer::{HOUR, Producer, SECOND, several_polls, write};
 
 /// Returns `each` message names for each of `keys` keys, interleaved.
 fn names(keys: usize, each: usize) -> Vec<String> {
@@ -24,41 +24,41 @@ fn names(keys: usize, each: usize) -> Vec<String> {
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_confirmed_but_not_recorded_is_resent_by_the_next_relay_with_the_same_id() {
-        let scene = Scene::<Db>::new().await;
-        scene.publish(&["a-1", "a-2"]).await;
-        let hold = scene.post.hold();
-        let first = tokio::spawn(scene.relay().build().await.unwrap().run_until(pending()));
-        scene.post.until_tried("a-1", 1).await;
+        let producer = Producer::<Db>::new().await;
+        producer.publish(&["a-1", "a-2"]).await;
+        let hold = producer.post.hold();
+        let first = tokio::spawn(producer.relay().build().await.unwrap().run_until(pending()));
+        producer.post.until_tried("a-1", 1).await;
         first.abort();
         several_polls().await;
         assert_eq!(
-            scene
+            producer
                 .sandbox
                 .count("inbox_outbox WHERE sent_at IS NULL")
                 .await,
             2
         );
-        let second = scene.relay().start().await;
-        scene.post.until_tried("a-1", 2).await;
+        let second = producer.relay().start().await;
+        producer.post.until_tried("a-1", 2).await;
         drop(hold);
-        scene.until_rows(2, "status = 'sent'").await;
+        producer.until_rows(2, "status = 'sent'").await;
         second.stop().await;
-        scene.post.expect(&["a-1", "a-2"]).await;
+        producer.post.expect(&["a-1", "a-2"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unconfirmed_message_stays_and_blocks_only_its_own_key() {
         join_all(
             [Fault::Down, Fault::Refused, Fault::Unroutable, Fault::Panic].map(async |fault| {
-                let scene = Scene::<Db>::new().await;
-                scene.post.fail_these(&["a-2"], fault);
-                let running = scene.relay().start().await;
-                scene.publish(&["a-1", "a-2", "a-3"]).await;
-                scene.post.until_tried("a-2", 2).await;
-                scene.publish(&["a-4", "b-1", "x"]).await;
-                scene.post.expect(&["a-1", "b-1", "x"]).await;
-                scene.until_rows(3, "status = 'waiting'").await;
-                let waiting = scene
+                let producer = Producer::<Db>::new().await;
+                producer.post.fail_these(&["a-2"], fault);
+                let running = producer.relay().start().await;
+                producer.publish(&["a-1", "a-2", "a-3"]).await;
+                producer.post.until_tried("a-2", 2).await;
+                producer.publish(&["a-4", "b-1", "x"]).await;
+                producer.post.expect(&["a-1", "b-1", "x"]).await;
+                producer.until_rows(3, "status = 'waiting'").await;
+                let waiting = producer
                     .outbox()
                     .await
                     .list(OutboxState::Waiting, &Filter::new().limit(1))
@@ -69,12 +69,12 @@ on_each_database_tiered!(
                     waiting[0].failure.as_ref().unwrap().contains("`events`"),
                     "{waiting:?}"
                 );
-                scene.post.recover();
-                scene
+                producer.post.recover();
+                producer
                     .post
                     .expect(&["a-1", "a-2", "a-3", "a-4", "b-1", "x"])
                     .await;
-                scene
+                producer
                     .until_rows(
                         0,
                         "status <> 'sent' OR held_key IS NOT NULL OR next_attempt_at IS NOT NULL",
@@ -88,38 +88,38 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unresponsive_destination_blocks_no_other_and_its_late_confirm_counts() {
-        let scene = Scene::<Db>::new().await;
-        scene.post.fail_these(&["a-1"], Fault::Hanging);
-        scene.publish(&["a-1", "a-2"]).await;
-        let running = scene.relay().start().await;
-        scene.post.until_tried("a-1", 1).await;
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let producer = Producer::<Db>::new().await;
+        producer.post.fail_these(&["a-1"], Fault::Hanging);
+        producer.publish(&["a-1", "a-2"]).await;
+        let running = producer.relay().start().await;
+        producer.post.until_tried("a-1", 1).await;
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         write(&mut tx, "b-1").await;
         for (name, key) in [("a-3", "a"), ("b-2", "b"), ("c-1", "c")] {
             tx.publish("other", name).key(key).await.unwrap();
         }
         tx.commit().await.unwrap();
-        scene.until_rows(1, "status = 'sent'").await;
-        assert_eq!(scene.post.names(), ["a-1", "c-1"]);
-        scene.post.recover();
-        scene
+        producer.until_rows(1, "status = 'sent'").await;
+        assert_eq!(producer.post.names(), ["a-1", "c-1"]);
+        producer.post.recover();
+        producer
             .until_rows(6, "status = 'sent' AND attempts = 0")
             .await;
         running.stop().await;
-        scene
+        producer
             .post
             .expect(&["a-1", "a-2", "a-3", "b-1", "b-2", "c-1"])
             .await;
-        assert_eq!(scene.post.tries("a-1"), 1);
+        assert_eq!(producer.post.tries("a-1"), 1);
     }
 
     /// Uses more messages than one round takes, and more keys than one statement reads.
     /// The backlog exceeds both the rows and the bytes of a round.
     #[tokio::test(flavor = "multi_thread")]
     async fn other_destinations_do_not_wait_for_the_backlog_of_an_unresponsive_one() {
-        let scene = Scene::<Db>::new().await;
+        let producer = Producer::<Db>::new().await;
         let large = |name: &str| format!("{name} {}", "x".repeat(1 << 20));
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         for number in 0..1100 {
             let payload = if number < 20 {
                 large("silent")
@@ -138,29 +138,29 @@ on_each_database_tiered!(
             ("status = 'delayed'", second),
             ("destination = 'silent'", first),
         ] {
-            scene
+            producer
                 .sandbox
                 .run(&format!(
                     "UPDATE inbox_outbox SET next_attempt_at = {due} WHERE {rows}"
                 ))
                 .await;
         }
-        scene.post.fail_these(&["silent"], Fault::Hanging);
-        let running = scene.relay().start().await;
-        scene.until_rows(4, "status = 'sent'").await;
-        let untouched = scene
+        producer.post.fail_these(&["silent"], Fault::Hanging);
+        let running = producer.relay().start().await;
+        producer.until_rows(4, "status = 'sent'").await;
+        let untouched = producer
             .sandbox
             .count("inbox_outbox WHERE status = 'delayed'")
             .await;
         assert!(untouched > 0, "the relay went through the backlog first");
 
-        scene.post.recover();
-        scene.until_rows(0, "status <> 'sent'").await;
+        producer.post.recover();
+        producer.until_rows(0, "status <> 'sent'").await;
         running.stop().await;
-        let mut names = scene.post.names();
+        let mut names = producer.post.names();
         names.retain(|name| name.starts_with("a-"));
         assert_eq!(names, ["a-1", "a-2"]);
-        let arrived = scene.post.arrived();
+        let arrived = producer.post.arrived();
         let large = arrived
             .iter()
             .filter(|(_, one)| one.payload.len() > 1 << 20);
@@ -169,28 +169,28 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn three_relays_keep_the_order_of_each_key_through_failures() {
-        let scene = Scene::<Db>::new().await;
+        let producer = Producer::<Db>::new().await;
         let names = names(120, 10);
         let (before, during) = names.split_at(1080);
-        scene.publish(before).await;
-        scene.post.fail_first_tries(|name| {
+        producer.publish(before).await;
+        producer.post.fail_first_tries(|name| {
             let fault = fastrand::choice([Fault::Down, Fault::Refused, Fault::Unconfirmed]);
             fault.filter(|_| name.ends_with("-2") || fastrand::u8(..10) == 0)
         });
-        let relays = join_all([(); 3].map(|()| scene.relay().start())).await;
+        let relays = join_all([(); 3].map(|()| producer.relay().start())).await;
         for some in during.chunks(20) {
-            scene.publish(some).await;
+            producer.publish(some).await;
         }
-        scene.post.expect(&names).await;
-        scene.until_rows(0, "status <> 'sent'").await;
-        assert!(scene.post.tries("k0-2") > 1);
+        producer.post.expect(&names).await;
+        producer.until_rows(0, "status <> 'sent'").await;
+        assert!(producer.post.tries("k0-2") > 1);
         join_all(relays.into_iter().map(|relay| relay.stop())).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delay_counts_from_the_publish_call_and_not_from_the_start_of_the_transaction() {
-        let scene = Scene::<Db>::new().await;
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let producer = Producer::<Db>::new().await;
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         tx.publish("early", "x").delay(HOUR).await.unwrap();
         // The transaction's own work, which must outlast the resolution of every database's clock.
         tokio::time::sleep(SECOND / 50).await;
@@ -198,14 +198,14 @@ on_each_database_tiered!(
         tx.commit().await.unwrap();
         let later = "inbox_outbox AS early, inbox_outbox AS late WHERE early.destination = 'early' \
             AND late.next_attempt_at > early.next_attempt_at AND late.created_at > early.created_at";
-        assert_eq!(scene.sandbox.count(later).await, 1);
+        assert_eq!(producer.sandbox.count(later).await, 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_delayed_message_waits_for_its_time_and_holds_up_nothing() {
-        let scene = Scene::<Db>::new().await;
-        let running = scene.relay().start().await;
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let producer = Producer::<Db>::new().await;
+        let running = producer.relay().start().await;
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         tx.publish("events", "a-never")
             .key("a")
             .delay(HOUR)
@@ -217,27 +217,27 @@ on_each_database_tiered!(
             .unwrap();
         write(&mut tx, "a-1").await;
         tx.commit().await.unwrap();
-        scene.post.expect(&["a-1", "soon"]).await;
+        producer.post.expect(&["a-1", "soon"]).await;
         several_polls().await;
-        assert_eq!(scene.post.tries("a-never"), 0);
+        assert_eq!(producer.post.tries("a-never"), 0);
 
         // If the message fails, its delay does not count as lag.
-        scene.post.fail(|_| Some(Fault::Refused));
+        producer.post.fail(|_| Some(Fault::Refused));
         let (written, due) = (Db::in_seconds(-3600), Db::in_seconds(-1));
         let sql = format!(
             "UPDATE inbox_outbox SET created_at = {written}, next_attempt_at = {due} WHERE status = 'delayed'"
         );
-        scene.sandbox.run(&sql).await;
-        scene.until_rows(1, "status = 'waiting'").await;
+        producer.sandbox.run(&sql).await;
+        producer.until_rows(1, "status = 'waiting'").await;
         running.stop().await;
-        assert!(scene.outbox().await.size().await.unwrap().lag < HOUR / 2);
+        assert!(producer.outbox().await.size().await.unwrap().lag < HOUR / 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_operator_can_retry_messages_that_are_dated_in_the_future() {
-        let scene = Scene::<Db>::new().await;
-        scene.publish(&["a-1", "soon", "later"]).await;
-        let first = scene
+        let producer = Producer::<Db>::new().await;
+        producer.publish(&["a-1", "soon", "later"]).await;
+        let first = producer
             .sandbox
             .number("SELECT min(id) FROM inbox_outbox")
             .await;
@@ -251,22 +251,22 @@ on_each_database_tiered!(
             let sql = format!(
                 "UPDATE inbox_outbox SET {changes}, created_at = {written}, next_attempt_at = {due} WHERE id = {id}"
             );
-            scene.sandbox.run(&sql).await;
+            producer.sandbox.run(&sql).await;
         }
-        let running = scene.relay().start().await;
+        let running = producer.relay().start().await;
         for (id, sent) in (first..).zip([&["a-1"][..], &["a-1", "soon"]]) {
-            scene.outbox().await.retry(id, "ada").await.unwrap();
-            scene.post.expect(sent).await;
+            producer.outbox().await.retry(id, "ada").await.unwrap();
+            producer.post.expect(sent).await;
         }
         running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_purge_removes_only_old_sent_messages() {
-        let scene = Scene::<Db>::new().await;
-        scene.post.fail_these(&["dead"], Fault::Invalid);
-        scene.publish(&["old", "dead"]).await;
-        let running = scene
+        let producer = Producer::<Db>::new().await;
+        producer.post.fail_these(&["dead"], Fault::Invalid);
+        producer.publish(&["old", "dead"]).await;
+        let running = producer
             .relay()
             .retention(
                 Retention::default()
@@ -275,48 +275,50 @@ on_each_database_tiered!(
             )
             .start()
             .await;
-        scene.until_rows(0, "status = 'pending'").await;
-        scene.publish(&["new"]).await;
-        scene.until_rows(2, "status = 'sent'").await;
+        producer.until_rows(0, "status = 'pending'").await;
+        producer.publish(&["new"]).await;
+        producer.until_rows(2, "status = 'sent'").await;
         let (long_ago, old) = (
             Db::in_seconds(-7200),
-            scene.post.arrived()[0].1.id.clone().unwrap(),
+            producer.post.arrived()[0].1.id.clone().unwrap(),
         );
-        scene
+        producer
             .sandbox
             .run(&format!("UPDATE inbox_outbox SET created_at = {long_ago}"))
             .await;
-        scene
+        producer
             .sandbox
             .run(&format!(
                 "UPDATE inbox_outbox SET sent_at = {long_ago} WHERE message_id = '{old}'"
             ))
             .await;
-        scene.until_rows(0, &format!("message_id = '{old}'")).await;
+        producer
+            .until_rows(0, &format!("message_id = '{old}'"))
+            .await;
         running.stop().await;
-        assert_eq!(scene.sandbox.count("inbox_outbox").await, 2);
+        assert_eq!(producer.sandbox.count("inbox_outbox").await, 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_monitor_shows_sizes_lag_and_a_broker_that_is_down() {
-        let scene = Scene::<Db>::new().await;
-        let running = scene.relay().start().await;
+        let producer = Producer::<Db>::new().await;
+        let running = producer.relay().start().await;
         let monitor = running.monitor();
-        scene.publish(&["x"]).await;
+        producer.publish(&["x"]).await;
         eventually("one is sent", || async {
             monitor.relay().unwrap().sent == 1
         })
         .await;
         assert!(monitor.health().is_ready() && !monitor.health().needs_attention());
 
-        scene.post.fail(|_| Some(Fault::Down));
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        producer.post.fail(|_| Some(Fault::Down));
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         write(&mut tx, "a-1").await;
         write(&mut tx, "a-2").await;
         tx.publish("events", "later").delay(HOUR).await.unwrap();
         tx.commit().await.unwrap();
-        scene.until_rows(2, "status = 'waiting'").await;
-        scene
+        producer.until_rows(2, "status = 'waiting'").await;
+        producer
             .sandbox
             .run(&format!(
                 "UPDATE inbox_outbox SET created_at = {} WHERE status = 'waiting'",
@@ -349,53 +351,53 @@ mod overlapping {
     on_each_server_tiered!(
         #[tokio::test(flavor = "multi_thread")]
         async fn a_second_relay_skips_messages_in_flight_in_the_first_and_writers_do_not_wait() {
-            let scene = Scene::<Db>::new().await;
-            let hold = scene.post.hold();
-            scene.publish(&["a-1"]).await;
-            let first = scene.relay().start().await;
-            scene.post.until_tried("a-1", 1).await;
-            let second = scene.relay().start().await;
-            scene.publish(&["a-2"]).await;
+            let producer = Producer::<Db>::new().await;
+            let hold = producer.post.hold();
+            producer.publish(&["a-1"]).await;
+            let first = producer.relay().start().await;
+            producer.post.until_tried("a-1", 1).await;
+            let second = producer.relay().start().await;
+            producer.publish(&["a-2"]).await;
             several_polls().await;
             drop(hold);
-            scene.until_rows(2, "status = 'sent'").await;
+            producer.until_rows(2, "status = 'sent'").await;
             tokio::join!(first.stop(), second.stop());
-            assert_eq!(scene.post.arrived().len(), 2);
+            assert_eq!(producer.post.arrived().len(), 2);
         }
 
         #[tokio::test(flavor = "multi_thread")]
         async fn a_full_round_is_marked_while_sending_and_committed_only_if_all_are_confirmed() {
-            let scene = Scene::<Db>::new().await;
+            let producer = Producer::<Db>::new().await;
             let names = names(2100, 1);
-            scene.publish(&names).await;
+            producer.publish(&names).await;
             // This message is in the second round.
-            scene.post.fail_these(&["k2000-1"], Fault::Refused);
-            let running = scene.relay().start().await;
-            scene.until_rows(2099, "status = 'sent'").await;
-            scene.post.recover();
-            scene.post.expect(&names).await;
+            producer.post.fail_these(&["k2000-1"], Fault::Refused);
+            let running = producer.relay().start().await;
+            producer.until_rows(2099, "status = 'sent'").await;
+            producer.post.recover();
+            producer.post.expect(&names).await;
             running.stop().await;
-            assert_eq!(scene.post.arrived().len(), names.len());
+            assert_eq!(producer.post.arrived().len(), names.len());
         }
 
         /// The late row has a lower id than rows that were already sent or have failed.
         #[tokio::test(flavor = "multi_thread")]
         async fn a_transaction_that_commits_late_is_not_skipped() {
-            let scene = Scene::<Db>::new().await;
-            let running = scene.relay().start().await;
-            let mut late = scene.sandbox.pool.begin().await.unwrap();
+            let producer = Producer::<Db>::new().await;
+            let running = producer.relay().start().await;
+            let mut late = producer.sandbox.pool.begin().await.unwrap();
             write(&mut late, "a-late").await;
             write(&mut late, "b-late").await;
-            scene.post.fail_these(&["b-1", "b-late"], Fault::Refused);
-            scene.publish(&["a-1", "b-1", "b-2"]).await;
-            scene.post.until_tried("b-1", 1).await;
-            scene.until_rows(1, "status = 'sent'").await;
+            producer.post.fail_these(&["b-1", "b-late"], Fault::Refused);
+            producer.publish(&["a-1", "b-1", "b-2"]).await;
+            producer.post.until_tried("b-1", 1).await;
+            producer.until_rows(1, "status = 'sent'").await;
             late.commit().await.unwrap();
-            scene.post.until_tried("b-late", 2).await;
+            producer.post.until_tried("b-late", 2).await;
             // Otherwise the relay would keep finding that row due.
-            scene.until_rows(1, "next_attempt_at IS NOT NULL").await;
-            scene.post.recover();
-            scene
+            producer.until_rows(1, "next_attempt_at IS NOT NULL").await;
+            producer.post.recover();
+            producer
                 .post
                 .expect(&["a-1", "a-late", "b-late", "b-1", "b-2"])
                 .await;
@@ -406,28 +408,28 @@ mod overlapping {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_on_sqlite_do_not_wait_for_the_broker_and_shutdown_sends_their_messages() {
-    let scene = Scene::<Sqlite>::new().await;
-    let hold = scene.post.hold();
-    scene.publish(&["a-1"]).await;
-    let running = scene.relay().poll_interval(HOUR).start().await;
-    scene.post.until_tried("a-1", 1).await;
-    scene.publish(&["a-2"]).await;
+    let producer = Producer::<Sqlite>::new().await;
+    let hold = producer.post.hold();
+    producer.publish(&["a-1"]).await;
+    let running = producer.relay().poll_interval(HOUR).start().await;
+    producer.post.until_tried("a-1", 1).await;
+    producer.publish(&["a-2"]).await;
     tokio::join!(running.stop(), async {
         several_polls().await;
         drop(hold);
     });
-    assert_eq!(scene.post.names(), ["a-1", "a-2"]);
-    Sqlite::assert_clean(&scene.sandbox.pool).await;
+    assert_eq!(producer.post.names(), ["a-1", "a-2"]);
+    Sqlite::assert_clean(&producer.sandbox.pool).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_continues_when_a_second_relay_on_sqlite_queued_an_already_sent_message() {
-    let scene = Scene::<Sqlite>::new().await;
-    let hold = scene.post.hold();
-    scene.publish(&["a-1"]).await;
-    let running = scene.relay().start().await;
-    scene.post.until_tried("a-1", 1).await;
-    let mut tx = scene.sandbox.pool.begin().await.unwrap();
+    let producer = Producer::<Sqlite>::new().await;
+    let hold = producer.post.hold();
+    producer.publish(&["a-1"]).await;
+    let running = producer.relay().start().await;
+    producer.post.until_tried("a-1", 1).await;
+    let mut tx = producer.sandbox.pool.begin().await.unwrap();
     write(&mut tx, "a-2").await;
     sqlx::query("UPDATE inbox_outbox SET status = 'waiting', held_key = 'a'")
         .execute(&mut *tx)
@@ -435,37 +437,37 @@ async fn a_key_continues_when_a_second_relay_on_sqlite_queued_an_already_sent_me
         .unwrap();
     tx.commit().await.unwrap();
     drop(hold);
-    scene.post.expect(&["a-1", "a-2"]).await;
+    producer.post.expect(&["a-1", "a-2"]).await;
     running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_key_that_fills_a_round_yields_to_other_keys() {
-    let scene = Scene::<Sqlite>::new().await;
-    scene
+    let producer = Producer::<Sqlite>::new().await;
+    producer
         .post
         .fail(|name| name.starts_with('k').then_some(Fault::Slow));
-    scene
+    producer
         .publish(&[names(1, 1900), vec!["x".to_owned()]].concat())
         .await;
-    let running = scene.relay().start().await;
-    scene.post.until_tried("x", 1).await;
-    assert_eq!(scene.post.tries("k0-500"), 0);
-    scene.post.recover();
+    let running = producer.relay().start().await;
+    producer.post.until_tried("x", 1).await;
+    assert_eq!(producer.post.tries("k0-500"), 0);
+    producer.post.recover();
     running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_relay_does_not_touch_messages_for_handlers() {
-    let scene = Scene::<Sqlite>::new().await;
+    let producer = Producer::<Sqlite>::new().await;
     let replayed = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \
                     VALUES ('', 'm-1', 'orders', '{\"headers\":[]}', x'', '2001-01-01T00:00:00.000Z')";
-    scene.sandbox.run(replayed).await;
-    let running = scene.relay().start().await;
+    producer.sandbox.run(replayed).await;
+    let running = producer.relay().start().await;
     several_polls().await;
     running.stop().await;
     assert_eq!(
-        scene
+        producer
             .sandbox
             .count("inbox_messages WHERE status = 'pending' AND next_attempt_at < '2002'")
             .await,
@@ -475,8 +477,8 @@ async fn a_standalone_relay_does_not_touch_messages_for_handlers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_publisher_and_an_endless_retention_are_rejected_at_the_start() {
-    let scene = Scene::<Sqlite>::new().await;
-    let twice = scene
+    let producer = Producer::<Sqlite>::new().await;
+    let twice = producer
         .relay()
         .relay(Post::default())
         .retention(Retention::default().sent(std::time::Duration::MAX));

@@ -16,7 +16,7 @@ use inbox_runtime::{
 use sqlx::{MySql, Postgres, Sqlite};
 use tokio::sync::watch;
 
-use crate::scene::{HOUR, SECOND, Scene, several_polls};
+use crate::producer::{HOUR, Producer, SECOND, several_polls};
 
 /// A service that does not deduplicate, so that every call is visible. Each call returns its sequence number.
 #[derive(Clone, Default)]
@@ -56,18 +56,18 @@ impl Card {
     }
 }
 
-async fn with_card<Db: TestDatabase>() -> (Scene<Db>, Card) {
-    let scene = Scene::new().await;
-    scene.sandbox.publish(order("m-1"));
-    (scene, Card::default())
+async fn with_card<Db: TestDatabase>() -> (Producer<Db>, Card) {
+    let producer = Producer::new().await;
+    producer.sandbox.publish(order("m-1"));
+    (producer, Card::default())
 }
 
 fn inbox<Db: TestDatabase>(
-    scene: &Scene<Db>,
+    producer: &Producer<Db>,
     card: &Card,
     handler: HandlerFn<Db>,
 ) -> InboxBuilder<Db> {
-    scene
+    producer
         .inbox()
         .register(handler)
         .state(card.clone())
@@ -75,9 +75,9 @@ fn inbox<Db: TestDatabase>(
 }
 
 /// Runs a handler until the broker is empty.
-async fn process<Db: TestDatabase>(scene: &Scene<Db>, card: &Card, handler: HandlerFn<Db>) {
-    let running = inbox(scene, card, handler).start().await;
-    scene.sandbox.until_acked().await;
+async fn process<Db: TestDatabase>(producer: &Producer<Db>, card: &Card, handler: HandlerFn<Db>) {
+    let running = inbox(producer, card, handler).start().await;
+    producer.sandbox.until_acked().await;
     running.stop().await;
 }
 
@@ -115,18 +115,18 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_call_is_retried_with_the_same_key_until_it_returns_and_never_afterward() {
-        let (scene, card) = with_card::<Db>().await;
+        let (producer, card) = with_card::<Db>().await;
         card.failures.store(1, SeqCst);
-        process(&scene, &card, third_time_lucky::handler()).await;
-        let namespace = scene
+        process(&producer, &card, third_time_lucky::handler()).await;
+        let namespace = producer
             .sandbox
             .texts("SELECT namespace FROM inbox_namespace")
             .await;
         let key = IdempotencyKey::new(&namespace[0], "billing", "m-1").step("charge");
         assert_eq!(*card.keys.lock().unwrap(), [&*key; 2]);
-        assert_eq!(scene.sandbox.balance("acc-1").await, 2);
+        assert_eq!(producer.sandbox.balance("acc-1").await, 2);
         assert_eq!(
-            scene
+            producer
                 .sandbox
                 .count("inbox_outbox WHERE headers LIKE '%causation-id%m-1%'")
                 .await,
@@ -134,18 +134,18 @@ on_each_database_tiered!(
         );
 
         // A duplicate does not even read the stored result.
-        scene.sandbox.run("DELETE FROM inbox_steps").await;
-        scene.sandbox.publish(order("m-1"));
-        process(&scene, &card, charge::handler()).await;
+        producer.sandbox.run("DELETE FROM inbox_steps").await;
+        producer.sandbox.publish(order("m-1"));
+        process(&producer, &card, charge::handler()).await;
         assert_eq!(card.calls(), 2);
-        scene.sandbox.assert_stored_once("m-1").await;
+        producer.sandbox.assert_stored_once("m-1").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn no_transaction_waits_for_a_call_and_a_copy_that_commits_meanwhile_ends_the_handler() {
-        let (scene, card) = with_card::<Db>().await;
+        let (producer, card) = with_card::<Db>().await;
         let hold = card.hold();
-        let running = inbox(&scene, &card, charge::handler()).start().await;
+        let running = inbox(&producer, &card, charge::handler()).start().await;
         card.until_called().await;
         // This insert would block if the claim were open.
         let nonce = if <Db as sqlx::Database>::NAME == "MySQL" {
@@ -157,15 +157,15 @@ on_each_database_tiered!(
             "INSERT INTO inbox_processed_messages (message_id, consumer_name{}) VALUES ('m-1', 'billing'{})",
             nonce.0, nonce.1
         );
-        scene.sandbox.run(&claim).await;
+        producer.sandbox.run(&claim).await;
         assert_eq!(card.calls(), 1);
         drop(hold);
-        scene.sandbox.until_acked().await;
+        producer.sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(
             (
-                scene.sandbox.ledger_total().await,
-                scene.sandbox.attempts("m-1").await
+                producer.sandbox.ledger_total().await,
+                producer.sandbox.attempts("m-1").await
             ),
             (0, 0)
         );
@@ -173,9 +173,9 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn two_copies_in_two_processes_call_once_and_the_lease_is_renewed() {
-        let (scene, card) = with_card::<Db>().await;
+        let (producer, card) = with_card::<Db>().await;
         let hold = card.hold();
-        let first = inbox(&scene, &card, charge::handler())
+        let first = inbox(&producer, &card, charge::handler())
             .lease(6 * SECOND)
             .start()
             .await;
@@ -184,7 +184,7 @@ on_each_database_tiered!(
             "SELECT count(*) FROM inbox_steps WHERE leased_until > {}",
             Db::in_seconds(0)
         );
-        scene
+        producer
             .sandbox
             .run(&format!(
                 "UPDATE inbox_steps SET leased_until = {}",
@@ -192,17 +192,17 @@ on_each_database_tiered!(
             ))
             .await;
         eventually("the lease is renewed", || async {
-            scene.sandbox.number(&leased).await == 1
+            producer.sandbox.number(&leased).await == 1
         })
         .await;
 
         // Simulates a first copy on its last attempt after four crashes. Its open start must not count as a crash.
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                    VALUES ('m-1', 'billing', 0, 5, '')";
-        scene.sandbox.run(sql).await;
+        producer.sandbox.run(sql).await;
         let copies = inbox_runtime::brokers::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
-        let other = inbox_runtime::Inbox::builder(scene.sandbox.another_pool(5).await)
+        let other = inbox_runtime::Inbox::builder(producer.sandbox.another_pool(5).await)
             .source("orders", copies.queue("orders"));
         let second = other
             .register(charge::handler())
@@ -215,33 +215,33 @@ on_each_database_tiered!(
         })
         .await;
         drop(hold);
-        tokio::join!(scene.sandbox.until_acked(), all_acked(&copies));
+        tokio::join!(producer.sandbox.until_acked(), all_acked(&copies));
         tokio::join!(first.stop(), second.stop());
         assert_eq!(card.calls(), 1);
-        scene.sandbox.assert_stored_once("m-1").await;
+        producer.sandbox.assert_stored_once("m-1").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_lease_of_a_dead_process_expires_and_the_first_result_wins() {
-        let (scene, card) = with_card::<Db>().await;
+        let (producer, card) = with_card::<Db>().await;
         let (now, soon) = (Db::in_seconds(-1), Db::in_seconds(1));
         let sql = format!(
             "INSERT INTO inbox_steps (message_id, consumer_name, step, leased_by, leased_until, written_at) \
              VALUES ('m-1', 'billing', 'charge', 'stranger', {soon}, {now})"
         );
-        scene.sandbox.run(&sql).await;
+        producer.sandbox.run(&sql).await;
         let hold = card.hold();
-        let running = inbox(&scene, &card, charge::handler()).start().await;
+        let running = inbox(&producer, &card, charge::handler()).start().await;
         card.until_called().await;
         // The other process was alive after all, and stores its result.
-        scene
+        producer
             .sandbox
             .run("UPDATE inbox_steps SET result = '77'")
             .await;
         drop(hold);
-        scene.sandbox.until_acked().await;
+        producer.sandbox.until_acked().await;
         running.stop().await;
-        assert_eq!(scene.sandbox.balance("acc-1").await, 77);
+        assert_eq!(producer.sandbox.balance("acc-1").await, 77);
     }
 
     #[inbox_handler(consumer = "billing")]
@@ -262,49 +262,52 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_step_result_for_a_different_payload_with_the_same_id_is_a_collision() {
-        let (scene, card) = with_card::<Db>().await;
-        process(&scene, &card, rejects_the_first::handler()).await;
-        scene.sandbox.run("DELETE FROM inbox_dead_letters").await;
+        let (producer, card) = with_card::<Db>().await;
+        process(&producer, &card, rejects_the_first::handler()).await;
+        producer.sandbox.run("DELETE FROM inbox_dead_letters").await;
         let other = String::from_utf8_lossy(&order("").payload).replace("acc-1", "acc-2");
-        scene
+        producer
             .sandbox
             .publish(inbox_runtime::Envelope::new(other).id("m-1"));
-        let running = inbox(&scene, &card, rejects_the_first::handler())
+        let running = inbox(&producer, &card, rejects_the_first::handler())
             .dead_letter_collisions()
             .start()
             .await;
-        scene.sandbox.until_acked().await;
+        producer.sandbox.until_acked().await;
         running.stop().await;
-        assert!(scene.sandbox.dead_letter_texts().await[0].contains("different payload"));
-        assert_eq!((card.calls(), scene.sandbox.ledger_total().await), (1, 0));
+        assert!(producer.sandbox.dead_letter_texts().await[0].contains("different payload"));
+        assert_eq!(
+            (card.calls(), producer.sandbox.ledger_total().await),
+            (1, 0)
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn step_results_expire_with_the_retention_unless_a_dead_letter_needs_them() {
-        let (scene, card) = with_card::<Db>().await;
-        scene
+        let (producer, card) = with_card::<Db>().await;
+        producer
             .sandbox
             .publish(inbox_runtime::Envelope::new("no JSON").id("dead"));
-        process(&scene, &card, charge::handler()).await;
+        process(&producer, &card, charge::handler()).await;
         let long_ago = Db::in_seconds(-20 * 24 * 3600);
         for id in ["m-1", "dead"] {
             let sql = format!(
                 "INSERT INTO inbox_steps (message_id, consumer_name, step, result, leased_by, leased_until, written_at) \
                  VALUES ('{id}', 'billing', 'old', '1', '', {long_ago}, {long_ago})"
             );
-            scene.sandbox.run(&sql).await;
+            producer.sandbox.run(&sql).await;
         }
-        let running = inbox(&scene, &card, charge::handler())
+        let running = inbox(&producer, &card, charge::handler())
             .retention(Retention::default().purge(PurgePolicy::default().interval(SECOND)))
             .start()
             .await;
         eventually("one is purged", || async {
-            scene.sandbox.count("inbox_steps").await < 3
+            producer.sandbox.count("inbox_steps").await < 3
         })
         .await;
         running.stop().await;
         assert_eq!(
-            scene
+            producer
                 .sandbox
                 .count("inbox_steps WHERE message_id = 'dead' OR step = 'charge'")
                 .await,
@@ -324,32 +327,32 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn step_results_are_kept_while_their_message_can_be_replayed() {
-        let (scene, card) = with_card::<Db>().await;
-        scene
+        let (producer, card) = with_card::<Db>().await;
+        producer
             .sandbox
             .publish(inbox_runtime::Envelope::new("no JSON").id("closed"));
-        let built = inbox(&scene, &card, charge_later::handler())
+        let built = inbox(&producer, &card, charge_later::handler())
             .retention(Retention::default().purge(None))
             .build()
             .await
             .unwrap();
         let (admin, running) = (built.admin(), inbox_guarantees::Running::start(built));
-        scene
+        producer
             .sandbox
             .until_count(2, "inbox_messages WHERE status IN ('done', 'dead')")
             .await;
         let long_ago = Db::in_seconds(-20 * 24 * 3600);
-        scene
+        producer
             .sandbox
             .run("DELETE FROM inbox_messages WHERE status = 'dead'")
             .await;
-        scene
+        producer
             .sandbox
             .run(&format!(
                 "UPDATE inbox_dead_letters SET replayed_at = {long_ago}"
             ))
             .await;
-        scene
+        producer
             .sandbox
             .run(&format!("UPDATE inbox_steps SET written_at = {long_ago}"))
             .await;
@@ -358,7 +361,7 @@ on_each_database_tiered!(
                 "INSERT INTO inbox_steps (message_id, consumer_name, step, result, leased_by, leased_until, written_at) \
                  VALUES ('{id}', 'billing', 'charge', '1', '', {long_ago}, {long_ago})"
             );
-            scene.sandbox.run(&sql).await;
+            producer.sandbox.run(&sql).await;
         }
         admin
             .purge(&Filter::new().all_consumers(), "ada", |_| {})
@@ -375,10 +378,13 @@ on_each_database_tiered!(
             .replay(&Filter::new().all_consumers(), request, |_| {})
             .await
             .unwrap();
-        scene.sandbox.until_count(2, "ledger").await;
+        producer.sandbox.until_count(2, "ledger").await;
         running.stop().await;
-        assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 2));
-        let kept = scene
+        assert_eq!(
+            (card.calls(), producer.sandbox.balance("acc-1").await),
+            (1, 2)
+        );
+        let kept = producer
             .sandbox
             .texts("SELECT message_id FROM inbox_steps ORDER BY message_id")
             .await;
@@ -388,19 +394,22 @@ on_each_database_tiered!(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_result_is_stored_even_if_the_connection_was_lost_during_the_call() {
-    let (scene, card) = with_card::<Postgres>().await;
+    let (producer, card) = with_card::<Postgres>().await;
     let hold = card.hold();
-    let running = inbox(&scene, &card, postgres::charge::handler())
+    let running = inbox(&producer, &card, postgres::charge::handler())
         .start()
         .await;
     card.until_called().await;
     let sessions = "pg_stat_activity WHERE datname = current_database() AND query LIKE '%COMMIT'";
     let end = format!("SELECT count(pg_terminate_backend(pid)) FROM {sessions} AND state = 'idle'");
-    assert_eq!(scene.sandbox.number(&end).await, 1);
+    assert_eq!(producer.sandbox.number(&end).await, 1);
     drop(hold);
-    scene.sandbox.until_acked().await;
+    producer.sandbox.until_acked().await;
     running.stop().await;
-    assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 1));
+    assert_eq!(
+        (card.calls(), producer.sandbox.balance("acc-1").await),
+        (1, 1)
+    );
 }
 
 #[inbox_handler(consumer = "billing", max_attempts = 1)]
@@ -417,18 +426,18 @@ async fn download(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_result_that_the_database_cannot_store_costs_an_attempt() {
-    let (scene, card) = with_card::<MySql>().await;
-    let packet = scene
+    let (producer, card) = with_card::<MySql>().await;
+    let packet = producer
         .sandbox
         .number("SELECT CAST(@@max_allowed_packet AS SIGNED)")
         .await;
-    let running = inbox(&scene, &card, download::handler())
+    let running = inbox(&producer, &card, download::handler())
         .state(usize::try_from(packet).unwrap())
         .start()
         .await;
-    scene.sandbox.until_acked().await;
+    producer.sandbox.until_acked().await;
     running.stop().await;
-    assert!(scene.sandbox.dead_letter_texts().await[0].contains("the database accepts at most"));
+    assert!(producer.sandbox.dead_letter_texts().await[0].contains("the database accepts at most"));
 }
 
 /// The message id selects how the handler uses its steps. It has one attempt.
@@ -465,7 +474,7 @@ async fn variants(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
-    let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
+    let (producer, card) = (Producer::<Sqlite>::new().await, Card::default());
     let cases = [
         ("other-type", "has a stored result that cannot be read as"),
         ("twice", "is run twice"),
@@ -477,18 +486,21 @@ async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
         let sql = format!(
             "INSERT INTO inbox_steps VALUES ('{id}', 'billing', 'charge', x'37', NULL, '', '', '2100')"
         );
-        scene.sandbox.run(&sql).await;
-        scene.sandbox.publish(order(id));
+        producer.sandbox.run(&sql).await;
+        producer.sandbox.publish(order(id));
     }
-    process(&scene, &card, variants::handler()).await;
-    let texts = scene.sandbox.dead_letter_texts().await;
+    process(&producer, &card, variants::handler()).await;
+    let texts = producer.sandbox.dead_letter_texts().await;
     assert_eq!(texts.len(), cases.len(), "{texts:#?}");
     for ((_, words), text) in cases.iter().zip(texts) {
         assert!(text.contains(words), "{words}: {text}");
     }
-    assert_eq!((card.calls(), scene.sandbox.claims_total().await), (0, 0));
     assert_eq!(
-        scene
+        (card.calls(), producer.sandbox.claims_total().await),
+        (0, 0)
+    );
+    assert_eq!(
+        producer
             .sandbox
             .count("inbox_steps WHERE result IS NULL")
             .await,
@@ -524,10 +536,10 @@ async fn side_by_side(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_error_is_stored_only_if_requested() {
-    let (scene, card) = with_card::<Sqlite>().await;
+    let (producer, card) = with_card::<Sqlite>().await;
     card.failures.store(3, SeqCst);
-    process(&scene, &card, side_by_side::handler()).await;
-    assert_eq!((card.calls(), scene.sandbox.claims("m-1").await), (4, 1));
+    process(&producer, &card, side_by_side::handler()).await;
+    assert_eq!((card.calls(), producer.sandbox.claims("m-1").await), (4, 1));
 }
 
 #[inbox_handler(consumer = "billing", mode = "stored")]
@@ -542,17 +554,17 @@ async fn stored(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_from_a_stored_handler_does_not_block_storing() {
-    let (scene, card) = with_card::<Sqlite>().await;
+    let (producer, card) = with_card::<Sqlite>().await;
     let hold = card.hold();
-    let running = inbox(&scene, &card, stored::handler()).start().await;
+    let running = inbox(&producer, &card, stored::handler()).start().await;
     card.until_called().await;
-    scene.sandbox.deliver(order("m-2")).await;
+    producer.sandbox.deliver(order("m-2")).await;
     drop(hold);
-    scene.sandbox.until_count(2, "ledger").await;
+    producer.sandbox.until_count(2, "ledger").await;
     running.stop().await;
 
     assert_eq!(
-        (card.calls(), scene.sandbox.count("inbox_outbox").await),
+        (card.calls(), producer.sandbox.count("inbox_outbox").await),
         (2, 2)
     );
 }
@@ -560,10 +572,10 @@ async fn a_call_from_a_stored_handler_does_not_block_storing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_for_a_call_and_cancels_one_that_does_not_return() {
     for answers in [true, false] {
-        let (scene, card) = with_card::<Sqlite>().await;
+        let (producer, card) = with_card::<Sqlite>().await;
         let mut hold = Some(card.hold());
         let grace = if answers { HOUR } else { SECOND / 10 };
-        let running = inbox(&scene, &card, sqlite::charge::handler())
+        let running = inbox(&producer, &card, sqlite::charge::handler())
             .shutdown_timeout(grace)
             .start()
             .await;
@@ -573,21 +585,21 @@ async fn shutdown_waits_for_a_call_and_cancels_one_that_does_not_return() {
             hold.take_if(|_| answers);
         });
         assert_eq!(
-            (stopped.aborted, scene.sandbox.attempts("m-1").await),
+            (stopped.aborted, producer.sandbox.attempts("m-1").await),
             ((!answers).into(), 0)
         );
-        assert_eq!(scene.sandbox.ledger_total().await, i64::from(answers));
+        assert_eq!(producer.sandbox.ledger_total().await, i64::from(answers));
         drop(hold);
-        process(&scene, &card, sqlite::charge::handler()).await;
+        process(&producer, &card, sqlite::charge::handler()).await;
         assert_eq!(card.calls(), if answers { 1 } else { 2 });
-        scene.sandbox.assert_stored_once("m-1").await;
+        producer.sandbox.assert_stored_once("m-1").await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_unit_test_calls_a_handler_with_steps_and_inspects_its_transaction() {
-    let (scene, card) = (Scene::<Sqlite>::new().await, Card::default());
-    let (steps, afterwards) = Steps::for_test(Tx::for_test(&scene.sandbox.pool).await.unwrap());
+    let (producer, card) = (Producer::<Sqlite>::new().await, Card::default());
+    let (steps, afterwards) = Steps::for_test(Tx::for_test(&producer.sandbox.pool).await.unwrap());
     let order = serde_json::from_slice(&order("").payload).unwrap();
     sqlite::charge(order, steps, MessageId::new("m-1").unwrap(), State(card))
         .await
@@ -598,7 +610,7 @@ async fn a_unit_test_calls_a_handler_with_steps_and_inspects_its_transaction() {
         .await
         .unwrap();
     drop(tx);
-    assert_eq!((booked, scene.sandbox.ledger_total().await), (1, 0));
+    assert_eq!((booked, producer.sandbox.ledger_total().await), (1, 0));
 }
 
 /// The first attempt stands for one release, and the second for the next, which has renamed the result's type.
@@ -629,7 +641,10 @@ async fn upgraded(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stored_result_is_loaded_after_its_type_was_renamed() {
-    let (scene, card) = with_card::<Sqlite>().await;
-    process(&scene, &card, upgraded::handler()).await;
-    assert_eq!((card.calls(), scene.sandbox.balance("acc-1").await), (1, 1));
+    let (producer, card) = with_card::<Sqlite>().await;
+    process(&producer, &card, upgraded::handler()).await;
+    assert_eq!(
+        (card.calls(), producer.sandbox.balance("acc-1").await),
+        (1, 1)
+    );
 }

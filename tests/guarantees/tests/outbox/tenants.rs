@@ -5,7 +5,7 @@ use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::{AdminError, Place, Publish as _, Tables, Tenant, Tx, inbox_handler};
 
 use crate::post::Fault;
-use crate::scene::Scene;
+use crate::producer::Producer;
 
 on_each_database!(
     #[inbox_handler(consumer = "billing")]
@@ -25,8 +25,8 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_tenant_header_that_was_set_outside_a_handler_counts_for_deduplication() {
-        let scene = Scene::<Db>::new().await;
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let producer = Producer::<Db>::new().await;
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         for name in ["acme", "globex"] {
             tx.publish("events", name)
                 .id("order-1001")
@@ -35,31 +35,31 @@ on_each_database!(
                 .unwrap();
         }
         tx.commit().await.unwrap();
-        let running = scene
+        let running = producer
             .relay()
             .tenant(Place::header("x-tenant"))
             .start()
             .await;
-        scene.until_rows(2, "status = 'sent'").await;
+        producer.until_rows(2, "status = 'sent'").await;
         running.stop().await;
-        let arrived = scene.post.arrived();
+        let arrived = producer.post.arrived();
         assert_ne!(arrived[0].1.deduplication_id, arrived[1].1.deduplication_id);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn ordering_keys_and_erasing_apply_within_a_tenant() {
-        let scene = Scene::<Db>::new().await;
-        scene.post.fail_these(&["debited"], Fault::Invalid);
-        scene
+        let producer = Producer::<Db>::new().await;
+        producer.post.fail_these(&["debited"], Fault::Invalid);
+        producer
             .sandbox
             .publish(order("m-1").header("x-tenant", "acme"));
-        let inbox = scene
+        let inbox = producer
             .inbox()
             .tenant(Place::header("x-tenant"))
             .register(transfer::handler());
-        let running = inbox.relay(scene.post.clone()).start().await;
-        scene.sandbox.until_acked().await;
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let running = inbox.relay(producer.post.clone()).start().await;
+        producer.sandbox.until_acked().await;
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         for name in ["acme", "globex"] {
             tx.publish("events", name)
                 .key("1001")
@@ -68,11 +68,11 @@ on_each_database!(
                 .unwrap();
         }
         tx.commit().await.unwrap();
-        scene.until_rows(3, "status = 'sent'").await;
-        scene.until_rows(2, "held_key IS NOT NULL").await;
-        scene.post.expect(&["credited", "fee", "globex"]).await;
+        producer.until_rows(3, "status = 'sent'").await;
+        producer.until_rows(2, "held_key IS NOT NULL").await;
+        producer.post.expect(&["credited", "fee", "globex"]).await;
 
-        let admin = scene.sandbox.admin().await;
+        let admin = producer.sandbox.admin().await;
         let dead = admin
             .outbox()
             .list(OutboxState::Dead, &Filter::new())
@@ -94,9 +94,9 @@ on_each_database!(
             matches!(erase("acme").await, Err(AdminError::Unfinished { records }) if records.len() == 2)
         );
 
-        scene.post.recover();
+        producer.post.recover();
         admin.outbox().retry(dead.id, "ada").await.unwrap();
-        scene.until_rows(5, "status = 'sent'").await;
+        producer.until_rows(5, "status = 'sent'").await;
         running.stop().await;
         // This includes the fee, which was made from this tenant's message.
         assert_eq!(erase("acme").await.unwrap(), 3);

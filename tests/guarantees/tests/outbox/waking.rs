@@ -8,12 +8,12 @@ use inbox_guarantees::{
 use inbox_runtime::{Publish as _, Tables, Tx, inbox_handler};
 use sqlx::Postgres;
 
-use crate::scene::{HOUR, SECOND, Scene, several_polls};
+use crate::producer::{HOUR, Producer, SECOND, several_polls};
 
 /// Creates tables whose outbox has a unique name.
-async fn own_outbox<Db: inbox_guarantees::TestDatabase>(scene: &Scene<Db>) -> Tables {
+async fn own_outbox<Db: inbox_guarantees::TestDatabase>(producer: &Producer<Db>) -> Tables {
     let tables = Tables::default().prefix(&unique("o").replace('-', "_"));
-    inbox_runtime::migrate_tables(&scene.sandbox.pool, &tables)
+    inbox_runtime::migrate_tables(&producer.sandbox.pool, &tables)
         .await
         .unwrap();
     tables
@@ -27,73 +27,73 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_relay_sends_messages_from_its_own_process_without_polling() {
-        let scene = Scene::<Db>::new().await;
-        let tables = own_outbox(&scene).await;
-        let inbox = scene
+        let producer = Producer::<Db>::new().await;
+        let tables = own_outbox(&producer).await;
+        let inbox = producer
             .inbox()
             .register(charge::handler())
-            .relay(scene.post.clone());
+            .relay(producer.post.clone());
         let running = inbox
             .tables(tables.clone())
             .poll_interval(HOUR)
             .start()
             .await;
         several_polls().await;
-        scene.sandbox.publish(order("m-1"));
-        scene.post.expect(&["charged"]).await;
+        producer.sandbox.publish(order("m-1"));
+        producer.post.expect(&["charged"]).await;
 
-        let mut tx = scene.sandbox.pool.begin().await.unwrap();
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
         tx.publish("events", "placed")
             .tables(&tables)
             .await
             .unwrap();
         several_polls().await;
         tx.commit().await.unwrap();
-        scene.post.expect(&["charged", "placed"]).await;
+        producer.post.expect(&["charged", "placed"]).await;
         running.stop().await;
     }
 );
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_wakes_the_relay_of_another_process() {
-    let scene = Scene::<Postgres>::new().await;
-    let tables = own_outbox(&scene).await;
-    let relay = scene
+    let producer = Producer::<Postgres>::new().await;
+    let tables = own_outbox(&producer).await;
+    let relay = producer
         .relay()
         .tables(tables.clone())
         .poll_interval(HOUR)
         .listen_notify()
         .start()
         .await;
-    let inbox = scene.inbox().register(postgres::charge::handler());
+    let inbox = producer.inbox().register(postgres::charge::handler());
     let service = inbox.tables(tables.clone()).listen_notify().start().await;
     let listeners = "pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
     eventually("both listen", || async {
-        scene.sandbox.count(listeners).await == 2
+        producer.sandbox.count(listeners).await == 2
     })
     .await;
     several_polls().await;
-    scene.sandbox.publish(order("m-1"));
-    scene.post.expect(&["charged"]).await;
+    producer.sandbox.publish(order("m-1"));
+    producer.post.expect(&["charged"]).await;
     tokio::join!(relay.stop(), service.stop());
 }
 
 /// A relay in this process would wake without the notification, so the test listens instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_notifies_the_channel_that_relays_listen_to() {
-    let scene = Scene::<Postgres>::new().await;
-    let relay = scene.relay().listen_notify().start().await;
+    let producer = Producer::<Postgres>::new().await;
+    let relay = producer.relay().listen_notify().start().await;
     let listens = "pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
     eventually("it listens", || async {
-        scene.sandbox.count(listens).await == 1
+        producer.sandbox.count(listens).await == 1
     })
     .await;
     let listen = format!("SELECT query FROM {listens}");
     let listen: String = sqlx::query_scalar(sqlx::AssertSqlSafe(listen))
-        .fetch_one(&scene.sandbox.pool)
+        .fetch_one(&producer.sandbox.pool)
         .await
         .unwrap();
-    let mut listener = sqlx::postgres::PgListener::connect_with(&scene.sandbox.pool)
+    let mut listener = sqlx::postgres::PgListener::connect_with(&producer.sandbox.pool)
         .await
         .unwrap();
     sqlx::raw_sql(sqlx::AssertSqlSafe(listen))
@@ -101,7 +101,7 @@ async fn an_application_notifies_the_channel_that_relays_listen_to() {
         .await
         .unwrap();
 
-    let mut tx = scene.sandbox.pool.begin().await.unwrap();
+    let mut tx = producer.sandbox.pool.begin().await.unwrap();
     tx.publish("events", "placed").notify().await.unwrap();
     tx.commit().await.unwrap();
     tokio::time::timeout(120 * SECOND, listener.recv())

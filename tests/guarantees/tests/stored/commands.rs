@@ -5,21 +5,21 @@ use inbox_runtime::AdminError;
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::handler::Mode;
 
-use crate::scene::{AUDIT, STORED, Scene};
+use crate::fleet::{AUDIT, Fleet, STORED};
 
 on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_bulk_action_needs_a_consumer_and_leaves_the_others_alone() {
-        let scene = Scene::<Db>::new().await;
-        let running = scene
+        let fleet = Fleet::<Db>::new().await;
+        let running = fleet
             .inbox(STORED)
-            .register(scene.clerk.handler::<Db>(AUDIT.mode(Mode::Stored)))
+            .register(fleet.clerk.handler::<Db>(AUDIT.mode(Mode::Stored)))
             .start()
             .await;
-        scene.deliver(&["a-1"]).await;
-        scene.until_rows(2, "status = 'done'").await;
+        fleet.deliver(&["a-1"]).await;
+        fleet.until_rows(2, "status = 'done'").await;
 
-        let admin = scene.sandbox.admin().await;
+        let admin = fleet.sandbox.admin().await;
         let (letters, messages, unscoped) = (
             admin.dead_letters(),
             admin.messages(),
@@ -50,18 +50,18 @@ on_each_database!(
             ("all", &unscoped.all_consumers(), (3, 2)),
         ] {
             messages.replay(filter, request(id), drop).await.unwrap();
-            scene.until_rows(2, "status = 'done'").await;
+            fleet.until_rows(2, "status = 'done'").await;
             assert_eq!(
                 (
-                    scene.booked("billing").await.len(),
-                    scene.booked("audit").await.len()
+                    fleet.booked("billing").await.len(),
+                    fleet.booked("audit").await.len()
                 ),
                 booked
             );
         }
         running.stop().await;
 
-        scene
+        fleet
             .sandbox
             .run(&format!(
                 "UPDATE inbox_processed_messages SET received_at = {}",
@@ -70,12 +70,12 @@ on_each_database!(
             .await;
         admin.purge(&billing, "ada", drop).await.unwrap();
         assert_eq!(
-            scene
+            fleet
                 .sandbox
                 .count("inbox_processed_messages WHERE consumer_name = 'audit'")
                 .await,
             1
         );
-        assert_eq!(scene.sandbox.claims_total().await, 1);
+        assert_eq!(fleet.sandbox.claims_total().await, 1);
     }
 );

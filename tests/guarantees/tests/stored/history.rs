@@ -3,28 +3,28 @@
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually, on_each_server};
 use sqlx::{Executor as _, Postgres};
 
-use crate::scene::{HOUR, ORDERED, STORED, Scene, ids, several_polls};
+use crate::fleet::{Fleet, HOUR, ORDERED, STORED, ids, several_polls};
 
 on_each_server!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_becomes_due_behind_the_last_lease_is_processed() {
-        let scene = Scene::<Db>::new().await;
+        let fleet = Fleet::<Db>::new().await;
         let due_in =
             async |seconds| {
                 let time = Db::in_seconds(seconds);
-                scene.sandbox.run(&format!(
+                fleet.sandbox.run(&format!(
                     "UPDATE inbox_messages SET next_attempt_at = {time} WHERE message_id = 'late'"
                 ))
                 .await;
             };
-        scene.store(STORED, &["late"]).await;
+        fleet.store(STORED, &["late"]).await;
         due_in(3600).await;
-        let running = scene.inbox(STORED).start().await;
+        let running = fleet.inbox(STORED).start().await;
         several_polls().await;
-        scene.publish(&["a-1"]);
-        scene.expect(&["a-1"]).await;
+        fleet.publish(&["a-1"]);
+        fleet.expect(&["a-1"]).await;
         due_in(-3600).await;
-        scene.expect(&["a-1", "late"]).await;
+        fleet.expect(&["a-1", "late"]).await;
         running.stop().await;
     }
 );
@@ -33,10 +33,10 @@ on_each_server!(
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_behind_an_old_transaction_do_not_read_the_finished_rows_again() {
     const FINISHED: i64 = 2000;
-    let scene = Scene::<Postgres>::new().await;
+    let fleet = Fleet::<Postgres>::new().await;
     let ids = ids(1, 40);
-    scene.store(ORDERED, &ids).await;
-    let mut old = scene.sandbox.pool.begin().await.unwrap();
+    fleet.store(ORDERED, &ids).await;
+    let mut old = fleet.sandbox.pool.begin().await.unwrap();
     old.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         .await
         .unwrap();
@@ -44,26 +44,26 @@ async fn leases_behind_an_old_transaction_do_not_read_the_finished_rows_again() 
         "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \
          SELECT 'billing', n, 'past', '', '', now() - interval '1 hour' FROM generate_series(1, {FINISHED}) AS n"
     );
-    scene.sandbox.run(&history).await;
-    scene
+    fleet.sandbox.run(&history).await;
+    fleet
         .sandbox
         .run("UPDATE inbox_messages SET status = 'done' WHERE source = 'past'")
         .await;
 
-    let worker = scene.worker(ORDERED).poll_interval(HOUR);
+    let worker = fleet.worker(ORDERED).poll_interval(HOUR);
     let running = worker.report_interval(None).start().await;
-    scene.expect_in_order(&ids).await;
+    fleet.expect_in_order(&ids).await;
     running.stop().await;
     old.rollback().await.unwrap();
 
     let updates = "SELECT n_tup_upd FROM pg_stat_user_tables WHERE relname = 'inbox_messages'";
     // Each message is updated by `store`, and when it becomes the head, is leased, ends and advances its key.
     eventually("the server has counted the leases", || async {
-        scene.sandbox.number(updates).await >= FINISHED + 5 * 39
+        fleet.sandbox.number(updates).await >= FINISHED + 5 * 39
     })
     .await;
     let read =
         "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_messages_due'";
-    let read = scene.sandbox.number(read).await;
+    let read = fleet.sandbox.number(read).await;
     assert!(read < 10 * FINISHED, "{read} index entries were read");
 }

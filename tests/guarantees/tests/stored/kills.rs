@@ -5,13 +5,13 @@ use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{TestDatabase, environment, on_each_database_tiered, order};
 use inbox_runtime::brokers::QueueKind;
 
-use crate::scene::{Scene, several_polls};
+use crate::fleet::{Fleet, several_polls};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 
-fn orders<Db: TestDatabase>(scene: &Scene<Db>, queue: &TestQueue) -> Orders {
+fn orders<Db: TestDatabase>(fleet: &Fleet<Db>, queue: &TestQueue) -> Orders {
     Orders {
-        database: scene.sandbox.url.clone(),
+        database: fleet.sandbox.url.clone(),
         amqp: environment("AMQP_URL"),
         queue: queue.name.clone(),
         stored: true,
@@ -23,7 +23,7 @@ fn orders<Db: TestDatabase>(scene: &Scene<Db>, queue: &TestQueue) -> Orders {
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn another_process_takes_over_from_a_killed_one() {
-        let scene = Scene::<Db>::new().await;
+        let fleet = Fleet::<Db>::new().await;
         let queue = TestQueue::new(QueueKind::Classic).await;
         let mut ids = Vec::new();
         for step in steps() {
@@ -33,13 +33,13 @@ on_each_database_tiered!(
             }
             let dying = Orders {
                 die_at: Some(number(step)),
-                ..orders(&scene, &queue)
+                ..orders(&fleet, &queue)
             };
             Consumer::start(PROGRAM, &dying).until_dead().await;
             queue.until_consumed_by(0).await;
 
-            let heir = Consumer::start(PROGRAM, &orders(&scene, &queue));
-            scene
+            let heir = Consumer::start(PROGRAM, &orders(&fleet, &queue));
+            fleet
                 .until_rows(
                     3,
                     &format!("message_id LIKE '{step:?}%' AND status = 'done'"),
@@ -48,22 +48,22 @@ on_each_database_tiered!(
             queue.until_consumed_by(1).await;
             several_polls().await;
             heir.stop().await;
-            assert_eq!(scene.booked("acc-1").await, ids);
+            assert_eq!(fleet.booked("acc-1").await, ids);
         }
         assert_eq!(queue.left().await, 0);
-        scene.sandbox.assert_stored_exactly(ids).await;
+        fleet.sandbox.assert_stored_exactly(ids).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_kills_every_process_ends_as_a_dead_head() {
-        let scene = Scene::<Db>::new().await;
+        let fleet = Fleet::<Db>::new().await;
         let queue = TestQueue::new(QueueKind::Classic).await;
         for id in ["a-1", "a-2", "a-3"] {
             queue.publish(order(id)).await;
         }
         let orders = Orders {
             killer: Some("a-2".to_owned()),
-            ..orders(&scene, &queue)
+            ..orders(&fleet, &queue)
         };
         for deaths in 0.. {
             // As in inline mode, the first start is not recorded.
@@ -71,10 +71,10 @@ on_each_database_tiered!(
             queue.until_consumed_by(0).await;
             tokio::select! {
                 () = Consumer::start(PROGRAM, &orders).until_dead() => {}
-                () = scene.until_rows(1, "status = 'stopped'") => break,
+                () = fleet.until_rows(1, "status = 'stopped'") => break,
             }
         }
-        assert_eq!(scene.booked("acc-1").await, ["a-1"]);
-        assert_eq!(scene.sandbox.dead_letters().await, ["attempts_exhausted"]);
+        assert_eq!(fleet.booked("acc-1").await, ["a-1"]);
+        assert_eq!(fleet.sandbox.dead_letters().await, ["attempts_exhausted"]);
     }
 );

@@ -10,7 +10,7 @@ use inbox_runtime::testing::FailPoint;
 use sqlx::{Database as _, Postgres};
 use tokio::time::sleep;
 
-use crate::scene::{Gate, HOUR, ORDERED, SECOND, STORED, Scene, ids, several_polls};
+use crate::fleet::{Fleet, Gate, HOUR, ORDERED, SECOND, STORED, ids, several_polls};
 
 const LEASE: Duration = Duration::from_secs(2);
 
@@ -19,89 +19,89 @@ async fn outlast_the_lease() {
     sleep(2 * LEASE).await;
 }
 
-async fn assert_left_to_the_stranger<Db: TestDatabase>(scene: &Scene<Db>, id: &str) {
-    assert_eq!(scene.sandbox.ledger_total().await, 0, "{id}");
-    assert_eq!(scene.sandbox.claims_total().await, 0, "{id}");
-    assert_eq!(scene.sandbox.attempts(id).await, 0, "{id}");
-    assert_eq!(scene.sandbox.dead_letters().await, [""; 0], "{id}");
+async fn assert_left_to_the_stranger<Db: TestDatabase>(fleet: &Fleet<Db>, id: &str) {
+    assert_eq!(fleet.sandbox.ledger_total().await, 0, "{id}");
+    assert_eq!(fleet.sandbox.claims_total().await, 0, "{id}");
+    assert_eq!(fleet.sandbox.attempts(id).await, 0, "{id}");
+    assert_eq!(fleet.sandbox.dead_letters().await, [""; 0], "{id}");
     let untouched = format!(
         "message_id = '{id}' AND status = 'processing' AND claim_token = 'strange' AND next_attempt_at > {}",
         Db::in_seconds(3000)
     );
-    assert_eq!(scene.rows(&untouched).await, 1, "{id}");
+    assert_eq!(fleet.rows(&untouched).await, 1, "{id}");
 }
 
 on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_outlives_its_lease_and_the_brokers_window_also_during_a_shutdown() {
-        let scene = Scene::<Db>::new().await;
-        let hold = scene.clerk.hold(|_| true);
-        let impatient = scene
+        let fleet = Fleet::<Db>::new().await;
+        let hold = fleet.clerk.hold(|_| true);
+        let impatient = fleet
             .sandbox
             .broker
             .queue("orders")
             .with_capabilities(Capabilities::new().settle_window(HOUR / 30));
-        let running = scene
+        let running = fleet
             .builder(STORED)
             .source("orders", impatient)
             .lease(LEASE)
             .shutdown_timeout(HOUR)
             .start()
             .await;
-        let rival = scene.worker(STORED).lease(LEASE).build().await.unwrap();
-        scene.deliver(&["a-1"]).await;
+        let rival = fleet.worker(STORED).lease(LEASE).build().await.unwrap();
+        fleet.deliver(&["a-1"]).await;
         hold.until_it_has(1).await;
         let rival = Running::start(rival);
         let leased = "claimed_at IS NOT NULL AND claimed_by IS NOT NULL AND claim_token IS NOT NULL AND lost_leases = 0";
         outlast_the_lease().await;
-        assert_eq!(scene.rows(leased).await, 1);
+        assert_eq!(fleet.rows(leased).await, 1);
         let stopping = tokio::spawn(running.stop());
         outlast_the_lease().await;
-        assert_eq!(scene.rows(leased).await, 1, "during the shutdown");
+        assert_eq!(fleet.rows(leased).await, 1, "during the shutdown");
         drop(hold);
         stopping.await.unwrap();
-        scene.expect(&["a-1"]).await;
-        assert_eq!(scene.clerk.attempts("a-1"), [1]);
+        fleet.expect(&["a-1"]).await;
+        assert_eq!(fleet.clerk.attempts("a-1"), [1]);
         rival.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn shutdown_releases_interrupted_messages_without_counting_an_attempt() {
-        let scene = Scene::<Db>::new().await;
+        let fleet = Fleet::<Db>::new().await;
         let ids = ids(6, 2);
-        scene.store(ORDERED, &ids).await;
-        let hold = scene.clerk.hold(|_| true);
-        let running = scene
+        fleet.store(ORDERED, &ids).await;
+        let hold = fleet.clerk.hold(|_| true);
+        let running = fleet
             .worker(ORDERED)
             .shutdown_timeout(Duration::ZERO)
             .start()
             .await;
         hold.until_it_has(1).await;
         running.stop().await;
-        assert_eq!(scene.rows("claimed_at IS NOT NULL").await, 0);
+        assert_eq!(fleet.rows("claimed_at IS NOT NULL").await, 0);
         drop(hold);
-        let running = scene.worker(ORDERED).start().await;
-        scene.expect_in_order(&ids).await;
-        assert!(scene.clerk.runs().iter().all(|run| run.attempt == 1));
+        let running = fleet.worker(ORDERED).start().await;
+        fleet.expect_in_order(&ids).await;
+        assert!(fleet.clerk.runs().iter().all(|run| run.attempt == 1));
         running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_lease_that_is_stolen_before_the_claim_leaves_no_effect() {
-        let scene = Scene::<Db>::new().await;
-        scene.store(ORDERED, &["a-1", "a-2"]).await;
+        let fleet = Fleet::<Db>::new().await;
+        fleet.store(ORDERED, &["a-1", "a-2"]).await;
         let gate = Gate::default();
-        let running = scene
+        let running = fleet
             .worker(ORDERED)
             .on_fail_point(gate.at(FailPoint::BeforeClaim))
             .start()
             .await;
         gate.until_reached().await;
-        scene.lease_to_a_stranger("a-1", 3600).await;
+        fleet.lease_to_a_stranger("a-1", 3600).await;
         drop(gate);
         several_polls().await;
         running.stop().await;
-        assert_left_to_the_stranger(&scene, "a-1").await;
+        assert_left_to_the_stranger(&fleet, "a-1").await;
     }
 );
 
@@ -112,67 +112,67 @@ mod beside_a_handler {
     on_each_server!(
         #[tokio::test(flavor = "multi_thread")]
         async fn a_worker_that_lost_its_lease_leaves_no_effect_attempt_or_dead_letter() {
-            let scene = Scene::<Db>::new().await;
-            scene.clerk.fail(|run| match run.id.as_str() {
+            let fleet = Fleet::<Db>::new().await;
+            fleet.clerk.fail(|run| match run.id.as_str() {
                 "fails" => Some("not yet".into()),
                 "rejects" => Some(HandlerError::reject("not for us")),
                 _ => None,
             });
             let ids = ["books", "fails", "rejects"];
             for id in ids {
-                let hold = scene.clerk.hold(|_| true);
-                let running = scene.inbox(ORDERED).start().await;
-                scene.deliver(&[id]).await;
+                let hold = fleet.clerk.hold(|_| true);
+                let running = fleet.inbox(ORDERED).start().await;
+                fleet.deliver(&[id]).await;
                 hold.until_it_has(1).await;
-                scene.lease_to_a_stranger(id, 3600).await;
+                fleet.lease_to_a_stranger(id, 3600).await;
                 drop(hold);
                 several_polls().await;
                 running.stop().await;
-                assert_left_to_the_stranger(&scene, id).await;
+                assert_left_to_the_stranger(&fleet, id).await;
             }
         }
 
         #[tokio::test(flavor = "multi_thread")]
         async fn a_worker_does_not_renew_a_lease_that_it_has_lost() {
-            let scene = Scene::<Db>::new().await;
-            let hold = scene.clerk.hold(|_| true);
-            let _running = scene.inbox(STORED).lease(LEASE).start().await;
-            scene.deliver(&["kept", "lost"]).await;
+            let fleet = Fleet::<Db>::new().await;
+            let hold = fleet.clerk.hold(|_| true);
+            let _running = fleet.inbox(STORED).lease(LEASE).start().await;
+            fleet.deliver(&["kept", "lost"]).await;
             hold.until_it_has(2).await;
-            scene.lease_to_a_stranger("lost", 3600).await;
+            fleet.lease_to_a_stranger("lost", 3600).await;
             // One statement renews all leases of a process.
             let long_ago = Db::in_seconds(-3600);
-            scene
+            fleet
                 .sandbox
                 .run(&format!(
                     "UPDATE inbox_messages SET claimed_at = {long_ago} WHERE message_id = 'kept'"
                 ))
                 .await;
-            scene
+            fleet
                 .until_rows(
                     1,
                     &format!("message_id = 'kept' AND claimed_at > {long_ago}"),
                 )
                 .await;
-            assert_left_to_the_stranger(&scene, "lost").await;
+            assert_left_to_the_stranger(&fleet, "lost").await;
         }
 
         #[tokio::test(flavor = "multi_thread")]
         async fn a_message_takes_effect_once_if_its_lease_expires_while_the_handler_runs() {
-            let scene = Scene::<Db>::new().await;
-            let hold = scene.clerk.hold(|_| true);
-            let loser = scene.inbox(ORDERED).start().await;
-            scene.deliver(&["a-1", "a-2"]).await;
+            let fleet = Fleet::<Db>::new().await;
+            let hold = fleet.clerk.hold(|_| true);
+            let loser = fleet.inbox(ORDERED).start().await;
+            fleet.deliver(&["a-1", "a-2"]).await;
             hold.until_it_has(1).await;
-            scene.lease_to_a_stranger("a-1", -1).await;
-            let winner = scene.worker(ORDERED).lease(SECOND).start().await;
-            scene
+            fleet.lease_to_a_stranger("a-1", -1).await;
+            let winner = fleet.worker(ORDERED).lease(SECOND).start().await;
+            fleet
                 .until_rows(1, "status = 'processing' AND lost_leases > 0")
                 .await;
             drop(hold);
-            scene.expect_in_order(&["a-1", "a-2"]).await;
+            fleet.expect_in_order(&["a-1", "a-2"]).await;
             assert!(
-                scene.clerk.runs_of("a-1").len() > 1,
+                fleet.clerk.runs_of("a-1").len() > 1,
                 "the effect is the loser's"
             );
             tokio::join!(loser.stop(), winner.stop());
@@ -182,20 +182,20 @@ mod beside_a_handler {
         #[tokio::test(flavor = "multi_thread")]
         async fn neither_renewals_nor_receipts_conflict_with_handlers_at_a_stricter_isolation() {
             let at = async |isolation| {
-                let scene = Scene::<Db>::new().await;
+                let fleet = Fleet::<Db>::new().await;
                 let ids = ids(3, 1);
-                let hold = scene.clerk.hold(|_| true);
-                let running = scene
+                let hold = fleet.clerk.hold(|_| true);
+                let running = fleet
                     .inbox(ORDERED.isolation(isolation))
                     .lease(LEASE)
                     .start()
                     .await;
-                scene.deliver(&ids).await;
+                fleet.deliver(&ids).await;
                 hold.until_it_has(3).await;
-                scene.deliver(&["c0-2"]).await;
+                fleet.deliver(&["c0-2"]).await;
                 outlast_the_lease().await;
                 drop(hold);
-                scene
+                fleet
                     .expect_in_order(&["c0-1", "c0-2", "c1-1", "c2-1"])
                     .await;
                 // There, overlapping handlers conflict on `inbox_attempts` in either mode, and only one succeeds.
@@ -203,7 +203,7 @@ mod beside_a_handler {
                     Db::NAME == Postgres::NAME && isolation == Isolation::Serializable;
                 let ran_once = ids
                     .iter()
-                    .filter(|id| scene.clerk.attempts(id) == [1])
+                    .filter(|id| fleet.clerk.attempts(id) == [1])
                     .count();
                 assert!(
                     ran_once >= if is_one_at_a_time { 1 } else { 3 },
@@ -216,16 +216,16 @@ mod beside_a_handler {
 
         #[tokio::test(flavor = "multi_thread")]
         async fn slow_work_spreads_over_all_workers_of_two_processes() {
-            let scene = Scene::<Db>::new().await;
+            let fleet = Fleet::<Db>::new().await;
             let ids = ids(4, 1);
-            scene.store(ORDERED, &ids).await;
-            let hold = scene.clerk.hold(|_| true);
-            let one = scene.worker(ORDERED).concurrency(2).start().await;
+            fleet.store(ORDERED, &ids).await;
+            let hold = fleet.clerk.hold(|_| true);
+            let one = fleet.worker(ORDERED).concurrency(2).start().await;
             hold.until_it_has(2).await;
-            let other = scene.worker(ORDERED).concurrency(2).start().await;
+            let other = fleet.worker(ORDERED).concurrency(2).start().await;
             hold.until_it_has(4).await;
             drop(hold);
-            scene.expect(&ids).await;
+            fleet.expect(&ids).await;
             tokio::join!(one.stop(), other.stop());
         }
     );

@@ -4,7 +4,7 @@
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 mod clerk;
-mod scene;
+mod fleet;
 
 #[cfg(feature = "servers")]
 mod commands;

@@ -13,14 +13,14 @@ use inbox_runtime::{
     Admin, Envelope, FailedMessage, HandlerError, State, Tables, Tx, inbox_handler,
 };
 
-use crate::scene::{Gate, INLINE, ORDERED, SECOND, STORED, Scene};
+use crate::fleet::{Fleet, Gate, INLINE, ORDERED, SECOND, STORED};
 
 const UNFINISHED: &str = "status IN ('waiting', 'pending', 'processing')";
 
-async fn opened<Db: TestDatabase>() -> (Scene<Db>, Admin<Db>) {
-    let scene = Scene::<Db>::new().await;
-    let admin = Admin::open(scene.sandbox.pool.clone(), &Tables::default()).await;
-    (scene, admin.unwrap())
+async fn opened<Db: TestDatabase>() -> (Fleet<Db>, Admin<Db>) {
+    let fleet = Fleet::<Db>::new().await;
+    let admin = Admin::open(fleet.sandbox.pool.clone(), &Tables::default()).await;
+    (fleet, admin.unwrap())
 }
 
 async fn rerun<Db: TestDatabase>(admin: &Admin<Db>, id: &str) -> u64 {
@@ -38,9 +38,9 @@ async fn rerun<Db: TestDatabase>(admin: &Admin<Db>, id: &str) -> u64 {
 }
 
 /// Waits until no message is left to run, and returns the number of ledger rows.
-async fn bookings<Db: TestDatabase>(scene: &Scene<Db>) -> i64 {
-    scene.until_rows(0, UNFINISHED).await;
-    scene.sandbox.count("ledger").await
+async fn bookings<Db: TestDatabase>(fleet: &Fleet<Db>) -> i64 {
+    fleet.until_rows(0, UNFINISHED).await;
+    fleet.sandbox.count("ledger").await
 }
 
 async fn is_processed<Db: TestDatabase>(admin: &Admin<Db>) -> bool {
@@ -64,17 +64,17 @@ fn collision() -> Envelope {
 on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_canceled_and_discarded_rerun_leaves_its_message_processed() {
-        let (scene, admin) = opened::<Db>().await;
-        let running = scene.inbox(ORDERED).start().await;
-        scene.deliver(&["a-1"]).await;
-        assert_eq!(bookings(&scene).await, 1);
+        let (fleet, admin) = opened::<Db>().await;
+        let running = fleet.inbox(ORDERED).start().await;
+        fleet.deliver(&["a-1"]).await;
+        assert_eq!(bookings(&fleet).await, 1);
         running.stop().await;
 
         rerun(&admin, "mistaken").await;
         admin
             .messages()
             .dead_letter(
-                scene.sandbox.number("SELECT id FROM inbox_messages").await,
+                fleet.sandbox.number("SELECT id FROM inbox_messages").await,
                 "ada",
             )
             .await
@@ -84,29 +84,29 @@ on_each_database!(
             .discard(open_letter(&admin).await, "ada")
             .await
             .unwrap();
-        let _running = scene.inbox(ORDERED).start().await;
-        scene.deliver(&["a-1"]).await;
-        assert_eq!(bookings(&scene).await, 1);
+        let _running = fleet.inbox(ORDERED).start().await;
+        fleet.deliver(&["a-1"]).await;
+        assert_eq!(bookings(&fleet).await, 1);
         assert!(is_processed(&admin).await);
 
         rerun(&admin, "intended").await;
-        assert_eq!(bookings(&scene).await, 2);
+        assert_eq!(bookings(&fleet).await, 2);
 
         // The claim can expire before the stored message.
-        scene
+        fleet
             .sandbox
             .run("DELETE FROM inbox_processed_messages")
             .await;
-        scene.clerk.reject("a-1");
+        fleet.clerk.reject("a-1");
         rerun(&admin, "after the purge").await;
-        assert_eq!(bookings(&scene).await, 2);
-        scene.clerk.repair();
+        assert_eq!(bookings(&fleet).await, 2);
+        fleet.clerk.repair();
         admin
             .dead_letters()
             .replay(open_letter(&admin).await, "ada")
             .await
             .unwrap();
-        assert_eq!(bookings(&scene).await, 3);
+        assert_eq!(bookings(&fleet).await, 3);
         assert!(is_processed(&admin).await);
     }
 
@@ -131,14 +131,14 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rejected_rerun_runs_no_hook_and_continues_when_it_is_replayed() {
-        let (scene, is_shipped) = (Scene::on(Db::fresh(8).await), Arc::<AtomicBool>::default());
-        let admin = scene.sandbox.admin().await;
-        let inbox = scene
+        let (fleet, is_shipped) = (Fleet::on(Db::fresh(8).await), Arc::<AtomicBool>::default());
+        let admin = fleet.sandbox.admin().await;
+        let inbox = fleet
             .sandbox
             .builder()
             .register(ship::handler().dead_letter_hook(refund))
             .circuit_breaker(None);
-        let _running = scene
+        let _running = fleet
             .receiving(
                 inbox
                     .state(Arc::clone(&is_shipped))
@@ -146,15 +146,15 @@ on_each_database!(
             )
             .start()
             .await;
-        scene.sandbox.deliver(order("a-1")).await;
-        assert_eq!(bookings(&scene).await, 1);
+        fleet.sandbox.deliver(order("a-1")).await;
+        assert_eq!(bookings(&fleet).await, 1);
 
         rerun(&admin, "ticket-1").await;
-        assert_eq!(bookings(&scene).await, 1, "the order was refunded");
+        assert_eq!(bookings(&fleet).await, 1, "the order was refunded");
         assert!(is_processed(&admin).await);
         is_shipped.store(false, SeqCst);
-        scene.sandbox.deliver(order("a-1")).await;
-        assert_eq!(bookings(&scene).await, 1);
+        fleet.sandbox.deliver(order("a-1")).await;
+        assert_eq!(bookings(&fleet).await, 1);
 
         let letter = open_letter(&admin).await;
         for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
@@ -162,48 +162,48 @@ on_each_database!(
                 admin.dead_letters().replay(letter, "ada").await.unwrap(),
                 outcome
             );
-            assert_eq!(bookings(&scene).await, 2);
+            assert_eq!(bookings(&fleet).await, 2);
         }
 
         // Inline and serializable handlers leave the row to the ack, so a crash can bring it back.
         is_shipped.store(false, SeqCst);
-        scene
+        fleet
             .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
-        assert_eq!(bookings(&scene).await, 2);
+        assert_eq!(bookings(&fleet).await, 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_forced_replay_that_fails_leaves_the_first_message_processed() {
         for spec in [INLINE, STORED] {
-            let (scene, admin) = opened::<Db>().await;
-            let _running = scene
+            let (fleet, admin) = opened::<Db>().await;
+            let _running = fleet
                 .inbox(spec.max_attempts(2))
                 .dead_letter_collisions()
                 .start()
                 .await;
-            scene.deliver(&["a-1"]).await;
-            assert_eq!(bookings(&scene).await, 1);
-            scene.sandbox.deliver(collision()).await;
+            fleet.deliver(&["a-1"]).await;
+            assert_eq!(bookings(&fleet).await, 1);
+            fleet.sandbox.deliver(collision()).await;
 
-            scene.clerk.fail(|_| Some("no".into()));
+            fleet.clerk.fail(|_| Some("no".into()));
             admin
                 .dead_letters()
                 .force_replay(open_letter(&admin).await, "ada")
                 .await
                 .unwrap();
-            assert_eq!(bookings(&scene).await, 1);
-            assert_eq!(scene.clerk.attempts("a-1"), [1, 1, 2]);
+            assert_eq!(bookings(&fleet).await, 1);
+            assert_eq!(fleet.clerk.attempts("a-1"), [1, 1, 2]);
             admin
                 .dead_letters()
                 .discard(open_letter(&admin).await, "ada")
                 .await
                 .unwrap();
 
-            scene.clerk.repair();
-            scene.deliver(&["a-1"]).await;
-            assert_eq!(bookings(&scene).await, 1);
+            fleet.clerk.repair();
+            fleet.deliver(&["a-1"]).await;
+            assert_eq!(bookings(&fleet).await, 1);
             assert!(is_processed(&admin).await);
             assert_eq!(
                 rerun(&admin, "ticket-1").await,
@@ -215,10 +215,10 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_inline_rerun_that_was_canceled_after_losing_its_lease_does_not_commit() {
-        let (scene, admin) = opened::<Db>().await;
-        let running = scene.inbox(INLINE).dead_letter_collisions().start().await;
-        scene.deliver(&["a-1"]).await;
-        scene.sandbox.deliver(collision()).await;
+        let (fleet, admin) = opened::<Db>().await;
+        let running = fleet.inbox(INLINE).dead_letter_collisions().start().await;
+        fleet.deliver(&["a-1"]).await;
+        fleet.sandbox.deliver(collision()).await;
         running.stop().await;
         admin
             .dead_letters()
@@ -232,7 +232,7 @@ on_each_database!(
             Arc::<AtomicBool>::default(),
         );
         let seen = Arc::clone(&has_claimed);
-        let running = scene
+        let running = fleet
             .inbox(INLINE)
             .on_fail_point(move |point, id| {
                 wait(point, id);
@@ -245,11 +245,11 @@ on_each_database!(
         let sql = format!(
             "UPDATE inbox_messages SET status = 'pending', claim_token = NULL, next_attempt_at = {later}"
         );
-        scene.sandbox.run(&sql).await;
+        fleet.sandbox.run(&sql).await;
         admin
             .messages()
             .dead_letter(
-                scene.sandbox.number("SELECT id FROM inbox_messages").await,
+                fleet.sandbox.number("SELECT id FROM inbox_messages").await,
                 "ada",
             )
             .await
@@ -260,6 +260,6 @@ on_each_database!(
         })
         .await;
         running.stop().await;
-        assert_eq!(bookings(&scene).await, 1);
+        assert_eq!(bookings(&fleet).await, 1);
     }
 );

@@ -6,7 +6,7 @@ use inbox_runtime::admin::{Filter, Reassignment};
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::{Admin, HandlerError, InboxBuilder, Place, SourceConfig};
 
-use crate::scene::{AUDIT, DUE, HOUR, INLINE, ORDERED, SECOND, STORED, Scene, message};
+use crate::fleet::{AUDIT, DUE, Fleet, HOUR, INLINE, ORDERED, SECOND, STORED, message};
 
 const REFUND: HandlerSpec = HandlerSpec::new("billing", "refund").mode(Mode::Stored);
 
@@ -17,7 +17,7 @@ enum Transform {
     Rejecting,
 }
 
-impl<Db: TestDatabase> Scene<Db> {
+impl<Db: TestDatabase> Fleet<Db> {
     /// Returns an inbox with these handlers and no source.
     fn with_handlers(&self, specs: &[HandlerSpec]) -> InboxBuilder<Db> {
         let mut builder = self.builder(specs[0]);
@@ -92,65 +92,65 @@ impl<Db: TestDatabase> Scene<Db> {
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_older_version_leaves_the_rows_of_a_new_source() {
-        let scene = Scene::<Db>::new().await;
+        let fleet = Fleet::<Db>::new().await;
         let specs = [
             STORED.from(&["orders"]).not_before(DUE),
             REFUND.from(&["it's $1"]).not_before(DUE),
         ];
         let newer = || {
             let refunds =
-                SourceConfig::new(scene.sandbox.broker.queue("refunds")).id_scope("refunds");
-            scene
-                .receiving(scene.with_handlers(&specs))
+                SourceConfig::new(fleet.sandbox.broker.queue("refunds")).id_scope("refunds");
+            fleet
+                .receiving(fleet.with_handlers(&specs))
                 .source("it's $1", refunds)
         };
         let store = async |queue, id| {
             let running = newer().start().await;
-            scene
+            fleet
                 .sandbox
                 .broker
                 .publish(queue, message(id).header("due", "2100-01-01T00:00:00Z"));
-            scene.sandbox.until_acked().await;
+            fleet.sandbox.until_acked().await;
             running.stop().await;
         };
         let older = [
-            scene.inbox(STORED.from(&["orders"])),
-            scene.inbox(INLINE),
-            scene.worker(STORED),
+            fleet.inbox(STORED.from(&["orders"])),
+            fleet.inbox(INLINE),
+            fleet.worker(STORED),
         ];
         for (older, id) in older.into_iter().zip(["a-1", "b-1", "c-1"]) {
             store("refunds", id).await;
             store("orders", id).await;
-            scene.make_overdue().await;
-            scene.run_until_left(older, 1).await;
-            scene.run_until_left(newer(), 0).await;
+            fleet.make_overdue().await;
+            fleet.run_until_left(older, 1).await;
+            fleet.run_until_left(newer(), 0).await;
         }
-        let refunds = scene
+        let refunds = fleet
             .sandbox
             .texts("SELECT msg_id FROM ledger WHERE amount < 0 ORDER BY id")
             .await;
         assert_eq!(refunds, ["refunds/a-1", "refunds/b-1", "refunds/c-1"]);
-        assert_eq!(scene.booked("billing").await.len(), 6);
+        assert_eq!(fleet.booked("billing").await.len(), 6);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_row_waits_for_a_version_that_takes_its_type() {
-        let scene = Scene::<Db>::new().await;
-        scene.store(ORDERED, &["a-1", "a-2", "b-1", "c-1"]).await;
-        scene
+        let fleet = Fleet::<Db>::new().await;
+        fleet.store(ORDERED, &["a-1", "a-2", "b-1", "c-1"]).await;
+        fleet
             .sandbox
             .run("UPDATE inbox_messages SET message_type = NULLIF(ordering_key, 'b')")
             .await;
-        scene
-            .run_until_left(scene.worker(ORDERED.on(&["c"])), 3)
+        fleet
+            .run_until_left(fleet.worker(ORDERED.on(&["c"])), 3)
             .await;
-        scene.expect(&["c-1"]).await;
+        fleet.expect(&["c-1"]).await;
 
         let untyped = Reassignment::new("billing", "orders")
             .message_type("")
             .to_type("a");
         assert_eq!(
-            scene
+            fleet
                 .admin()
                 .await
                 .messages()
@@ -159,15 +159,15 @@ on_each_database_tiered!(
                 .unwrap(),
             1
         );
-        scene
-            .run_until_left(scene.worker(ORDERED.on(&["a"])), 0)
+        fleet
+            .run_until_left(fleet.worker(ORDERED.on(&["a"])), 0)
             .await;
-        scene.expect_in_order(&["a-1", "a-2", "b-1", "c-1"]).await;
+        fleet.expect_in_order(&["a-1", "a-2", "b-1", "c-1"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_worker_must_name_its_sources() {
-        let error = Scene::<Db>::new()
+        let error = Fleet::<Db>::new()
             .await
             .builder(STORED)
             .build()
@@ -181,20 +181,20 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_rows_of_a_consumer_that_moved_run_after_the_command_in_the_alert() {
-        let scene = Scene::<Db>::new().await;
-        scene.store(ORDERED, &["a-1", "a-2"]).await;
-        scene.make_overdue().await;
-        let moved = scene.receiving(
-            scene.with_handlers(&[ORDERED.from(&["invoices"]), AUDIT.from(&["orders"])]),
+        let fleet = Fleet::<Db>::new().await;
+        fleet.store(ORDERED, &["a-1", "a-2"]).await;
+        fleet.make_overdue().await;
+        let moved = fleet.receiving(
+            fleet.with_handlers(&[ORDERED.from(&["invoices"]), AUDIT.from(&["orders"])]),
         );
         let running = moved
-            .source("invoices", scene.sandbox.broker.queue("invoices"))
+            .source("invoices", fleet.sandbox.broker.queue("invoices"))
             .report_interval(SECOND)
             .start()
             .await;
-        scene.sandbox.broker.publish("invoices", message("b-1"));
-        scene.expect(&["b-1"]).await;
-        let admin = scene.admin().await;
+        fleet.sandbox.broker.publish("invoices", message("b-1"));
+        fleet.expect(&["b-1"]).await;
+        let admin = fleet.admin().await;
         let command =
             "`inbox waiting reassign --consumer billing --source orders --to-source NAME`";
         eventually("the alert names the command", || async {
@@ -221,19 +221,19 @@ on_each_database_tiered!(
                 .unwrap(),
             2
         );
-        scene.expect_in_order(&["a-1", "a-2", "b-1"]).await;
+        fleet.expect_in_order(&["a-1", "a-2", "b-1"]).await;
         running.stop().await;
-        assert!(scene.sandbox.dead_letters().await.is_empty());
+        assert!(fleet.sandbox.dead_letters().await.is_empty());
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn each_consumer_gets_a_message_that_was_parked_before_it_was_identified() {
-        let scene = Scene::<Db>::new().await;
+        let fleet = Fleet::<Db>::new().await;
         let (billing, audit) = (
             STORED.on(&["both", "billing"]),
             AUDIT.on(&["both", "audit"]),
         );
-        scene
+        fleet
             .park(
                 &[billing.mode(Mode::Inline), audit],
                 &["both-1", "billing-1", "audit-1", "ignored-1", "unknown-1"],
@@ -241,78 +241,78 @@ on_each_database_tiered!(
             .await;
 
         // Neither role knows which types the other takes.
-        scene
+        fleet
             .run_until_left(
-                scene
+                fleet
                     .transforming(&[audit], Transform::Up)
                     .ignore(["ignored"]),
                 5,
             )
             .await;
-        assert!(scene.sandbox.dead_letters().await.is_empty());
-        scene
-            .run_until_left(scene.transforming(&[billing], Transform::Up), 0)
+        assert!(fleet.sandbox.dead_letters().await.is_empty());
+        fleet
+            .run_until_left(fleet.transforming(&[billing], Transform::Up), 0)
             .await;
 
-        scene.expect(&["both-1", "billing-1"]).await;
-        let mut audited = scene.booked("audit").await;
+        fleet.expect(&["both-1", "billing-1"]).await;
+        let mut audited = fleet.booked("audit").await;
         audited.sort();
         assert_eq!(audited, ["audit-1", "both-1"]);
         let dead = "SELECT message_id FROM inbox_dead_letters WHERE consumer_name IS NULL";
-        assert_eq!(scene.sandbox.texts(dead).await, ["unknown-1"]);
-        assert_eq!(scene.sandbox.dead_letters().await, ["unknown_type"]);
+        assert_eq!(fleet.sandbox.texts(dead).await, ["unknown-1"]);
+        assert_eq!(fleet.sandbox.dead_letters().await, ["unknown_type"]);
 
         // The replay also asks the role that declined first.
-        scene.replay_all().await;
-        scene
-            .run_until_left(scene.transforming(&[STORED], Transform::Up), 1)
+        fleet.replay_all().await;
+        fleet
+            .run_until_left(fleet.transforming(&[STORED], Transform::Up), 1)
             .await;
-        scene
-            .run_until_left(scene.transforming(&[AUDIT], Transform::Up), 0)
+        fleet
+            .run_until_left(fleet.transforming(&[AUDIT], Transform::Up), 0)
             .await;
-        assert_eq!(scene.booked("audit").await[2..], ["unknown-1"]);
+        assert_eq!(fleet.booked("audit").await[2..], ["unknown-1"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_row_that_fails_after_it_was_identified_waits_under_its_id() {
-        let scene = Scene::<Db>::new().await;
-        scene.park(&[INLINE], &["a-1"]).await;
-        scene
+        let fleet = Fleet::<Db>::new().await;
+        fleet.park(&[INLINE], &["a-1"]).await;
+        fleet
             .clerk
             .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
-        let running = scene.transforming(&[INLINE], Transform::Up).start().await;
-        scene.until_rows(0, "message_id IS NULL").await;
-        scene.clerk.repair();
+        let running = fleet.transforming(&[INLINE], Transform::Up).start().await;
+        fleet.until_rows(0, "message_id IS NULL").await;
+        fleet.clerk.repair();
 
-        let row = scene
+        let row = fleet
             .sandbox
             .number("SELECT id FROM inbox_messages WHERE message_type = 'a'")
             .await;
-        scene
+        fleet
             .admin()
             .await
             .messages()
             .dead_letter(row, "ada")
             .await
             .unwrap();
-        scene.deliver(&["a-1"]).await;
+        fleet.deliver(&["a-1"]).await;
         running.stop().await;
-        assert!(scene.booked("billing").await.is_empty());
+        assert!(fleet.booked("billing").await.is_empty());
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_might_then_run_twice_is_not_reassigned() {
-        let scene = Scene::<Db>::new().await;
-        scene.store(STORED, &["a-1"]).await;
-        scene
-            .run_until_left(scene.receiving(scene.with_handlers(&[STORED, AUDIT])), 0)
+        let fleet = Fleet::<Db>::new().await;
+        fleet.store(STORED, &["a-1"]).await;
+        fleet
+            .run_until_left(fleet.receiving(fleet.with_handlers(&[STORED, AUDIT])), 0)
             .await;
-        scene
+        fleet
             .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
         let (messages, from) = (
-            scene.admin().await.messages(),
+            fleet.admin().await.messages(),
             Reassignment::new("billing", "orders"),
         );
         assert_eq!(
@@ -322,13 +322,13 @@ on_each_database_tiered!(
                 .unwrap(),
             0
         );
-        scene.run_until_left(scene.worker(STORED), 0).await;
+        fleet.run_until_left(fleet.worker(STORED), 0).await;
 
         let us = SourceConfig::without_broker().id_scope("us");
-        scene
-            .dead_letter(scene.inbox(INLINE.on(&["Old"])).source("us", us))
+        fleet
+            .dead_letter(fleet.inbox(INLINE.on(&["Old"])).source("us", us))
             .await;
-        scene.replay_all().await;
+        fleet.replay_all().await;
         assert_eq!(
             messages
                 .reassign(&from.to_source("us"), "ada")
@@ -341,90 +341,90 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replay_reaches_a_consumer_that_was_added_for_it() {
         for (billing, booked) in [(INLINE.on(&["Old"]), 0), (INLINE, 1)] {
-            let scene = Scene::<Db>::new().await;
-            scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
-            scene.replay_all().await;
-            scene
-                .run_until_left(scene.receiving(scene.with_handlers(&[billing, AUDIT])), 0)
+            let fleet = Fleet::<Db>::new().await;
+            fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
+            fleet.replay_all().await;
+            fleet
+                .run_until_left(fleet.receiving(fleet.with_handlers(&[billing, AUDIT])), 0)
                 .await;
-            assert_eq!(scene.booked("audit").await, ["a-1"]);
-            assert_eq!(scene.booked("billing").await.len(), booked);
+            assert_eq!(fleet.booked("audit").await, ["a-1"]);
+            assert_eq!(fleet.booked("billing").await.len(), booked);
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_rows_of_a_rejected_message_share_a_dead_letter_that_is_as_old_as_they_are() {
-        let scene = Scene::<Db>::new().await;
-        scene.park(&[INLINE, AUDIT], &["a-1"]).await;
-        scene
+        let fleet = Fleet::<Db>::new().await;
+        fleet.park(&[INLINE, AUDIT], &["a-1"]).await;
+        fleet
             .sandbox
             .run(&format!(
                 "UPDATE inbox_messages SET delayed_since = {}",
                 Db::in_seconds(-7200)
             ))
             .await;
-        scene
+        fleet
             .run_until_left(
-                scene.transforming(&[INLINE, AUDIT], Transform::Rejecting),
+                fleet.transforming(&[INLINE, AUDIT], Transform::Rejecting),
                 0,
             )
             .await;
-        assert_eq!(scene.sandbox.dead_letters().await, ["rejected"]);
+        assert_eq!(fleet.sandbox.dead_letters().await, ["rejected"]);
         let old = format!(
             "SELECT count(*) FROM inbox_dead_letters WHERE first_failed_at < {}",
             Db::in_seconds(-3600)
         );
-        assert_eq!(scene.sandbox.number(&old).await, 1);
+        assert_eq!(fleet.sandbox.number(&old).await, 1);
 
-        scene.replay_all().await;
-        scene
-            .run_until_left(scene.transforming(&[INLINE, AUDIT], Transform::Up), 0)
+        fleet.replay_all().await;
+        fleet
+            .run_until_left(fleet.transforming(&[INLINE, AUDIT], Transform::Up), 0)
             .await;
         assert_eq!(
-            [scene.booked("billing").await, scene.booked("audit").await],
+            [fleet.booked("billing").await, fleet.booked("audit").await],
             [["a-1"]; 2]
         );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_row_keeps_its_type_when_its_transform_fails() {
-        let scene = Scene::<Db>::new().await;
+        let fleet = Fleet::<Db>::new().await;
         let spec = [INLINE.on(&["a"])];
-        scene
+        fleet
             .clerk
             .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
-        let running = scene
+        let running = fleet
             .transforming(&[STORED.on(&["a"])], Transform::Up)
             .start()
             .await;
-        scene.deliver(&["a-1"]).await;
-        scene.until_rows(1, "delayed_since IS NOT NULL").await;
+        fleet.deliver(&["a-1"]).await;
+        fleet.until_rows(1, "delayed_since IS NOT NULL").await;
         running.stop().await;
-        scene.clerk.repair();
-        scene.make_overdue().await;
-        let running = scene
+        fleet.clerk.repair();
+        fleet.make_overdue().await;
+        let running = fleet
             .transforming(&spec, Transform::Rejecting)
             .start()
             .await;
-        scene.until_rows(1, "status = 'dead'").await;
+        fleet.until_rows(1, "status = 'dead'").await;
         running.stop().await;
 
-        scene.replay_all().await;
-        scene
-            .run_until_left(scene.transforming(&spec, Transform::Up), 0)
+        fleet.replay_all().await;
+        fleet
+            .run_until_left(fleet.transforming(&spec, Transform::Up), 0)
             .await;
-        scene.expect(&["a-1"]).await;
+        fleet.expect(&["a-1"]).await;
 
         // Now that the message has a claim, the same failure makes its row a duplicate.
-        scene
+        fleet
             .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
-        scene
-            .run_until_left(scene.transforming(&spec, Transform::Rejecting), 0)
+        fleet
+            .run_until_left(fleet.transforming(&spec, Transform::Rejecting), 0)
             .await;
         assert_eq!(
-            scene
+            fleet
                 .sandbox
                 .count("inbox_dead_letters WHERE replayed_at IS NULL")
                 .await,
@@ -434,51 +434,51 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn services_with_the_same_source_name_each_get_their_own_replays() {
-        let scene = Scene::<Db>::new().await;
-        scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
-        scene.dead_letter(scene.inbox(AUDIT.on(&["Old"]))).await;
-        assert_eq!(scene.sandbox.dead_letters().await, ["unknown_type"; 2]);
-        scene.replay_all().await;
-        assert_eq!(scene.rows("TRUE").await, 2);
+        let fleet = Fleet::<Db>::new().await;
+        fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
+        fleet.dead_letter(fleet.inbox(AUDIT.on(&["Old"]))).await;
+        assert_eq!(fleet.sandbox.dead_letters().await, ["unknown_type"; 2]);
+        fleet.replay_all().await;
+        assert_eq!(fleet.rows("TRUE").await, 2);
 
-        scene.run_until_left(scene.inbox(AUDIT), 1).await;
-        assert_eq!(scene.booked("audit").await, ["a-1"]);
-        scene.run_until_left(scene.inbox(INLINE), 0).await;
-        scene.expect(&["a-1"]).await;
+        fleet.run_until_left(fleet.inbox(AUDIT), 1).await;
+        assert_eq!(fleet.booked("audit").await, ["a-1"]);
+        fleet.run_until_left(fleet.inbox(INLINE), 0).await;
+        fleet.expect(&["a-1"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_worker_leaves_a_replay_to_a_process_that_knows_its_ids() {
-        let scene = Scene::<Db>::new().await;
-        scene.dead_letter(scene.scoped(STORED.on(&["Old"]))).await;
-        let running = scene.scoped(STORED).start().await;
-        scene.deliver(&["a-1"]).await;
-        scene.until_rows(1, "status = 'done'").await;
+        let fleet = Fleet::<Db>::new().await;
+        fleet.dead_letter(fleet.scoped(STORED.on(&["Old"]))).await;
+        let running = fleet.scoped(STORED).start().await;
+        fleet.deliver(&["a-1"]).await;
+        fleet.until_rows(1, "status = 'done'").await;
         running.stop().await;
-        scene.replay_all().await;
+        fleet.replay_all().await;
 
         // The worker finds this row and the replay in the same poll.
-        scene
+        fleet
             .sandbox
             .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
             .await;
-        scene.run_until_left(scene.worker(STORED), 1).await;
-        scene.run_until_left(scene.scoped(STORED), 0).await;
-        assert_eq!(scene.booked("billing").await, ["eu/a-1"]);
+        fleet.run_until_left(fleet.worker(STORED), 1).await;
+        fleet.run_until_left(fleet.scoped(STORED), 0).await;
+        assert_eq!(fleet.booked("billing").await, ["eu/a-1"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn another_consumer_gets_reassigned_messages_like_new_deliveries() {
-        let scene = Scene::<Db>::new().await;
-        scene.dead_letter(scene.inbox(INLINE.on(&["Old"]))).await;
-        scene.store(ORDERED, &["b-1", "b-2"]).await;
-        scene.replay_all().await;
-        let running = scene.scoped(AUDIT).start().await;
-        scene.deliver(&["b-1"]).await;
+        let fleet = Fleet::<Db>::new().await;
+        fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
+        fleet.store(ORDERED, &["b-1", "b-2"]).await;
+        fleet.replay_all().await;
+        let running = fleet.scoped(AUDIT).start().await;
+        fleet.deliver(&["b-1"]).await;
 
         let renamed = Reassignment::new("billing", "orders").to_consumer("audit");
         assert_eq!(
-            scene
+            fleet
                 .admin()
                 .await
                 .messages()
@@ -488,11 +488,11 @@ on_each_database_tiered!(
             3
         );
         eventually("every row has ended", || async {
-            scene.rows("TRUE").await == 0
+            fleet.rows("TRUE").await == 0
         })
         .await;
         running.stop().await;
-        let mut audited = scene.booked("audit").await;
+        let mut audited = fleet.booked("audit").await;
         audited.sort();
         assert_eq!(audited, ["eu/a-1", "eu/b-1", "eu/b-2"]);
     }

@@ -34,7 +34,7 @@ async fn charge(
 }
 
 /// One worker behind a proxy, warmed up so that all statements are prepared.
-struct Scene {
+struct TappedWorker {
     sandbox: Sandbox<Postgres>,
     gate: Gate,
     trips: RoundTrips,
@@ -46,7 +46,7 @@ struct Scene {
     _tap: Tap,
 }
 
-impl Scene {
+impl TappedWorker {
     async fn with(messages_per_transaction: usize) -> Self {
         let sandbox = Postgres::fresh(2).await;
         let direct: PgConnectOptions = sandbox.url.parse().unwrap();
@@ -72,7 +72,7 @@ impl Scene {
         let running = inbox.start().await;
         let version = "SELECT current_setting('server_version_num')::bigint";
         let version = sandbox.number(version).await;
-        let scene = Self {
+        let worker = Self {
             sandbox,
             gate,
             trips,
@@ -83,7 +83,7 @@ impl Scene {
         };
         // At startup, the inbox polls for parked messages once. Then the pool pings that connection.
         eventually("parked messages were asked for", || async {
-            let trips = scene.trips.seen();
+            let trips = worker.trips.seen();
             let asked = trips
                 .iter()
                 .position(|trip| trip.says("ORDER BY next_attempt_at"));
@@ -92,10 +92,10 @@ impl Scene {
         .await;
         // The driver prepares each statement on first use, so the warm-up includes a duplicate.
         for _ in 0..2 {
-            scene.publish(["warm"]);
-            scene.asked().await;
+            worker.publish(["warm"]);
+            worker.asked().await;
         }
-        scene
+        worker
     }
 
     fn publish<S: AsRef<str>>(&self, ids: impl IntoIterator<Item = S>) {
@@ -174,10 +174,10 @@ fn claimed(trip: &RoundTrip) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_for_an_idle_worker_costs_two_round_trips_and_four_statements() {
-    let scene = Scene::with(1).await;
+    let worker = TappedWorker::with(1).await;
     for id in ids(10) {
-        scene.publish([&id]);
-        let trips = scene.asked().await;
+        worker.publish([&id]);
+        let trips = worker.asked().await;
         assert_eq!(
             statements(&trips),
             [CLAIM, OWN, OWN, COMMIT],
@@ -185,27 +185,27 @@ async fn a_message_for_an_idle_worker_costs_two_round_trips_and_four_statements(
             listed(&trips)
         );
     }
-    scene.end(11).await;
+    worker.end(11).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_under_backlog_costs_one_round_trip_and_three_statements() {
-    let scene = Scene::with(1).await;
-    let trips = scene.under_backlog(ids(50)).await;
-    let mut expected = [OWN, OWN, COMMIT + CLAIM - scene.chained].repeat(51);
+    let worker = TappedWorker::with(1).await;
+    let trips = worker.under_backlog(ids(50)).await;
+    let mut expected = [OWN, OWN, COMMIT + CLAIM - worker.chained].repeat(51);
     // The last commit has no next claim.
     expected[51 * 3 - 1] = COMMIT;
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
-    scene.end(52).await;
+    worker.end(52).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_five_statements() {
-    let scene = Scene::with(16).await;
+    let worker = TappedWorker::with(16).await;
     // The statements for groups are prepared on first use.
     let warm = (0..32).map(|n| format!("warm-{n}")).collect();
-    let _ = scene.under_backlog(warm).await;
-    let trips = scene.under_backlog(ids(200)).await;
+    let _ = worker.under_backlog(warm).await;
+    let trips = worker.under_backlog(ids(200)).await;
     let commits = trips.iter().filter(|trip| trip.says("COMMIT")).count();
     let mut largest = 0;
     let mut committed = 0;
@@ -221,8 +221,8 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_five_s
         let size = messages.unwrap_or(of_handlers / 2);
         assert_eq!(of_handlers, 2 * size, "{}", listed(&trips));
         let claims = match () {
-            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS - scene.chained,
-            () if trip.says("EXECUTE inbox_claim_") => CLAIM - scene.chained,
+            () if trip.says("EXECUTE inbox_claim_many_") => CLAIMS - worker.chained,
+            () if trip.says("EXECUTE inbox_claim_") => CLAIM - worker.chained,
             () => 0,
         };
         assert_eq!(trip.statements, COMMIT + claims, "{}", listed(&trips));
@@ -238,34 +238,34 @@ async fn a_transaction_of_up_to_sixteen_messages_costs_one_round_trip_and_five_s
     }
     assert_eq!(trips.len(), 201 * 2 + commits);
     assert!(largest > 1, "nothing was shared: {}", listed(&trips));
-    scene.end(202 + 33).await;
+    worker.end(202 + 33).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_duplicate_costs_two_round_trips_and_one_under_backlog() {
-    let scene = Scene::with(1).await;
-    scene.publish(ids(10));
-    scene.asked().await;
+    let worker = TappedWorker::with(1).await;
+    worker.publish(ids(10));
+    worker.asked().await;
     for id in ids(10) {
-        scene.publish([&id]);
-        let trips = scene.asked().await;
+        worker.publish([&id]);
+        let trips = worker.asked().await;
         // The claim, and then a read of the existing row with the COMMIT that is its durability barrier.
         assert_eq!(statements(&trips), [CLAIM, SKIP], "{}", listed(&trips));
     }
-    let trips = scene.under_backlog(ids(10)).await;
-    let mut expected = vec![OWN, OWN, COMMIT + CLAIM - scene.chained];
-    expected.extend([SKIP + CLAIM - scene.chained].repeat(9));
+    let trips = worker.under_backlog(ids(10)).await;
+    let mut expected = vec![OWN, OWN, COMMIT + CLAIM - worker.chained];
+    expected.extend([SKIP + CLAIM - worker.chained].repeat(9));
     expected.push(SKIP);
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
-    scene.end(12).await;
+    worker.end(12).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
-    let scene = Scene::with(16).await;
-    scene.publish(ids(64));
-    scene.asked().await;
-    let trips = scene.under_backlog(ids(64)).await;
+    let worker = TappedWorker::with(16).await;
+    worker.publish(ids(64));
+    worker.asked().await;
+    let trips = worker.under_backlog(ids(64)).await;
     let skipped = trips
         .iter()
         .filter(|trip| trip.says("EXECUTE inbox_existing_"))
@@ -282,32 +282,39 @@ async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
     assert!(skipped >= claims.len() - 1, "{}", listed(&trips));
     // The new message's two statements, its commit (which also reads its group's duplicates), and the other claims.
     assert!(trips.len() <= 3 + 1 + claims.len(), "{}", listed(&trips));
-    scene.end(66).await;
+    worker.end(66).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_next_message() {
-    let scene = Scene::with(1).await;
+    let worker = TappedWorker::with(1).await;
     eventually("the connection is back in the pool", || async {
-        scene.trips.seen().len() == 3
+        worker.trips.seen().len() == 3
     })
     .await;
-    let trips = scene.trips.take();
+    let trips = worker.trips.take();
     // The reset, the driver's transaction count, and the pool's ping.
     assert_eq!(
         statements(&trips),
-        [10 - usize::from(scene.is_13), 1, 0],
+        [10 - usize::from(worker.is_13), 1, 0],
         "{}",
         listed(&trips)
     );
-    scene.publish(["m-0"]);
-    let mut trips = scene.asked().await;
+    worker.publish(["m-0"]);
+    let mut trips = worker.asked().await;
     // On the pool's other connection, the driver may have to prepare the handler's statements.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
     // The pool's ping, the session setup, and the claim. The claim adds two PREPAREs and ends an empty transaction.
-    let expected = [0, 9 - usize::from(scene.is_13), 3 + CLAIM, OWN, OWN, COMMIT];
+    let expected = [
+        0,
+        9 - usize::from(worker.is_13),
+        3 + CLAIM,
+        OWN,
+        OWN,
+        COMMIT,
+    ];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
-    scene.end(2).await;
+    worker.end(2).await;
 }
 
 mod slow {
@@ -317,19 +324,19 @@ mod slow {
     #[tokio::test(flavor = "multi_thread")]
     async fn no_message_reads_all_claims() {
         for messages_per_transaction in [1, 16] {
-            let scene = Scene::with(messages_per_transaction).await;
-            let pool = &scene.sandbox.pool;
+            let worker = TappedWorker::with(messages_per_transaction).await;
+            let pool = &worker.sandbox.pool;
             // New messages, and then their duplicates. The server analyzes a table automatically once it has fifty
             // rows.
             for later in [false, true] {
                 for _ in 0..2 {
                     let ids = ids(if later { 300 } else { 50 });
-                    scene.publish(ids.iter().map(|id| format!("{id}-{later}")));
-                    scene.sandbox.until_acked().await;
+                    worker.publish(ids.iter().map(|id| format!("{id}-{later}")));
+                    worker.sandbox.until_acked().await;
                 }
                 Postgres::run(pool, "ANALYZE inbox_processed_messages").await;
             }
-            scene.running.stop().await;
+            worker.running.stop().await;
             let told = async |column: &str| {
                 let sql = format!(
                     "SELECT {column} FROM pg_stat_user_tables WHERE relname = 'inbox_processed_messages'"
@@ -349,16 +356,16 @@ mod slow {
     /// The tables are empty when the statement is planned, but an outage would fill them.
     #[tokio::test(flavor = "multi_thread")]
     async fn redeliveries_find_their_history_by_index() {
-        let scene = Scene::with(1).await;
-        let pool = &scene.sandbox.pool;
+        let worker = TappedWorker::with(1).await;
+        let pool = &worker.sandbox.pool;
         Postgres::run(pool, "ANALYZE inbox_attempts, inbox_dead_letters").await;
-        scene
+        worker
             .sandbox
             .broker
             .lose_next_acks("orders", 20, LostAck::Silent);
-        scene.publish(ids(20));
-        scene.sandbox.until_acked().await;
-        scene.running.stop().await;
+        worker.publish(ids(20));
+        worker.sandbox.until_acked().await;
+        worker.running.stop().await;
         let scans = "SELECT idx_scan FROM pg_stat_user_tables WHERE relname = 'inbox_dead_letters'";
         eventually("each redelivery has used the index", || async {
             Postgres::number(pool, scans).await >= 20

@@ -19,7 +19,7 @@ use nkeys::KeyPair;
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 
-use crate::scene::{billing, until_billed};
+use crate::support::{billing, until_billed};
 
 /// What rustls says about a server's certificate from another CA, and about one for another host.
 const RUSTLS: [&str; 2] = ["UnknownIssuer", "not valid for name"];

@@ -101,7 +101,7 @@ fn ids(rounds: usize) -> Vec<String> {
 }
 
 /// An inbox for each of the [`WAYS`], and one that relays their events. Each round sends one message each way.
-struct Shop {
+struct ReplicatedService {
     cluster: Cluster,
     url: String,
     processor: Processor<Postgres>,
@@ -111,7 +111,7 @@ struct Shop {
     rounds: usize,
 }
 
-impl Shop {
+impl ReplicatedService {
     /// Starts the servers and the inboxes, and finishes a first round.
     async fn open(replication: Replication, durability: fn() -> Durability) -> Self {
         let cluster = Cluster::start(replication).await;
@@ -141,7 +141,7 @@ impl Shop {
         for builder in builders {
             inboxes.push(builder.build().await.unwrap());
         }
-        let mut shop = Self {
+        let mut service = Self {
             processor: inboxes[3].processor(),
             monitors: inboxes.iter().map(Inbox::monitor).collect(),
             running: inboxes.into_iter().map(Running::start).collect(),
@@ -150,9 +150,9 @@ impl Shop {
             told,
             rounds: 0,
         };
-        shop.send_a_round();
-        shop.until_finished().await;
-        shop
+        service.send_a_round();
+        service.until_finished().await;
+        service
     }
 
     /// Like a broker, the callers repeat their message until it is accepted, and never afterward.
@@ -283,76 +283,82 @@ impl Shop {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_a_terminated_session_made_visible_is_not_confirmed() {
-    let mut shop = Shop::open(Replication::Synchronous, Durability::primary).await;
-    shop.cluster.cut_link();
-    shop.send_a_round();
-    shop.withholds_while_sessions_are_terminated().await;
-    shop.cluster.fail_over();
-    shop.close().await;
+    let mut service = ReplicatedService::open(Replication::Synchronous, Durability::primary).await;
+    service.cluster.cut_link();
+    service.send_a_round();
+    service.withholds_while_sessions_are_terminated().await;
+    service.cluster.fail_over();
+    service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_a_restart_made_visible_is_not_confirmed() {
-    let mut shop = Shop::open(Replication::Synchronous, Durability::primary).await;
-    shop.cluster.cut_link();
-    shop.send_a_round();
+    let mut service = ReplicatedService::open(Replication::Synchronous, Durability::primary).await;
+    service.cluster.cut_link();
+    service.send_a_round();
     let waiting = "SELECT count(DISTINCT application_name) FROM pg_stat_activity \
                    WHERE wait_event = 'SyncRep' AND application_name <> 'relay'";
-    shop.withholds_until("four commits wait for the standby", async || {
-        Postgres::number(&shop.cluster.admin, waiting).await == 4
-    })
-    .await;
-    shop.cluster.restart_primary();
-    shop.withholds_while_sessions_are_terminated().await;
-    shop.cluster.fail_over();
-    shop.close().await;
+    service
+        .withholds_until("four commits wait for the standby", async || {
+            Postgres::number(&service.cluster.admin, waiting).await == 4
+        })
+        .await;
+    service.cluster.restart_primary();
+    service.withholds_while_sessions_are_terminated().await;
+    service.cluster.fail_over();
+    service.close().await;
 }
 
 /// A canceled COMMIT reports success, so only standby durability can tell that the standby does not have it.
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_durability_does_not_trust_a_canceled_commit() {
-    let mut shop = Shop::open(Replication::Synchronous, || Durability::standbys(1)).await;
-    shop.cluster.cut_link();
-    shop.send_a_round();
-    shop.withholds_until("alerts about the standby", async || {
-        shop.end_waits("cancel").await;
-        shop.is_all_visible().await && shop.each_way_alerts()
-    })
-    .await;
-    shop.cluster.fail_over();
-    shop.close().await;
+    let mut service =
+        ReplicatedService::open(Replication::Synchronous, || Durability::standbys(1)).await;
+    service.cluster.cut_link();
+    service.send_a_round();
+    service
+        .withholds_until("alerts about the standby", async || {
+            service.end_waits("cancel").await;
+            service.is_all_visible().await && service.each_way_alerts()
+        })
+        .await;
+    service.cluster.fail_over();
+    service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lagging_standby_has_everything_that_was_confirmed_and_work_continues_on_it() {
     let durability = || Durability::named_standbys([STANDBY]);
-    let mut shop = Shop::open(Replication::Asynchronous, durability).await;
-    shop.cluster.link_with_delay(Duration::from_millis(200));
-    shop.send_a_round();
-    shop.until_confirmed().await;
-    shop.cluster.fail_over();
-    shop.send_a_round();
-    shop.close().await;
+    let mut service = ReplicatedService::open(Replication::Asynchronous, durability).await;
+    service.cluster.link_with_delay(Duration::from_millis(200));
+    service.send_a_round();
+    service.until_confirmed().await;
+    service.cluster.fail_over();
+    service.send_a_round();
+    service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_primary_that_stays_alive_confirms_nothing() {
-    let mut shop = Shop::open(Replication::Asynchronous, || Durability::standbys(1)).await;
-    shop.cluster.promote();
-    shop.send_a_round();
-    let has_committed = async || shop.is_all_visible().await;
-    shop.withholds_until("the old primary commits", has_committed)
+    let mut service =
+        ReplicatedService::open(Replication::Asynchronous, || Durability::standbys(1)).await;
+    service.cluster.promote();
+    service.send_a_round();
+    let has_committed = async || service.is_all_visible().await;
+    service
+        .withholds_until("the old primary commits", has_committed)
         .await;
-    shop.cluster.move_address();
+    service.cluster.move_address();
     // The test's own connections lead to the old primary too.
-    shop.cluster.sandbox.pool = shop.cluster.pool("test", 2);
-    shop.withholds_until(
-        "the inboxes reach the new primary, which has no standby",
-        async || shop.is_all_visible().await && shop.each_way_alerts(),
-    )
-    .await;
-    shop.cluster.new_standby();
-    shop.close().await;
+    service.cluster.sandbox.pool = service.cluster.pool("test", 2);
+    service
+        .withholds_until(
+            "the inboxes reach the new primary, which has no standby",
+            async || service.is_all_visible().await && service.each_way_alerts(),
+        )
+        .await;
+    service.cluster.new_standby();
+    service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

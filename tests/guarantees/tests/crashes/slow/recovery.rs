@@ -20,7 +20,7 @@ fn stays_down(server: &Condition) -> bool {
 }
 
 /// An inbox and its queue.
-struct Shop {
+struct QueueConsumer {
     queue: TestQueue,
     monitor: Monitor,
     running: Running,
@@ -28,7 +28,7 @@ struct Shop {
     next: usize,
 }
 
-impl Shop {
+impl QueueConsumer {
     async fn open<H: Handler<Db: InboxDatabase>>(
         pool: Pool<H::Db>,
         queue: TestQueue,
@@ -97,53 +97,56 @@ on_each_database!(
     async fn processing_resumes_automatically_after_the_database_was_unavailable() {
         let database = OwnDatabase::<Db>::start(4).await;
         let queue = TestQueue::new(QueueKind::Quorum).await;
-        let mut shop = Shop::open(database.pool(5), queue, charge::handler()).await;
-        shop.publish(20).await;
-        shop.has_recovered(&database.sandbox).await;
+        let mut consumer = QueueConsumer::open(database.pool(5), queue, charge::handler()).await;
+        consumer.publish(20).await;
+        consumer.has_recovered(&database.sandbox).await;
 
         database.stop().await;
-        shop.publish(60).await;
+        consumer.publish(60).await;
         eventually("the outage is reported", || async {
-            stays_down(&shop.monitor.health().database)
+            stays_down(&consumer.monitor.health().database)
         })
         .await;
-        let health = shop.monitor.health();
+        let health = consumer.monitor.health();
         assert_eq!(health.sources, [("orders".to_owned(), Condition::Up)]);
-        assert!(shop.monitor.total().processed <= 20, "without a database");
+        assert!(
+            consumer.monitor.total().processed <= 20,
+            "without a database"
+        );
         database.again();
-        shop.has_recovered(&database.sandbox).await;
-        shop.close(&database.sandbox).await;
+        consumer.has_recovered(&database.sandbox).await;
+        consumer.close(&database.sandbox).await;
     }
 );
 
-/// Runs one shop through a broker outage. The barrier synchronizes the outage with the other shops.
+/// Runs one consumer through a broker outage. The barrier synchronizes the outage with the other shops.
 async fn without_the_broker<H: Handler>(handler: H, broker: &OwnServer, all: &Barrier)
 where
     H::Db: TestDatabase,
 {
     let sandbox = H::Db::fresh(4).await;
     let queue = TestQueue::on(&broker.url("AMQP_URL"), QueueKind::Quorum, &[]).await;
-    let mut shop = Shop::open(sandbox.another_pool(5).await, queue, handler).await;
-    shop.publish(20).await;
-    shop.has_recovered(&sandbox).await;
+    let mut consumer = QueueConsumer::open(sandbox.another_pool(5).await, queue, handler).await;
+    consumer.publish(20).await;
+    consumer.has_recovered(&sandbox).await;
     if all.wait().await.is_leader() {
         tokio::task::block_in_place(|| broker.stop());
     }
     eventually("the loss is noticed", || async {
-        stays_down(&shop.monitor.health().sources[0].1)
+        stays_down(&consumer.monitor.health().sources[0].1)
     })
     .await;
-    let health = shop.monitor.health();
+    let health = consumer.monitor.health();
     assert!(!health.is_ready() && health.needs_attention(), "{health:?}");
     assert_eq!(health.database, Condition::Up);
     if all.wait().await.is_leader() {
         tokio::task::block_in_place(|| broker.again());
     }
     all.wait().await;
-    shop.queue = shop.queue.after_restart().await;
-    shop.publish(1).await;
-    shop.has_recovered(&sandbox).await;
-    shop.close(&sandbox).await;
+    consumer.queue = consumer.queue.after_restart().await;
+    consumer.publish(1).await;
+    consumer.has_recovered(&sandbox).await;
+    consumer.close(&sandbox).await;
 }
 
 /// All databases share one broker, because it is slow to start.

@@ -53,15 +53,14 @@ fn colocated() -> Tables {
 }
 
 /// A database with the distributed table `bookings`, and no inbox tables yet.
-struct Scene {
-    pool: PgPool,
-    broker: MemoryBroker,
+struct Cluster {
+    sandbox: Sandbox<Postgres>,
     script: Script,
     /// The creation time of every message, three days ago.
     created_at: Duration,
 }
 
-impl Scene {
+impl Cluster {
     async fn new(tenant_type: &str) -> Self {
         let options = if is_cluster() {
             citus::empty_database().await
@@ -75,36 +74,40 @@ impl Scene {
             PgConnectOptions::clone(&pool.connect_options())
                 .options([("plan_cache_mode", "force_custom_plan")])
         };
-        let scene = Self {
-            pool: PgPoolOptions::new()
-                .max_connections(20)
-                .connect_lazy_with(options),
-            broker: MemoryBroker::new(),
+        let pool = PgPoolOptions::new()
+            .max_connections(20)
+            .connect_lazy_with(options);
+        let cluster = Self {
+            sandbox: Sandbox::on_pool(pool),
             script: Script::default(),
             created_at: (SystemTime::now() - 3 * DAY)
                 .duration_since(UNIX_EPOCH)
                 .unwrap(),
         };
-        scene
+        cluster
+            .sandbox
             .run(&format!(
                 "CREATE TABLE bookings (tenant {tenant_type}, id text)"
             ))
             .await;
-        scene
+        cluster
+            .sandbox
             .run("SELECT create_distributed_table('bookings', 'tenant')")
             .await;
-        scene
+        cluster
     }
 
     async fn colocated() -> Self {
-        let scene = Self::new("bigint").await;
-        migrate_tables(&scene.pool, &colocated()).await.unwrap();
-        scene
+        let cluster = Self::new("bigint").await;
+        migrate_tables(&cluster.sandbox.pool, &colocated())
+            .await
+            .unwrap();
+        cluster
     }
 
     fn inbox(&self) -> InboxBuilder<Postgres> {
-        Inbox::builder(self.pool.clone())
-            .source("orders", self.broker.queue("orders"))
+        self.sandbox
+            .inbox()
             .tenant(Place::Header("tenant".into()))
             .state(self.script.clone())
             .retention(Retention::from(5 * DAY).purge(None))
@@ -119,15 +122,19 @@ impl Scene {
 
     async fn deliver(&self, messages: &[(&str, &str)]) {
         for (tenant, id) in messages {
-            self.broker.publish("orders", self.message(tenant, id));
+            self.sandbox.publish(self.message(tenant, id));
         }
-        all_acked(&self.broker).await;
+        self.sandbox.until_acked().await;
         let open = "inbox_messages WHERE status IN ('pending', 'processing')";
-        eventually("no message waits", || async { self.count(open).await == 0 }).await;
+        eventually("no message waits", || async {
+            self.sandbox.count(open).await == 0
+        })
+        .await;
     }
 
     async fn bookings(&self) -> Vec<String> {
-        self.texts("SELECT concat(tenant, ':', id) FROM bookings ORDER BY tenant, id")
+        self.sandbox
+            .texts("SELECT concat(tenant, ':', id) FROM bookings ORDER BY tenant, id")
             .await
     }
 
@@ -144,7 +151,8 @@ impl Scene {
     async fn has_two_phases(&self, work: impl Future<Output = ()>) -> bool {
         if is_cluster() {
             // This lock keeps Citus from deleting its records of prepared transactions.
-            let admin = PgConnectOptions::clone(&self.pool.connect_options()).username("postgres");
+            let admin =
+                PgConnectOptions::clone(&self.sandbox.pool.connect_options()).username("postgres");
             let mut tx = PgPool::connect_with(admin)
                 .await
                 .unwrap()
@@ -154,54 +162,49 @@ impl Scene {
             tx.execute("SELECT recover_prepared_transactions()")
                 .await
                 .unwrap();
-            let before = self.count("pg_dist_transaction").await;
+            let before = self.sandbox.count("pg_dist_transaction").await;
             work.await;
-            return self.count("pg_dist_transaction").await > before;
+            return self.sandbox.count("pg_dist_transaction").await > before;
         }
-        self.run("INSERT INTO inbox_processed_messages_two_phase DEFAULT VALUES")
+        self.sandbox
+            .run("INSERT INTO inbox_processed_messages_two_phase DEFAULT VALUES")
             .await;
         work.await;
-        self.count("inbox_processed_messages_two_phase").await == 0
-    }
-
-    async fn run(&self, sql: &str) {
-        Postgres::run(&self.pool, sql).await;
-    }
-
-    async fn texts(&self, sql: &str) -> Vec<String> {
-        Postgres::texts(&self.pool, sql).await
-    }
-
-    async fn count(&self, rows: &str) -> i64 {
-        Postgres::number(&self.pool, &format!("SELECT count(*) FROM {rows}")).await
+        self.sandbox
+            .count("inbox_processed_messages_two_phase")
+            .await
+            == 0
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_claim_or_an_outbox_row_on_the_coordinator_forces_two_phases() {
-    let scene = Scene::new("bigint").await;
-    let inbox = scene.inbox().register(inline::handler()).migrate_on_start();
+    let cluster = Cluster::new("bigint").await;
+    let inbox = cluster
+        .inbox()
+        .register(inline::handler())
+        .migrate_on_start();
     // It does not run, so that nothing else writes to the inbox's tables.
     let inbox = inbox.build().await.unwrap();
     let claim = async {
         _ = inbox
-            .process(from_orders(scene.message("7", "m-1")))
+            .process(from_orders(cluster.message("7", "m-1")))
             .await
             .unwrap()
     };
-    assert!(scene.has_two_phases(claim).await);
+    assert!(cluster.has_two_phases(claim).await);
     let publish = "BEGIN; INSERT INTO bookings VALUES (7, 'own'); INSERT INTO inbox_outbox \
         (message_id, destination, headers, payload, status) VALUES ('o-1', 'out', '{}', '', 'pending'); COMMIT";
-    assert!(scene.has_two_phases(scene.run(publish)).await);
-    assert_eq!(scene.bookings().await, ["7:m-1", "7:own"]);
+    assert!(cluster.has_two_phases(cluster.sandbox.run(publish)).await);
+    assert_eq!(cluster.bookings().await, ["7:m-1", "7:own"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handlers_write_to_a_plain_table_forces_two_phases() {
-    let mut scene = Scene::colocated().await;
-    scene.run("CREATE TABLE audit (id text)").await;
-    scene.script = Script::default().always("m-1", [run("INSERT INTO audit VALUES ('m-1')")]);
-    let inbox = scene
+    let mut cluster = Cluster::colocated().await;
+    cluster.sandbox.run("CREATE TABLE audit (id text)").await;
+    cluster.script = Script::default().always("m-1", [run("INSERT INTO audit VALUES ('m-1')")]);
+    let inbox = cluster
         .inbox()
         .register(inline::handler())
         .build()
@@ -209,106 +212,112 @@ async fn a_handlers_write_to_a_plain_table_forces_two_phases() {
         .unwrap();
     let claim = async {
         _ = inbox
-            .process(from_orders(scene.message("7", "m-1")))
+            .process(from_orders(cluster.message("7", "m-1")))
             .await
             .unwrap()
     };
-    assert!(scene.has_two_phases(claim).await);
-    assert_eq!(scene.bookings().await, ["7:m-1"]);
+    assert!(cluster.has_two_phases(claim).await);
+    assert_eq!(cluster.bookings().await, ["7:m-1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_colocated_message_needs_only_the_shard_of_its_tenant() {
-    let scene = Scene::colocated().await;
-    let inbox = scene
+    let cluster = Cluster::colocated().await;
+    let inbox = cluster
         .inbox()
         .register(inline::handler())
         .register(timed::handler());
     let inbox = inbox.concurrency(1).build().await.unwrap();
     let work = async {
         let _running = Running::start(inbox);
-        scene.deliver(&[("7", "m-1")]).await;
-        scene
+        cluster.deliver(&[("7", "m-1")]).await;
+        cluster
             .deliver(&[("7", "m-1"), ("7", "m-2"), ("7", "m-3")])
             .await;
     };
     if is_cluster() {
-        assert!(!scene.has_two_phases(work).await);
+        assert!(!cluster.has_two_phases(work).await);
     } else {
         // Partitions stand in for shards, and the other one is unavailable.
         let shards = "ALTER TABLE inbox_processed_messages RENAME TO other_shard;
             CREATE TABLE inbox_processed_messages (LIKE other_shard INCLUDING ALL) PARTITION BY LIST (tenant);
             CREATE TABLE own_shard PARTITION OF inbox_processed_messages FOR VALUES IN (7);
             ALTER TABLE inbox_processed_messages ATTACH PARTITION other_shard DEFAULT";
-        scene.run(shards).await;
-        let mut tx = scene.pool.begin().await.unwrap();
+        cluster.sandbox.run(shards).await;
+        let mut tx = cluster.sandbox.pool.begin().await.unwrap();
         tx.execute("LOCK other_shard").await.unwrap();
         work.await;
     }
     assert_eq!(
-        scene.bookings().await,
+        cluster.bookings().await,
         ["7:m-1", "7:m-1", "7:m-2", "7:m-2", "7:m-3", "7:m-3"]
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_layouts_and_settings_are_refused_with_a_remedy_that_works() {
-    let mut scene = Scene::new("bigint").await;
-    scene
+    let mut cluster = Cluster::new("bigint").await;
+    cluster
+        .sandbox
         .run(
             &migration_sql::<Postgres>(&Tables::default())
                 .unwrap()
                 .concat(),
         )
         .await;
-    assert!(scene.refusal().await.contains("run `inbox migrate`"));
+    assert!(cluster.refusal().await.contains("run `inbox migrate`"));
 
-    scene
+    cluster
+        .sandbox
         .run("SELECT create_distributed_table('inbox_processed_messages', 'message_id')")
         .await;
-    scene
+    cluster
+        .sandbox
         .run("SELECT citus_add_local_table_to_metadata('inbox_attempts')")
         .await;
-    migrate(&scene.pool).await.unwrap();
-    let refusal = scene.refusal().await;
+    migrate(&cluster.sandbox.pool).await.unwrap();
+    let refusal = cluster.refusal().await;
     assert!(
         refusal.contains(r#"["inbox_attempts", "inbox_processed_messages"]"#),
         "{refusal}"
     );
     for table in ["inbox_attempts", "inbox_processed_messages"] {
-        scene
+        cluster
+            .sandbox
             .run(&format!("SELECT undistribute_table('{table}')"))
             .await;
     }
-    assert!(scene.refusal().await.contains("run `inbox migrate`"));
-    let running = scene
+    assert!(cluster.refusal().await.contains("run `inbox migrate`"));
+    let running = cluster
         .inbox()
         .register(inline::handler())
         .migrate_on_start()
         .start()
         .await;
-    scene.deliver(&[("7", "m-1"), ("7", "m-1")]).await;
-    assert_eq!(scene.bookings().await, ["7:m-1"]);
+    cluster.deliver(&[("7", "m-1"), ("7", "m-1")]).await;
+    assert_eq!(cluster.bookings().await, ["7:m-1"]);
     running.stop().await;
 
-    scene
+    cluster
+        .sandbox
         .run("CREATE SCHEMA sharded; SELECT citus_schema_distribute('sharded')")
         .await;
-    let migrated = migrate_tables(&scene.pool, &Tables::default().schema("sharded")).await;
+    let migrated =
+        migrate_tables(&cluster.sandbox.pool, &Tables::default().schema("sharded")).await;
     assert!(matches!(
         migrated,
         Err(MigrationError::DistributedSchema { .. })
     ));
 
-    let options = PgConnectOptions::clone(&scene.pool.connect_options());
+    let options = PgConnectOptions::clone(&cluster.sandbox.pool.connect_options());
     let database = options.get_database().unwrap();
-    scene.run(&format!("SELECT run_command_on_workers('ALTER DATABASE {database} SET synchronous_commit = off')")).await;
+    cluster.sandbox.run(&format!("SELECT run_command_on_workers('ALTER DATABASE {database} SET synchronous_commit = off')")).await;
     let settings = [
         ("citus.propagate_set_commands", "local"),
         ("synchronous_commit", "off"),
     ];
-    scene.pool = PgPool::connect_lazy_with(options.clone().options(settings));
-    let refusal = scene.refusal().await;
+    cluster.sandbox.pool = PgPool::connect_lazy_with(options.clone().options(settings));
+    let refusal = cluster.refusal().await;
     assert!(refusal.contains("off on the worker node"), "{refusal}");
     for (name, value) in settings {
         assert!(refusal.contains(&format!("{name} = {value}")), "{refusal}");
@@ -316,20 +325,21 @@ async fn unsafe_layouts_and_settings_are_refused_with_a_remedy_that_works() {
 
     if is_cluster() {
         let worker: PgConnectOptions = citus::admin_urls()[1].parse().unwrap();
-        scene.pool = PgPool::connect_lazy_with(options.port(worker.get_port()));
+        cluster.sandbox.pool = PgPool::connect_lazy_with(options.port(worker.get_port()));
     } else {
-        scene
+        cluster
+            .sandbox
             .run("UPDATE pg_dist_local_group SET groupid = 1")
             .await;
     }
     assert!(
-        scene
+        cluster
             .refusal()
             .await
             .contains("connect the pool to the coordinator")
     );
     assert!(matches!(
-        migrate(&scene.pool).await,
+        migrate(&cluster.sandbox.pool).await,
         Err(MigrationError::NotCoordinator)
     ));
 }
@@ -343,54 +353,60 @@ async fn colocation_is_refused_without_citus() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn claims_survive_their_distribution_until_they_expire() {
-    let scene = Scene::new("text").await;
+    let cluster = Cluster::new("text").await;
     let inbox = || {
         let retention = Retention::from(5 * DAY)
             .purge(None)
             .partitioned(Partitions::Daily);
-        let inbox = scene.inbox().retention(retention).migrate_on_start();
+        let inbox = cluster.inbox().retention(retention).migrate_on_start();
         inbox.register(timed::handler()).register(stored::handler())
     };
     let running = inbox().start().await;
-    scene.deliver(&[("a", "m-1")]).await;
+    cluster.deliver(&[("a", "m-1")]).await;
     running.stop().await;
-    scene.run("DELETE FROM inbox_messages").await;
+    cluster.sandbox.run("DELETE FROM inbox_messages").await;
 
     // First as another migration tool would do it, and then again at startup.
     for script in &migration_sql::<Postgres>(&colocated()).unwrap()[1..] {
-        scene.run(script).await;
+        cluster.sandbox.run(script).await;
     }
     for table in ["inbox_processed_messages", "inbox_partitioned_claims"] {
-        scene
+        cluster
+            .sandbox
             .run(&format!("SELECT undistribute_table('{table}')"))
             .await;
     }
     let _running = inbox().tables(colocated()).start().await;
-    scene
+    cluster
         .deliver(&[("a", "m-1"), ("b", "m-1"), ("b", "m-1")])
         .await;
-    assert_eq!(scene.bookings().await, ["a:m-1", "a:m-1", "b:m-1", "b:m-1"]);
-    assert_eq!(scene.count("inbox_messages").await, 1);
+    assert_eq!(
+        cluster.bookings().await,
+        ["a:m-1", "a:m-1", "b:m-1", "b:m-1"]
+    );
+    assert_eq!(cluster.sandbox.count("inbox_messages").await, 1);
     let places = "SELECT tenant FROM inbox_partitioned_claims UNION ALL SELECT tenant FROM inbox_processed_messages \
         ORDER BY 1";
-    assert_eq!(scene.texts(places).await, ["a", "a", "b", "b"]);
+    assert_eq!(cluster.sandbox.texts(places).await, ["a", "a", "b", "b"]);
 
-    scene
+    cluster
+        .sandbox
         .run("UPDATE inbox_consumers SET processed_retention_secs = 3600")
         .await;
-    scene
+    cluster
+        .sandbox
         .run("UPDATE inbox_processed_messages SET received_at = '2020-01-01' WHERE tenant = 'a'")
         .await;
-    let admin = Admin::open(scene.pool.clone(), &Tables::default())
+    let admin = Admin::open(cluster.sandbox.pool.clone(), &Tables::default())
         .await
         .unwrap();
     admin
         .purge(&Filter::new().all_consumers(), "ada", drop)
         .await
         .unwrap();
-    assert_eq!(scene.texts(places).await, ["b"]);
-    scene.deliver(&[("b", "m-1")]).await;
-    assert_eq!(scene.count("bookings").await, 4);
+    assert_eq!(cluster.sandbox.texts(places).await, ["b"]);
+    cluster.deliver(&[("b", "m-1")]).await;
+    assert_eq!(cluster.sandbox.count("bookings").await, 4);
 
     let request = ReplayRequest {
         id: "fix-1",
@@ -399,39 +415,42 @@ async fn claims_survive_their_distribution_until_they_expire() {
     };
     let (messages, archive) = (admin.messages(), Filter::new().consumer("archive"));
     messages.replay(&archive, request, drop).await.unwrap();
-    scene.deliver(&[("b", "m-1")]).await;
-    assert_eq!(scene.count("bookings").await, 5);
+    cluster.deliver(&[("b", "m-1")]).await;
+    assert_eq!(cluster.sandbox.count("bookings").await, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_that_does_not_fit_the_column_fails_only_its_handler() {
     let uuid = "0198c0de-0000-7000-8000-00000000abcd";
     for (tenant_type, valid) in [("integer", "2147483647"), ("uuid", uuid)] {
-        let scene = Scene::new(tenant_type).await;
-        let inbox = scene.inbox().tables(colocated()).migrate_on_start();
+        let cluster = Cluster::new(tenant_type).await;
+        let inbox = cluster.inbox().tables(colocated()).migrate_on_start();
         let _running = inbox.register(inline::handler()).start().await;
-        scene
+        cluster
             .deliver(&[("2147483648", "m-1"), ("acme", "m-1"), (valid, "m-1")])
             .await;
-        assert_eq!(scene.bookings().await, [format!("{valid}:m-1")]);
+        assert_eq!(cluster.bookings().await, [format!("{valid}:m-1")]);
         assert_eq!(
-            scene
+            cluster
+                .sandbox
                 .texts("SELECT tenant::text FROM inbox_processed_messages")
                 .await,
             [valid]
         );
-        assert_eq!(scene.count("inbox_dead_letters").await, 2);
+        assert_eq!(cluster.sandbox.count("inbox_dead_letters").await, 2);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_a_worker_node_refuses_is_dead_lettered_with_its_cause() {
-    let mut scene = Scene::colocated().await;
-    scene
+    let mut cluster = Cluster::colocated().await;
+    cluster
+        .sandbox
         .run("ALTER TABLE bookings ADD CONSTRAINT once UNIQUE (tenant, id) INITIALLY DEFERRED")
         .await;
-    scene.script = Script::default().always("m-1", [run("INSERT INTO bookings VALUES (7, 'm-1')")]);
-    let inbox = scene
+    cluster.script =
+        Script::default().always("m-1", [run("INSERT INTO bookings VALUES (7, 'm-1')")]);
+    let inbox = cluster
         .inbox()
         .register(inline::handler())
         .build()
@@ -439,17 +458,18 @@ async fn a_commit_that_a_worker_node_refuses_is_dead_lettered_with_its_cause() {
         .unwrap();
     for _ in 0..2 {
         _ = inbox
-            .process(from_orders(scene.message("7", "m-1")))
+            .process(from_orders(cluster.message("7", "m-1")))
             .await
             .unwrap();
     }
     assert_eq!(
-        scene
+        cluster
+            .sandbox
             .count("inbox_dead_letters WHERE failure LIKE '%unique constraint%'")
             .await,
         1
     );
-    assert_eq!(scene.count("bookings").await, 0);
+    assert_eq!(cluster.sandbox.count("bookings").await, 0);
 }
 
 /// The guide's recipe for row-level security.
@@ -469,30 +489,31 @@ async fn with_tenant(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn middleware_can_send_its_settings_to_the_worker_nodes_and_gets_none_of_ours() {
-    let mut scene = Scene::colocated().await;
+    let mut cluster = Cluster::colocated().await;
     let steps = [
         "SELECT current_setting('app.tenant') || ' ' || current_setting('lock_timeout') FROM bookings WHERE tenant = 7",
     ];
-    scene.script = Script::default().always("m-1", steps.map(run));
-    let _running = scene
+    cluster.script = Script::default().always("m-1", steps.map(run));
+    let _running = cluster
         .inbox()
         .middleware(with_tenant)
         .register(stored::handler())
         .start()
         .await;
-    scene.deliver(&[("7", "m-1")]).await;
-    assert_eq!(scene.script.answers("m-1"), ["7 0"]);
-    assert_eq!(scene.bookings().await, ["7:m-1"]);
+    cluster.deliver(&[("7", "m-1")]).await;
+    assert_eq!(cluster.script.answers("m-1"), ["7 0"]);
+    assert_eq!(cluster.bookings().await, ["7:m-1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fence_notices_a_handler_that_began_another_transaction() {
-    let mut scene = Scene::colocated().await;
-    scene.script = Script::default().always("m-1", [run("ROLLBACK AND CHAIN")]);
-    let _running = scene.inbox().register(inline::handler()).start().await;
-    scene.deliver(&[("7", "m-1")]).await;
+    let mut cluster = Cluster::colocated().await;
+    cluster.script = Script::default().always("m-1", [run("ROLLBACK AND CHAIN")]);
+    let _running = cluster.inbox().register(inline::handler()).start().await;
+    cluster.deliver(&[("7", "m-1")]).await;
     assert_eq!(
-        scene
+        cluster
+            .sandbox
             .count("inbox_dead_letters WHERE failure LIKE '%ended the inbox%'")
             .await,
         1
@@ -501,20 +522,21 @@ async fn the_fence_notices_a_handler_that_began_another_transaction() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_purge_after_the_snapshot_of_the_coordinator_does_not_let_a_copy_run() {
-    let scene = Scene::colocated().await;
-    let _running = scene.inbox().register(timed::handler()).start().await;
-    scene.deliver(&[("7", "m-1")]).await;
-    scene
+    let cluster = Cluster::colocated().await;
+    let _running = cluster.inbox().register(timed::handler()).start().await;
+    cluster.deliver(&[("7", "m-1")]).await;
+    cluster
+        .sandbox
         .run("UPDATE inbox_consumers SET processed_retention_secs = 3600")
         .await;
 
-    let mut purge = scene.pool.begin().await.unwrap();
+    let mut purge = cluster.sandbox.pool.begin().await.unwrap();
     purge.execute("LOCK inbox_consumers").await.unwrap();
-    scene.broker.publish("orders", scene.message("7", "m-1"));
+    cluster.sandbox.publish(cluster.message("7", "m-1"));
     let waiting = "pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \
         AND query LIKE '%inbox_claim_timed%'";
     eventually("the claim waits", || async {
-        scene.count(waiting).await > 0
+        cluster.sandbox.count(waiting).await > 0
     })
     .await;
     purge
@@ -526,27 +548,27 @@ async fn a_purge_after_the_snapshot_of_the_coordinator_does_not_let_a_copy_run()
         .await
         .unwrap();
     purge.commit().await.unwrap();
-    scene.deliver(&[]).await;
-    assert_eq!(scene.bookings().await, ["7:m-1"]);
+    cluster.deliver(&[]).await;
+    assert_eq!(cluster.bookings().await, ["7:m-1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stored_message_waits_until_the_worker_node_has_committed_the_previous_one() {
-    let scene = Scene::colocated().await;
+    let cluster = Cluster::colocated().await;
     // Like a transaction that is still prepared, this one holds the key on the tenant's node.
-    let mut previous = scene.pool.begin().await.unwrap();
+    let mut previous = cluster.sandbox.pool.begin().await.unwrap();
     let lock = r"SELECT inbox_processed_messages_lock_keys('archive', ARRAY[E'acc-1\x1F7\x1F']), count(*)
         FROM bookings WHERE tenant = 7";
     previous.execute(lock).await.unwrap();
-    let running = scene.inbox().register(stored::handler()).start().await;
+    let running = cluster.inbox().register(stored::handler()).start().await;
     let monitor = running.monitor();
-    scene.broker.publish("orders", scene.message("7", "m-2"));
+    cluster.sandbox.publish(cluster.message("7", "m-2"));
     eventually("the message was tried", || async {
         monitor.total().in_progress_elsewhere + monitor.total().processed > 0
     })
     .await;
-    assert_eq!(scene.count("bookings").await, 0);
+    assert_eq!(cluster.sandbox.count("bookings").await, 0);
     previous.commit().await.unwrap();
-    scene.deliver(&[]).await;
-    assert_eq!(scene.bookings().await, ["7:m-2"]);
+    cluster.deliver(&[]).await;
+    assert_eq!(cluster.bookings().await, ["7:m-2"]);
 }

@@ -4,4 +4,4 @@
 
 mod late;
 mod partitioned;
-mod scene;
+mod timeline;

@@ -21,9 +21,9 @@ use sqlx::{Executor as _, PgPool, Postgres};
 use tokio::net::TcpListener;
 
 use super::late::{audit, charge, stored, untimed};
-use super::scene::{DAY, HOUR, Scene, created, seconds, with_other_payload};
+use super::timeline::{DAY, HOUR, Timeline, created, seconds, with_other_payload};
 
-impl Scene<Postgres> {
+impl Timeline<Postgres> {
     async fn daily() -> Self {
         Self::new(Some(Partitions::Daily)).await
     }
@@ -88,62 +88,65 @@ async fn ship(order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drop_affects_no_other_consumer_and_is_never_undone() {
-    let scene = Scene::daily().await;
+    let timeline = Timeline::daily().await;
     let inbox = || {
-        scene
+        timeline
             .inbox()
             .register(charge::handler())
             .register(ship::handler())
             .register(audit::handler())
     };
-    let millis = seconds(scene.now - 3 * DAY).parse::<u64>().unwrap() * 1000;
+    let millis = seconds(timeline.now - 3 * DAY).parse::<u64>().unwrap() * 1000;
     let uuid = format!(
         "{:08x}-{:04x}-7000-8000-000000000000",
         millis >> 16,
         millis & 0xffff
     );
     let running = inbox().start().await;
-    scene.deliver(vec![scene.old(&uuid); 3]).await;
-    assert_eq!(scene.claims().await, (2, 1));
-    scene.expire().await;
-    assert_eq!(scene.claims().await, (1, 1));
+    timeline.deliver(vec![timeline.old(&uuid); 3]).await;
+    assert_eq!(timeline.claims().await, (2, 1));
+    timeline.expire().await;
+    assert_eq!(timeline.claims().await, (1, 1));
     running.stop().await;
 
     // The restart raises the retention again.
     let _running = inbox().start().await;
-    scene.admin.create_partitions(DAY, "ada").await.unwrap();
-    assert!(scene.old_partition().await.is_none());
-    scene.deliver([scene.old(&uuid)]).await;
-    assert_eq!(scene.ledger().await, [&*uuid, "audited", "shipped"]);
-    assert_eq!(scene.sandbox.dead_letters().await, ["late"]);
+    timeline.admin.create_partitions(DAY, "ada").await.unwrap();
+    assert!(timeline.old_partition().await.is_none());
+    timeline.deliver([timeline.old(&uuid)]).await;
+    assert_eq!(
+        timeline.sorted_ledger().await,
+        [&*uuid, "audited", "shipped"]
+    );
+    assert_eq!(timeline.sandbox.dead_letters().await, ["late"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collision_is_detected_and_a_forced_replay_runs_it_even_during_a_drop() {
-    let scene = Scene::daily().await;
-    let _running = scene
+    let timeline = Timeline::daily().await;
+    let _running = timeline
         .inbox()
         .register(charge::handler())
         .dead_letter_collisions()
         .start()
         .await;
-    let messages = [scene.recent("m-1"), scene.old("m-2")];
-    scene.deliver(messages.clone()).await;
-    scene.deliver(messages.map(with_other_payload)).await;
-    assert_eq!(scene.sandbox.dead_letters().await, ["collision"; 2]);
+    let messages = [timeline.recent("m-1"), timeline.old("m-2")];
+    timeline.deliver(messages.clone()).await;
+    timeline.deliver(messages.map(with_other_payload)).await;
+    assert_eq!(timeline.sandbox.dead_letters().await, ["collision"; 2]);
 
-    let letters = scene.admin.dead_letters();
-    let force = async |id| letters.force_replay(scene.letter(id).await, "ada").await;
+    let letters = timeline.admin.dead_letters();
+    let force = async |id| letters.force_replay(timeline.letter(id).await, "ada").await;
     force("m-1").await.unwrap();
-    scene.detach().await;
+    timeline.detach().await;
     // The replay may be refused, but must not be accepted and then skipped as a duplicate.
     let during = force("m-2").await;
-    scene.purge().await;
+    timeline.purge().await;
     if during.is_err() {
         force("m-2").await.unwrap();
     }
-    scene.until_idle().await;
-    assert_eq!(scene.ledger().await, ["m-1", "m-1", "m-2", "m-2"]);
+    timeline.until_idle().await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-1", "m-2", "m-2"]);
 }
 
 #[inbox_handler(consumer = "billing", created_at = "header:created-at")]
@@ -165,47 +168,47 @@ async fn call_and_fail_once(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_is_not_repeated_for_a_retry_a_duplicate_or_a_late_copy() {
-    let (scene, calls) = (Scene::daily().await, Arc::<AtomicU32>::default());
-    let inbox = scene
+    let (timeline, calls) = (Timeline::daily().await, Arc::<AtomicU32>::default());
+    let inbox = timeline
         .inbox()
         .register(call_and_fail_once::handler())
         .state(Arc::clone(&calls));
     let _running = inbox.fast_retries().start().await;
-    scene.deliver([scene.old("m-1")]).await;
-    scene.sandbox.run("DELETE FROM inbox_steps").await;
-    scene.deliver([scene.old("m-1")]).await;
-    assert_eq!(scene.claims().await, (1, 0));
-    scene.expire().await;
-    scene.deliver([scene.old("m-1")]).await;
+    timeline.deliver([timeline.old("m-1")]).await;
+    timeline.sandbox.run("DELETE FROM inbox_steps").await;
+    timeline.deliver([timeline.old("m-1")]).await;
+    assert_eq!(timeline.claims().await, (1, 0));
+    timeline.expire().await;
+    timeline.deliver([timeline.old("m-1")]).await;
     assert_eq!(
-        (calls.load(SeqCst), scene.sandbox.ledger_total().await),
+        (calls.load(SeqCst), timeline.sandbox.ledger_total().await),
         (1, 1)
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
-    let scene = Scene::daily().await;
-    let _running = scene.inbox().register(stored::handler()).start().await;
-    scene.deliver([scene.old("m-1")]).await;
+    let timeline = Timeline::daily().await;
+    let _running = timeline.inbox().register(stored::handler()).start().await;
+    timeline.deliver([timeline.old("m-1")]).await;
     let request = ReplayRequest {
         id: "ticket-7",
         by: "ada",
         reason: "the VAT was wrong",
     };
-    scene
+    timeline
         .admin
         .messages()
         .replay(&Filter::new().all_consumers(), request, drop)
         .await
         .unwrap();
-    scene.until_idle().await;
+    timeline.until_idle().await;
 
-    scene.sandbox.run("DELETE FROM inbox_messages").await;
-    scene.deliver([scene.old("m-1")]).await;
-    assert_eq!(scene.ledger().await, ["m-1"; 2]);
-    assert_eq!(scene.sandbox.count("inbox_messages").await, 0);
-    assert_eq!(scene.claims().await, (1, 0));
+    timeline.sandbox.run("DELETE FROM inbox_messages").await;
+    timeline.deliver([timeline.old("m-1")]).await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1"; 2]);
+    assert_eq!(timeline.sandbox.count("inbox_messages").await, 0);
+    assert_eq!(timeline.claims().await, (1, 0));
 }
 
 #[inbox_handler(consumer = "billing", created_at = "payload:/at")]
@@ -216,18 +219,18 @@ async fn pay(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<Response, Hand
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_request_gets_the_first_response_until_it_is_refused_as_late() {
-    let scene = Scene::daily().await;
+    let timeline = Timeline::daily().await;
     let endpoint = Webhook::idempotent("/payments", |_| Some("ada".to_owned()))
         .deadline(Duration::from_mins(5));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/payments", listener.local_addr().unwrap());
     tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
-    let inbox = scene
+    let inbox = timeline
         .sandbox
         .builder()
         .source("api", endpoint)
         .register(pay::handler());
-    let running = inbox.retention(scene.retention).start().await;
+    let running = inbox.retention(timeline.retention).start().await;
     let monitor = running.monitor();
     eventually("the source is open", || async {
         monitor.health().is_ready()
@@ -241,20 +244,20 @@ async fn a_repeated_request_gets_the_first_response_until_it_is_refused_as_late(
         (response.status, response.body)
     };
 
-    let at = seconds(scene.now - 3 * DAY);
+    let at = seconds(timeline.now - 3 * DAY);
     let first = post(&at).await;
-    assert_eq!((first.0, scene.claims().await), (201, (1, 0)));
+    assert_eq!((first.0, timeline.claims().await), (201, (1, 0)));
     assert_eq!(post(&at).await, first);
-    scene.expire().await;
+    timeline.expire().await;
     assert_eq!([post(&at).await.0, post("null").await.0], [400; 2]);
-    assert_eq!(scene.ledger().await, ["paid"]);
-    assert_eq!(scene.sandbox.count("inbox_dead_letters").await, 0);
+    assert_eq!(timeline.sorted_ledger().await, ["paid"]);
+    assert_eq!(timeline.sandbox.count("inbox_dead_letters").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn claims_proceed_while_a_drop_waits_for_a_handler() {
-    let scene = Scene::daily().await;
-    let inbox = scene
+    let timeline = Timeline::daily().await;
+    let inbox = timeline
         .inbox()
         .register(charge::handler())
         .build()
@@ -262,171 +265,178 @@ async fn claims_proceed_while_a_drop_waits_for_a_handler() {
         .unwrap();
     let process = async |message| inbox.process(from_orders(message)).await.unwrap();
     let meanwhile = async {
-        Postgres::until_one_waits(&scene.sandbox.pool).await;
-        assert_eq!(process(scene.recent("m-1")).await, Outcome::Processed);
-        assert_eq!(process(scene.recent("m-1")).await, Outcome::Duplicate);
-        assert!(scene.old_partition().await.is_some());
-        scene.billing.barrier.wait().await;
+        Postgres::until_one_waits(&timeline.sandbox.pool).await;
+        assert_eq!(process(timeline.recent("m-1")).await, Outcome::Processed);
+        assert_eq!(process(timeline.recent("m-1")).await, Outcome::Duplicate);
+        assert!(timeline.old_partition().await.is_some());
+        timeline.billing.barrier.wait().await;
     };
-    let (held, _) = tokio::join!(process(scene.old("held")), async {
-        scene.billing.barrier.wait().await;
-        tokio::join!(scene.expire(), meanwhile)
+    let (held, _) = tokio::join!(process(timeline.old("held")), async {
+        timeline.billing.barrier.wait().await;
+        tokio::join!(timeline.expire(), meanwhile)
     });
     assert_eq!(held, Outcome::Processed);
-    scene.billing.fix();
-    assert_eq!(process(scene.old("held")).await, Outcome::DeadLettered);
-    assert_eq!(scene.ledger().await, ["held", "m-1"]);
+    timeline.billing.fix();
+    assert_eq!(process(timeline.old("held")).await, Outcome::DeadLettered);
+    assert_eq!(timeline.sorted_ledger().await, ["held", "m-1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drop_waits_for_a_backup_and_is_finished_after_an_interruption() {
-    let scene = Scene::daily().await;
-    let _running = scene.inbox().register(charge::handler()).start().await;
-    scene.deliver([scene.old("m-1")]).await;
-    scene.age().await;
-    let mut reader = scene.sandbox.pool.begin().await.unwrap();
+    let timeline = Timeline::daily().await;
+    let _running = timeline.inbox().register(charge::handler()).start().await;
+    timeline.deliver([timeline.old("m-1")]).await;
+    timeline.age().await;
+    let mut reader = timeline.sandbox.pool.begin().await.unwrap();
     reader
         .execute("SELECT FROM inbox_partitioned_claims")
         .await
         .unwrap();
     // A backup can read for hours, so the purge does not even begin.
-    scene
+    timeline
         .admin
         .purge(&Filter::new().all_consumers(), "ada", drop)
         .await
         .unwrap();
-    scene.deliver([scene.old("m-1")]).await;
-    assert!(scene.old_partition().await.is_some());
+    timeline.deliver([timeline.old("m-1")]).await;
+    assert!(timeline.old_partition().await.is_some());
 
     let like_a_handler = "LOCK TABLE ONLY inbox_partitioned_claims IN ROW EXCLUSIVE MODE";
     reader.execute(like_a_handler).await.unwrap();
     let kill = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
                 WHERE datname = current_database() AND wait_event_type = 'Lock'";
     let all = Filter::new().all_consumers();
-    let (interrupted, ()) = tokio::join!(scene.admin.purge(&all, "ada", drop), async {
-        Postgres::until_one_waits(&scene.sandbox.pool).await;
-        scene.sandbox.run(kill).await;
+    let (interrupted, ()) = tokio::join!(timeline.admin.purge(&all, "ada", drop), async {
+        Postgres::until_one_waits(&timeline.sandbox.pool).await;
+        timeline.sandbox.run(kill).await;
     });
     interrupted.unwrap_err();
     reader.rollback().await.unwrap();
     assert_eq!(
-        scene
+        timeline
             .sandbox
             .count("pg_inherits WHERE inhdetachpending")
             .await,
         1
     );
 
-    scene.deliver([scene.recent("m-2")]).await;
-    scene.purge().await;
-    scene.deliver([scene.old("m-1")]).await;
-    assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
-    assert_eq!(scene.sandbox.dead_letters().await, ["late"]);
+    timeline.deliver([timeline.recent("m-2")]).await;
+    timeline.purge().await;
+    timeline.deliver([timeline.old("m-1")]).await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2"]);
+    assert_eq!(timeline.sandbox.dead_letters().await, ["late"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_waits_while_its_claim_is_in_a_detached_partition() {
-    let scene = Scene::daily().await;
-    let build = || scene.inbox().register(charge::handler()).build();
-    let (inbox, message) = (build().await.unwrap(), || scene.old("rejected"));
+    let timeline = Timeline::daily().await;
+    let build = || timeline.inbox().register(charge::handler()).build();
+    let (inbox, message) = (build().await.unwrap(), || timeline.old("rejected"));
     assert_eq!(
         inbox.process(from_orders(message())).await.unwrap(),
         Outcome::DeadLettered
     );
-    scene.billing.fix();
+    timeline.billing.fix();
     let running = Running::start(inbox);
-    scene.retry_all().await;
+    timeline.retry_all().await;
     running.stop().await;
 
-    scene.detach().await;
+    timeline.detach().await;
     let inbox = build().await.unwrap();
     let outcome = inbox.process(from_orders(message())).await.unwrap();
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
-    scene.purge().await;
+    timeline.purge().await;
     assert_eq!(
         inbox.process(from_orders(message())).await.unwrap(),
         Outcome::Duplicate
     );
-    scene.sandbox.assert_stored_once("rejected").await;
+    timeline.sandbox.assert_stored_once("rejected").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
-    let scene = Scene::daily().await;
-    let role = scene.sandbox.role().await;
-    scene
+    let timeline = Timeline::daily().await;
+    let role = timeline.sandbox.role().await;
+    timeline
         .sandbox
         .run(&format!(
             "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
         ))
         .await;
-    let options = PgConnectOptions::clone(&scene.sandbox.pool.connect_options());
+    let options = PgConnectOptions::clone(&timeline.sandbox.pool.connect_options());
     let without_ddl = PgPool::connect_lazy_with(options.options([("role", &role)]));
-    let inbox = scene
+    let inbox = timeline
         .inbox_on(&without_ddl)
         .register(charge::handler())
         .build()
         .await
         .unwrap();
     let outcome = inbox
-        .process(from_orders(scene.recent("m-1")))
+        .process(from_orders(timeline.recent("m-1")))
         .await
         .unwrap();
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
 
     let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
     let has_alert = || monitor.health().alerts.text().contains("partition");
-    scene
+    timeline
         .sandbox
         .broker
-        .publish_copies("orders", scene.recent("m-1"), 2);
+        .publish_copies("orders", timeline.recent("m-1"), 2);
     eventually("an alert is raised", || async { has_alert() }).await;
-    assert_eq!(scene.sandbox.attempts("m-1").await, 0);
-    scene.admin.create_partitions(7 * DAY, "ada").await.unwrap();
-    scene.until_idle().await;
-    assert_eq!(scene.ledger().await, ["m-1"]);
+    assert_eq!(timeline.sandbox.attempts("m-1").await, 0);
+    timeline
+        .admin
+        .create_partitions(7 * DAY, "ada")
+        .await
+        .unwrap();
+    timeline.until_idle().await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_alert_is_raised_before_the_partitions_run_out_and_for_a_detached_one() {
-    let scene = Scene::<Postgres>::new(Some(Partitions::Hourly)).await;
-    let inbox = scene
+    let timeline = Timeline::<Postgres>::new(Some(Partitions::Hourly)).await;
+    let inbox = timeline
         .inbox()
-        .retention(scene.retention.processed(2 * HOUR).stored(HOUR));
+        .retention(timeline.retention.processed(2 * HOUR).stored(HOUR));
     inbox.register(charge::handler()).build().await.unwrap();
-    assert!(!scene.alerts().await.contains("partition"));
-    scene.undo_partitions().await;
-    scene.admin.create_partitions(HOUR, "ada").await.unwrap();
-    assert!(scene.alerts().await.contains("inbox partitions create"));
+    assert!(!timeline.alerts().await.contains("partition"));
+    timeline.undo_partitions().await;
+    timeline.admin.create_partitions(HOUR, "ada").await.unwrap();
+    assert!(timeline.alerts().await.contains("inbox partitions create"));
 
-    let name = &scene.admin.partitions().await.unwrap()[1].name;
-    scene
+    let name = &timeline.admin.partitions().await.unwrap()[1].name;
+    timeline
         .sandbox
         .run(&format!(
             "ALTER TABLE inbox_partitioned_claims DETACH PARTITION {name}"
         ))
         .await;
-    assert!(scene.alerts().await.contains(name));
+    assert!(timeline.alerts().await.contains(name));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted() {
-    let scene = Scene::daily().await;
-    let build = || scene.inbox().register(charge::handler()).build();
-    let messages = [scene.old("m-1"), created("m-2", scene.now + HOUR / 2)];
+    let timeline = Timeline::daily().await;
+    let build = || timeline.inbox().register(charge::handler()).build();
+    let messages = [timeline.old("m-1"), created("m-2", timeline.now + HOUR / 2)];
     build()
         .await
         .unwrap()
-        .run_until(scene.deliver(messages.clone()))
+        .run_until(timeline.deliver(messages.clone()))
         .await;
-    scene.drop_all_partitions().await;
+    timeline.drop_all_partitions().await;
 
     let inbox = build().await.unwrap();
-    scene.admin.create_partitions(DAY, "ada").await.unwrap();
-    let alerts = [inbox.monitor().health().alerts.text(), scene.alerts().await];
+    timeline.admin.create_partitions(DAY, "ada").await.unwrap();
+    let alerts = [
+        inbox.monitor().health().alerts.text(),
+        timeline.alerts().await,
+    ];
     for message in messages.clone() {
         let outcome = inbox.process(from_orders(message)).await.unwrap();
-        assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
+        assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2"]);
         assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     }
     assert!(
@@ -434,145 +444,161 @@ async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted(
         "{alerts:?}"
     );
 
-    let accept = || scene.admin.accept_lost_partitions("billing", None, "ada");
+    let accept = || {
+        timeline
+            .admin
+            .accept_lost_partitions("billing", None, "ada")
+    };
     assert!(accept().await.unwrap());
     assert!(!accept().await.unwrap());
-    inbox.run_until(scene.deliver(messages)).await;
-    assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
-    assert_eq!(scene.sandbox.dead_letters().await, ["late"; 2]);
+    inbox.run_until(timeline.deliver(messages)).await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2"]);
+    assert_eq!(timeline.sandbox.dead_letters().await, ["late"; 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_was_stored_while_its_partition_was_lost_does_not_run() {
-    let scene = Scene::daily().await;
-    let _running = scene.inbox().register(stored::handler()).start().await;
-    scene
-        .deliver([scene.old("m-1"), scene.old("rejected")])
+    let timeline = Timeline::daily().await;
+    let _running = timeline.inbox().register(stored::handler()).start().await;
+    timeline
+        .deliver([timeline.old("m-1"), timeline.old("rejected")])
         .await;
-    scene
+    timeline
         .sandbox
         .run("DELETE FROM inbox_messages WHERE status = 'done'")
         .await;
-    scene.drop_all_partitions().await;
-    scene.sandbox.publish(scene.old("m-1"));
-    scene.sandbox.publish(scene.recent("m-2"));
-    scene.sandbox.until_acked().await;
+    timeline.drop_all_partitions().await;
+    timeline.sandbox.publish(timeline.old("m-1"));
+    timeline.sandbox.publish(timeline.recent("m-2"));
+    timeline.sandbox.until_acked().await;
     // The copy must keep waiting even after its period has expired.
-    scene.expire().await;
+    timeline.expire().await;
 
-    let lost_at = Some(scene.now - HOUR / 2);
-    scene
+    let lost_at = Some(timeline.now - HOUR / 2);
+    timeline
         .admin
         .accept_lost_partitions("billing", lost_at, "ada")
         .await
         .unwrap();
-    scene.purge().await;
-    scene.until_idle().await;
-    assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
-    assert_eq!(scene.sandbox.dead_letters().await, ["late"; 2]);
+    timeline.purge().await;
+    timeline.until_idle().await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2"]);
+    assert_eq!(timeline.sandbox.dead_letters().await, ["late"; 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_default_partition_is_refused() {
-    let scene = Scene::daily().await;
-    scene
+    let timeline = Timeline::daily().await;
+    timeline
         .sandbox
         .run("CREATE TABLE leftovers PARTITION OF inbox_partitioned_claims DEFAULT")
         .await;
-    let built = scene.inbox().register(charge::handler()).build().await;
+    let built = timeline.inbox().register(charge::handler()).build().await;
     let error = built.unwrap_err().to_string();
     assert!(error.contains("default partition leftovers"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn accepting_the_loss_of_one_partition_keeps_the_claims_in_the_others() {
-    let scene = Scene::daily().await;
-    let _running = scene.inbox().register(charge::handler()).start().await;
-    let (older, lost) = (created("m-1", scene.now - 4 * DAY), scene.old("m-2"));
-    scene.deliver([older.clone(), lost.clone()]).await;
-    let name = scene.old_partition().await.unwrap().name;
-    scene.sandbox.run(&format!("DROP TABLE {name}")).await;
-    scene
+    let timeline = Timeline::daily().await;
+    let _running = timeline.inbox().register(charge::handler()).start().await;
+    let (older, lost) = (created("m-1", timeline.now - 4 * DAY), timeline.old("m-2"));
+    timeline.deliver([older.clone(), lost.clone()]).await;
+    let name = timeline.old_partition().await.unwrap().name;
+    timeline.sandbox.run(&format!("DROP TABLE {name}")).await;
+    timeline
         .admin
         .accept_lost_partitions("billing", None, "ada")
         .await
         .unwrap();
-    scene.purge().await;
-    scene.deliver([older, lost, scene.recent("m-3")]).await;
-    assert_eq!(scene.ledger().await, ["m-1", "m-2", "m-3"]);
-    assert_eq!(scene.sandbox.dead_letters().await, ["late"]);
+    timeline.purge().await;
+    timeline
+        .deliver([older, lost, timeline.recent("m-3")])
+        .await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2", "m-3"]);
+    assert_eq!(timeline.sandbox.dead_letters().await, ["late"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_from_a_downtime_longer_than_the_retention_does_not_wait_for_a_partition() {
-    let scene = Scene::daily().await;
-    scene
+    let timeline = Timeline::daily().await;
+    timeline
         .inbox()
         .register(charge::handler())
         .build()
         .await
         .unwrap();
-    scene.undo_partitions().await;
-    scene
+    timeline.undo_partitions().await;
+    timeline
         .sandbox
         .run(
             "UPDATE inbox_consumers SET partitioned_from = partitioned_from - interval '240 hours'",
         )
         .await;
 
-    let inbox = scene
+    let inbox = timeline
         .inbox()
         .register(charge::handler())
         .build()
         .await
         .unwrap();
-    scene.purge().await;
+    timeline.purge().await;
     let outcome = inbox
-        .process(from_orders(created("m-1", scene.now - 10 * DAY)))
+        .process(from_orders(created("m-1", timeline.now - 10 * DAY)))
         .await;
     assert_eq!(outcome.unwrap(), Outcome::DeadLettered);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_inbox_creates_and_drops_partitions_behind_a_transaction_pooler() {
-    let scene = Scene::daily().await;
+    let timeline = Timeline::daily().await;
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
-    let pooler = pooler.database(scene.sandbox.pool.connect_options().get_database().unwrap());
+    let pooler = pooler.database(
+        timeline
+            .sandbox
+            .pool
+            .connect_options()
+            .get_database()
+            .unwrap(),
+    );
     let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
     let purge = PurgePolicy::default().interval(Duration::from_secs(1));
-    let inbox = scene
+    let inbox = timeline
         .inbox_on(&pool)
         .register(charge::handler())
         .behind_transaction_pooler();
-    let _running = inbox.retention(scene.retention.purge(purge)).start().await;
-    let messages = [scene.old("m-1"), scene.recent("m-2")];
-    scene.deliver(messages.clone()).await;
-    assert_eq!(scene.claims().await, (2, 0));
+    let _running = inbox
+        .retention(timeline.retention.purge(purge))
+        .start()
+        .await;
+    let messages = [timeline.old("m-1"), timeline.recent("m-2")];
+    timeline.deliver(messages.clone()).await;
+    assert_eq!(timeline.claims().await, (2, 0));
 
-    scene.age().await;
+    timeline.age().await;
     eventually("the partition is dropped", || async {
-        scene.old_partition().await.is_none()
+        timeline.old_partition().await.is_none()
     })
     .await;
-    scene.deliver(messages).await;
-    assert_eq!(scene.ledger().await, ["m-1", "m-2"]);
-    assert_eq!(scene.sandbox.dead_letters().await, ["late"]);
+    timeline.deliver(messages).await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2"]);
+    assert_eq!(timeline.sandbox.dead_letters().await, ["late"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
-    let scene = Scene::<Postgres>::new(None).await;
-    let build_old = || scene.inbox().register(untimed::handler()).build();
-    let retention = scene.retention.partitioned(Partitions::Hourly);
+    let timeline = Timeline::<Postgres>::new(None).await;
+    let build_old = || timeline.inbox().register(untimed::handler()).build();
+    let retention = timeline.retention.partitioned(Partitions::Hourly);
     let build_new = || {
-        scene
+        timeline
             .inbox()
             .register(charge::handler())
             .retention(retention)
             .build()
     };
     let old = build_old().await.unwrap();
-    accept_ids(&scene.admin, &build_new().await.unwrap_err()).await;
+    accept_ids(&timeline.admin, &build_new().await.unwrap_err()).await;
     let new = build_new().await.unwrap();
     for (id, instances) in [("m-1", [&old, &new]), ("m-2", [&new, &old])] {
         for (instance, outcome) in instances
@@ -580,43 +606,46 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
             .zip([Outcome::Processed, Outcome::Duplicate])
         {
             assert_eq!(
-                instance.process(from_orders(scene.old(id))).await.unwrap(),
+                instance
+                    .process(from_orders(timeline.old(id)))
+                    .await
+                    .unwrap(),
                 outcome
             );
         }
     }
 
     // This instance has no `partitioned` setting, and follows the consumer's record.
-    let other = scene
+    let other = timeline
         .inbox()
         .register(charge::handler())
         .build()
         .await
         .unwrap();
-    let from = scene
+    let from = timeline
         .admin
         .start_partitioning("billing", "ada")
         .await
         .unwrap();
     assert!(
-        from > scene.now + HOUR,
+        from > timeline.now + HOUR,
         "a claimed message can be an hour ahead"
     );
     let refused = build_old().await.unwrap_err();
     assert!(refused.to_string().contains("partition"), "{refused}");
 
     // Five hours pass.
-    scene.undo_partitions().await;
-    scene
+    timeline.undo_partitions().await;
+    timeline
         .sandbox
         .run("UPDATE inbox_consumers SET partitioned_from = partitioned_from - interval '5 hours'")
         .await;
-    scene.admin.create_partitions(HOUR, "ada").await.unwrap();
+    timeline.admin.create_partitions(HOUR, "ada").await.unwrap();
     let from = from - 5 * HOUR;
     for (instance, outcome) in [(&new, Outcome::Processed), (&other, Outcome::Duplicate)] {
         assert_eq!(
             instance
-                .process(from_orders(scene.old("m-1")))
+                .process(from_orders(timeline.old("m-1")))
                 .await
                 .unwrap(),
             Outcome::Duplicate
@@ -631,8 +660,8 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
             );
         }
     }
-    assert_eq!(scene.ledger().await, ["m-1", "m-2", "m-3", "m-4"]);
-    assert_eq!(scene.claims().await, (1, 3));
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2", "m-3", "m-4"]);
+    assert_eq!(timeline.claims().await, (1, 3));
 }
 
 #[inbox_handler(consumer = "ordering", created_at = "header:created-at")]
@@ -642,7 +671,10 @@ async fn forward(order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_restore_the_next_service_books_a_message_once() {
-    let (first, next) = (Scene::<Postgres>::new(None).await, Scene::daily().await);
+    let (first, next) = (
+        Timeline::<Postgres>::new(None).await,
+        Timeline::daily().await,
+    );
     let _running = next.inbox().register(charge::handler()).start().await;
     for _ in 0..2 {
         // Restores a backup that is older than the service's first start.
@@ -677,19 +709,22 @@ mod slow {
     /// A trigger raises the error, because the victim of a real deadlock depends on timing.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_drop_that_loses_a_deadlock_is_repeated() {
-        let scene = Scene::daily().await;
-        let _running = scene.inbox().register(charge::handler()).start().await;
-        scene.deliver([scene.old("m-1")]).await;
-        scene.age().await;
+        let timeline = Timeline::daily().await;
+        let _running = timeline.inbox().register(charge::handler()).start().await;
+        timeline.deliver([timeline.old("m-1")]).await;
+        timeline.age().await;
         let lose_once = "CREATE SEQUENCE tries;
             CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                 IF nextval('tries') = 1 THEN RAISE deadlock_detected; END IF; RETURN NULL; END $$;
             CREATE TRIGGER lose AFTER UPDATE OF partitioned_from ON inbox_consumers EXECUTE FUNCTION lose()";
-        scene.sandbox.run(lose_once).await;
-        scene.purge().await;
-        assert_eq!(scene.sandbox.count("tries WHERE last_value > 1").await, 1);
-        assert!(scene.old_partition().await.is_none());
-        scene.deliver([scene.old("m-1")]).await;
-        assert_eq!(scene.ledger().await, ["m-1"]);
+        timeline.sandbox.run(lose_once).await;
+        timeline.purge().await;
+        assert_eq!(
+            timeline.sandbox.count("tries WHERE last_value > 1").await,
+            1
+        );
+        assert!(timeline.old_partition().await.is_none());
+        timeline.deliver([timeline.old("m-1")]).await;
+        assert_eq!(timeline.sorted_ledger().await, ["m-1"]);
     }
 }

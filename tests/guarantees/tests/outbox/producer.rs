@@ -29,12 +29,12 @@ pub(crate) async fn write<Db: TestDatabase>(tx: &mut Transaction<'_, Db>, name: 
     };
 }
 
-pub(crate) struct Scene<Db: TestDatabase> {
+pub(crate) struct Producer<Db: TestDatabase> {
     pub(crate) sandbox: Sandbox<Db>,
     pub(crate) post: Post,
 }
 
-impl<Db: TestDatabase> Scene<Db> {
+impl<Db: TestDatabase> Producer<Db> {
     pub(crate) async fn new() -> Self {
         Self {
             sandbox: Db::fresh(4).await,

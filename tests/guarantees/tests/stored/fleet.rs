@@ -45,12 +45,12 @@ pub(crate) async fn several_polls() {
     tokio::time::sleep(6 * POLL).await;
 }
 
-pub(crate) struct Scene<Db: TestDatabase> {
+pub(crate) struct Fleet<Db: TestDatabase> {
     pub(crate) sandbox: Sandbox<Db>,
     pub(crate) clerk: Clerk,
 }
 
-impl<Db: TestDatabase> Scene<Db> {
+impl<Db: TestDatabase> Fleet<Db> {
     pub(crate) async fn new() -> Self {
         Self::on(Db::fresh(3).await)
     }

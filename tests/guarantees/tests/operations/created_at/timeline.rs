@@ -63,7 +63,7 @@ impl Billing {
     }
 }
 
-pub(super) struct Scene<Db: TestDatabase> {
+pub(super) struct Timeline<Db: TestDatabase> {
     pub(super) sandbox: Sandbox<Db>,
     pub(super) admin: Admin<Db>,
     pub(super) billing: Billing,
@@ -72,7 +72,7 @@ pub(super) struct Scene<Db: TestDatabase> {
     pub(super) now: SystemTime,
 }
 
-impl<Db: TestDatabase> Scene<Db> {
+impl<Db: TestDatabase> Timeline<Db> {
     pub(super) async fn new(partitions: Option<Partitions>) -> Self {
         let sandbox = Db::fresh(20).await;
         let retention = Retention::from(5 * DAY).purge(None);
@@ -184,7 +184,7 @@ impl<Db: TestDatabase> Scene<Db> {
     }
 
     /// Returns the message id of each effect, sorted.
-    pub(super) async fn ledger(&self) -> Vec<String> {
+    pub(super) async fn sorted_ledger(&self) -> Vec<String> {
         let mut ids = self.sandbox.ledger().await;
         ids.sort();
         ids

@@ -88,13 +88,13 @@ pub(crate) trait Served: TestDatabase {
     fn handlers() -> [HandlerFn<Self>; 2];
 }
 
-pub(crate) struct Scene<Db: Served> {
+pub(crate) struct Incident<Db: Served> {
     pub(crate) sandbox: Sandbox<Db>,
     pub(crate) world: World,
     pub(crate) running: Running,
 }
 
-impl<Db: Served> Scene<Db> {
+impl<Db: Served> Incident<Db> {
     /// Sets up two booked orders, one of them delivered twice, and four dead letters, two of which block an ordering
     /// key. One message is waiting for a retry, and one outbox message is dead.
     pub(crate) async fn new() -> Self {
@@ -133,32 +133,32 @@ impl<Db: Served> Scene<Db> {
         ] {
             sandbox.broker.publish("bills", order(id).key(key));
         }
-        let scene = Self {
+        let incident = Self {
             sandbox,
             world,
             running,
         };
-        scene.sandbox.until_count(4, "inbox_dead_letters").await;
-        scene
+        incident.sandbox.until_count(4, "inbox_dead_letters").await;
+        incident
             .sandbox
             .until_count(2, "inbox_messages WHERE status = 'waiting'")
             .await;
-        scene
+        incident
             .sandbox
             .until_count(1, "inbox_messages WHERE message_id = 'slow-1'")
             .await;
-        scene
+        incident
             .sandbox
             .until_count(1, "inbox_outbox WHERE status = 'dead'")
             .await;
-        scene
+        incident
             .sandbox
             .until_count(
                 1,
                 "(SELECT DISTINCT kind FROM inbox_reports WHERE kind = 'process') AS kinds",
             )
             .await;
-        scene
+        incident
     }
 
     /// Returns the id of a single row. `row` is the SQL that follows FROM.
