@@ -58,7 +58,7 @@ async fn audit(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), Handle
 }
 
 on_each_database_tiered!(
-    async fn update(pool: &Pool<Db>, sql: String) {
+    pub(super) async fn update(pool: &Pool<Db>, sql: String) {
         sqlx::query(sqlx::AssertSqlSafe(format!("UPDATE {sql}")))
             .execute(pool)
             .await
@@ -182,45 +182,44 @@ on_each_database_tiered!(
             process.stop().await;
         }
     }
-
-    #[inbox_handler(consumer = "settlement")]
-    async fn settle(_tick: Tick, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        Ok(())
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_tick_that_was_skipped_during_downtime_raises_an_alert() {
-        let sandbox = Db::fresh(10).await;
-        let pool = &sandbox.pool;
-        let hourly =
-            |name: &'static str, hours: u32| Cron::new(name, "@hourly").catch_up(hours * HOUR);
-        let settlement = |hours| {
-            let inbox = builder(pool)
-                .register(settle::handler())
-                .shared_id_space(["late", "on-time"]);
-            inbox.source("on-time", hourly("a", hours))
-        };
-        let first = settlement(4).source("late", hourly("b", 1)).start().await;
-        let claims = "SELECT count(*) FROM inbox_processed_messages";
-        eventually("the ticks ran", || async {
-            Db::number(pool, claims).await >= 5
-        })
-        .await;
-        until_alerts(pool, 0, "no inbox is running").await;
-        until_alerts(pool, 0, "has missed").await;
-        first.stop().await;
-
-        update(
-            pool,
-            format!("inbox_processed_messages SET received_at = {LONG_AGO}"),
-        )
-        .await;
-        let second = settlement(2).source("late", hourly("b", 2)).start().await;
-        until_alerts(pool, 1, "`late` has missed messages: the tick at").await;
-        until_alerts(pool, 0, "`on-time`").await;
-        second.stop().await;
-    }
 );
+
+#[inbox_handler(consumer = "settlement")]
+async fn settle(_tick: Tick, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tick_that_was_skipped_during_downtime_raises_an_alert() {
+    let sandbox = Postgres::fresh(10).await;
+    let pool = &sandbox.pool;
+    let hourly = |name: &'static str, hours: u32| Cron::new(name, "@hourly").catch_up(hours * HOUR);
+    let settlement = |hours| {
+        let inbox = builder(pool)
+            .register(settle::handler())
+            .shared_id_space(["late", "on-time"]);
+        inbox.source("on-time", hourly("a", hours))
+    };
+    let first = settlement(4).source("late", hourly("b", 1)).start().await;
+    let claims = "SELECT count(*) FROM inbox_processed_messages";
+    eventually("the ticks ran", || async {
+        Postgres::number(pool, claims).await >= 5
+    })
+    .await;
+    until_alerts(pool, 0, "no inbox is running").await;
+    until_alerts(pool, 0, "has missed").await;
+    first.stop().await;
+
+    postgres::update(
+        pool,
+        format!("inbox_processed_messages SET received_at = {LONG_AGO}"),
+    )
+    .await;
+    let second = settlement(2).source("late", hourly("b", 2)).start().await;
+    until_alerts(pool, 1, "`late` has missed messages: the tick at").await;
+    until_alerts(pool, 0, "`on-time`").await;
+    second.stop().await;
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {

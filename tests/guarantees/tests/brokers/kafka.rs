@@ -14,7 +14,7 @@ use inbox_guarantees::round_trips::RoundTrips;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
-    on_each_database_tiered, order, unique,
+    order, unique,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
@@ -40,138 +40,90 @@ fn window(time: &str) -> InboxSettings {
     serde_json::from_value(settings).unwrap()
 }
 
-on_each_database_tiered!(
-    #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "3m")]
-    pub(super) async fn charge(
-        order: OrderPlaced,
-        tx: &mut Tx<Db>,
-        id: MessageId,
-        State(runs): State<Runs>,
-    ) -> Result<(), HandlerError> {
-        runs.enter(id.as_str());
-        // Blocks before locking the account's row, so that other messages can proceed.
-        if id.as_str().starts_with("slow") {
-            runs.wait().await;
-        }
-        if id.as_str().starts_with("tedious") {
-            // The poll interval is six seconds, and checked twice a second.
-            tokio::time::sleep(Duration::from_secs(9)).await;
-        }
-        bill!(Db, order, id, tx);
-        Ok(())
+#[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "3m")]
+async fn charge(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(runs): State<Runs>,
+) -> Result<(), HandlerError> {
+    runs.enter(id.as_str());
+    // Blocks before locking the account's row, so that other messages can proceed.
+    if id.as_str().starts_with("slow") {
+        runs.wait().await;
+    }
+    if id.as_str().starts_with("tedious") {
+        // The poll interval is six seconds, and checked twice a second.
+        tokio::time::sleep(Duration::from_secs(9)).await;
+    }
+    bill!(Postgres, order, id, tx);
+    Ok(())
+}
+
+fn consuming(
+    sandbox: &Sandbox<Postgres>,
+    runs: &Runs,
+    source: KafkaSource,
+) -> (InboxBuilder<Postgres>, Record) {
+    let retry = RetryPolicy::default().max_delay_in_memory(NEVER_PARKED);
+    recorded(sandbox.builder().retry(retry), runs, source)
+}
+
+fn inbox(
+    sandbox: &Sandbox<Postgres>,
+    runs: &Runs,
+    source: KafkaSource,
+) -> (InboxBuilder<Postgres>, Record) {
+    let (inbox, record) = consuming(sandbox, runs, source);
+    (inbox.serve(charge::handler()), record)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn null_and_undecodable_records_are_dead_lettered_and_not_redelivered() {
+    let sandbox = Postgres::fresh(5).await;
+    let topic = TestTopic::new(1).await;
+    let good = br#"{"account":"acc-1","amount":100}"#;
+    let untyped = Envelope::new("").id("untyped");
+    let records: [(&str, Option<&[u8]>); 5] = [
+        ("m-0", Some(good)),
+        ("null", None),
+        ("bytes", Some(&[0xff, 0xfe, 0])),
+        ("field", Some(br#"{"account":"acc-1"}"#)),
+        ("m-4", Some(good)),
+    ];
+    for (id, payload) in records {
+        topic.publish_to(0, &order(id), payload).await;
+    }
+    topic.publish_to(0, &untyped, Some(good)).await;
+
+    let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+    let running = builder.start().await;
+    eventually("all six are acked", || async { record.acks().len() == 6 }).await;
+    running.stop().await;
+    assert_eq!(topic.committed().await, [6]);
+    sandbox.assert_stored_once("m-0").await;
+    sandbox.assert_stored_once("m-4").await;
+    assert_eq!(sandbox.ledger_total().await, 2);
+    assert_eq!(sandbox.dead_letters().await.len(), 4);
+    for (id, payload) in &records[1..4] {
+        let kept = format!("SELECT payload FROM inbox_dead_letters WHERE message_id = '{id}'");
+        assert_eq!(
+            Postgres::bytes(&sandbox.pool, &kept).await,
+            [payload.unwrap_or_default()],
+            "{id}"
+        );
     }
 
-    pub(super) fn consuming(
-        sandbox: &Sandbox<Db>,
-        runs: &Runs,
-        source: KafkaSource,
-    ) -> (InboxBuilder<Db>, Record) {
-        let retry = RetryPolicy::default().max_delay_in_memory(NEVER_PARKED);
-        recorded(sandbox.builder().retry(retry), runs, source)
-    }
-
-    pub(super) fn inbox(
-        sandbox: &Sandbox<Db>,
-        runs: &Runs,
-        source: KafkaSource,
-    ) -> (InboxBuilder<Db>, Record) {
-        let (inbox, record) = consuming(sandbox, runs, source);
-        (inbox.serve(charge::handler()), record)
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn null_and_undecodable_records_are_dead_lettered_and_not_redelivered() {
-        let sandbox = Db::fresh(5).await;
-        let topic = TestTopic::new(1).await;
-        let good = br#"{"account":"acc-1","amount":100}"#;
-        let untyped = Envelope::new("").id("untyped");
-        let records: [(&str, Option<&[u8]>); 5] = [
-            ("m-0", Some(good)),
-            ("null", None),
-            ("bytes", Some(&[0xff, 0xfe, 0])),
-            ("field", Some(br#"{"account":"acc-1"}"#)),
-            ("m-4", Some(good)),
-        ];
-        for (id, payload) in records {
-            topic.publish_to(0, &order(id), payload).await;
-        }
-        topic.publish_to(0, &untyped, Some(good)).await;
-
-        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
-        let running = builder.start().await;
-        eventually("all six are acked", || async { record.acks().len() == 6 }).await;
-        running.stop().await;
-        assert_eq!(topic.committed().await, [6]);
-        sandbox.assert_stored_once("m-0").await;
-        sandbox.assert_stored_once("m-4").await;
-        assert_eq!(sandbox.ledger_total().await, 2);
-        assert_eq!(sandbox.dead_letters().await.len(), 4);
-        for (id, payload) in &records[1..4] {
-            let kept = format!("SELECT payload FROM inbox_dead_letters WHERE message_id = '{id}'");
-            assert_eq!(
-                Db::bytes(&sandbox.pool, &kept).await,
-                [payload.unwrap_or_default()],
-                "{id}"
-            );
-        }
-
-        // After a restart, only new records are delivered.
-        let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
-        let running = builder.start().await;
-        topic.publish(order("m-6")).await;
-        eventually("m-6 is acked", || async { record.acks().len() == 1 }).await;
-        running.stop().await;
-        assert_eq!(record.acks()[0].0, "m-6");
-        assert_eq!(sandbox.ledger_total().await, 3);
-        assert_eq!(topic.committed().await, [7]);
-    }
-
-    mod slow {
-        use super::*;
-
-        #[tokio::test(flavor = "multi_thread")]
-        async fn each_message_is_processed_once_when_one_of_three_processes_in_a_group_is_killed() {
-            const MESSAGES: usize = 120;
-            let sandbox = Db::fresh(5).await;
-            let topic = TestTopic::new(4).await;
-            let orders = Orders {
-                database: sandbox.url.clone(),
-                kafka: Some(topic.brokers.clone()),
-                queue: topic.name.clone(),
-                under_load: true,
-                ..Orders::default()
-            };
-            let mut first = Consumer::start(PROGRAM, &orders);
-            let mut second = Consumer::start(PROGRAM, &orders);
-            topic.until_members(2).await;
-            for n in 0..MESSAGES {
-                topic
-                    .publish_to(
-                        (n % 4) as i32,
-                        &order(&format!("m-{n}")),
-                        Some(br#"{"account":"acc-1","amount":100}"#),
-                    )
-                    .await;
-            }
-            // Both processes have partitions.
-            first.until_many("step 5", 3).await;
-            second.until_many("step 5", 3).await;
-            first.kill().await;
-            let third = Consumer::start(PROGRAM, &orders);
-            topic.until_committed().await;
-            topic.until_members(2).await;
-            for n in 0..MESSAGES {
-                sandbox.assert_stored_once(&format!("m-{n}")).await;
-            }
-            assert_eq!(sandbox.ledger_total().await, MESSAGES as i64);
-            assert_eq!(sandbox.dead_letters().await.len(), 0);
-            second.stop().await;
-            third.stop().await;
-        }
-    }
-);
-
-use postgres::inbox;
+    // After a restart, only new records are delivered.
+    let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
+    let running = builder.start().await;
+    topic.publish(order("m-6")).await;
+    eventually("m-6 is acked", || async { record.acks().len() == 1 }).await;
+    running.stop().await;
+    assert_eq!(record.acks()[0].0, "m-6");
+    assert_eq!(sandbox.ledger_total().await, 3);
+    assert_eq!(topic.committed().await, [7]);
+}
 
 /// Gives each message its own transaction in every dispatch mode, so that a blocked message holds up no others.
 ///
@@ -181,9 +133,9 @@ fn one_by_one(
     runs: &Runs,
     source: KafkaSource,
 ) -> (InboxBuilder<Postgres>, Record) {
-    let (inbox, record) = postgres::consuming(sandbox, runs, source);
+    let (inbox, record) = consuming(sandbox, runs, source);
     let inbox = inbox.prefetch(8);
-    (inbox.register(postgres::charge::handler()), record)
+    (inbox.register(charge::handler()), record)
 }
 
 /// Publishes a message `m-..` for each number.
@@ -283,7 +235,7 @@ async fn a_record_needs_no_extra_transaction_on_a_new_assignment() {
         let (source, record) = Recorded::new(topic.source());
         let inbox = Inbox::builder(pool.clone())
             .source("orders", source)
-            .serve(postgres::charge::handler())
+            .serve(charge::handler())
             .state(Runs::new());
         let running = inbox.start().await;
         topic.until_committed().await;
@@ -1147,5 +1099,45 @@ mod slow {
         topic.until_committed().await;
         running.stop().await;
         sandbox.assert_stored_once("m-0").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_message_is_processed_once_when_one_of_three_processes_in_a_group_is_killed() {
+        const MESSAGES: usize = 120;
+        let sandbox = Postgres::fresh(5).await;
+        let topic = TestTopic::new(4).await;
+        let orders = Orders {
+            database: sandbox.url.clone(),
+            kafka: Some(topic.brokers.clone()),
+            queue: topic.name.clone(),
+            under_load: true,
+            ..Orders::default()
+        };
+        let mut first = Consumer::start(PROGRAM, &orders);
+        let mut second = Consumer::start(PROGRAM, &orders);
+        topic.until_members(2).await;
+        for n in 0..MESSAGES {
+            topic
+                .publish_to(
+                    (n % 4) as i32,
+                    &order(&format!("m-{n}")),
+                    Some(br#"{"account":"acc-1","amount":100}"#),
+                )
+                .await;
+        }
+        // Both processes have partitions.
+        first.until_many("step 5", 3).await;
+        second.until_many("step 5", 3).await;
+        first.kill().await;
+        let third = Consumer::start(PROGRAM, &orders);
+        topic.until_committed().await;
+        topic.until_members(2).await;
+        for n in 0..MESSAGES {
+            sandbox.assert_stored_once(&format!("m-{n}")).await;
+        }
+        assert_eq!(sandbox.ledger_total().await, MESSAGES as i64);
+        assert_eq!(sandbox.dead_letters().await.len(), 0);
+        second.stop().await;
+        third.stop().await;
     }
 }

@@ -11,8 +11,8 @@ use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, environment, eventually,
-    on_each_database_tiered, order, unique, workers,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, environment, eventually, order,
+    unique,
 };
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
@@ -33,556 +33,475 @@ fn ack_wait(wait: Duration) -> serde_json::Value {
     json!({ "ack_wait": nanoseconds(wait) })
 }
 
-on_each_database_tiered!(
-    #[inbox_handler(
-        consumer = "billing",
-        on = "OrderPlaced",
-        max_attempts = 4,
-        timeout = "3m"
-    )]
-    pub(super) async fn charge(
-        order: OrderPlaced,
-        tx: &mut Tx<Db>,
-        id: MessageId,
-        Attempt(attempt): Attempt,
-        State(runs): State<Runs>,
-    ) -> Result<(), HandlerError> {
-        runs.enter(id.as_str());
-        bill!(Db, order, id, tx);
-        match id.as_str() {
-            slow if slow.starts_with("slow") => {
-                runs.wait().await;
-                Ok(())
+#[inbox_handler(
+    consumer = "billing",
+    on = "OrderPlaced",
+    max_attempts = 4,
+    timeout = "3m"
+)]
+async fn charge(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    Attempt(attempt): Attempt,
+    State(runs): State<Runs>,
+) -> Result<(), HandlerError> {
+    runs.enter(id.as_str());
+    bill!(Postgres, order, id, tx);
+    match id.as_str() {
+        slow if slow.starts_with("slow") => {
+            runs.wait().await;
+            Ok(())
+        }
+        poison if poison.starts_with("poison") => Err("it never works".into()),
+        thrice if thrice.starts_with("fails-thrice") && attempt <= 3 => Err("not yet".into()),
+        later if later.starts_with("later") && attempt == 1 => Err(HandlerError::retry_after(
+            Duration::from_secs(60 * 60),
+            "not today",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Takes most of a two-second `ack_wait`.
+#[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "2s")]
+async fn charge_slowly(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(runs): State<Runs>,
+) -> Result<(), HandlerError> {
+    runs.enter(id.as_str());
+    bill!(Postgres, order, id, tx);
+    tokio::time::sleep(SECOND).await;
+    Ok(())
+}
+
+fn inbox(
+    sandbox: &Sandbox<Postgres>,
+    runs: &Runs,
+    source: JetStreamSource,
+) -> (InboxBuilder<Postgres>, Record) {
+    recorded(sandbox.builder().serve(charge::handler()), runs, source)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deliveries_on_a_broken_connection_are_dropped_and_redelivered() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(ack_wait(2 * SECOND)).await;
+    let proxy = FaultProxy::to(stream.server()).await;
+    let runs = Runs::new();
+    let ids = ["slow-1", "m-2", "m-3", "m-4"];
+    for id in ids {
+        stream.publish(order(id)).await;
+    }
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source_through(proxy.address()));
+    let running = inbox.concurrency(1).prefetch(4).start().await;
+    eventually("all four are here, the first in flight", || async {
+        record.deliveries("m-4") == 1 && runs.entries("slow-1").len() == 1
+    })
+    .await;
+
+    proxy.cut();
+    eventually("the source is open again", || async {
+        record.opened().1 == 2
+    })
+    .await;
+    runs.pass(2);
+    eventually("all four are acked", || async { record.acks().len() == 4 }).await;
+    let void = record.failed_settles();
+    assert!(in_one_transaction().contains(&void.len()), "{void:?}");
+    assert_eq!(
+        void,
+        ids[..void.len()],
+        "only running messages may try to settle"
+    );
+    for id in ids {
+        assert!(record.deliveries(id) >= 2, "{id}");
+        assert_eq!(runs.entries(id).len(), 1, "{id}");
+        sandbox.assert_stored_once(id).await;
+        assert_eq!(sandbox.attempts(id).await, 0, "{id}");
+    }
+    assert_eq!(record.opened().1, 2);
+    running.stop().await;
+    stream.until_all_acked().await;
+    assert_eq!(record.nacks(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_flight_and_queued_messages_are_extended_and_delivered_once() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(ack_wait(SECOND)).await;
+    let runs = Runs::new();
+    let ids: Vec<_> = (0..8).map(|n| format!("slow-{n}")).collect();
+    for id in &ids {
+        stream.publish(order(id)).await;
+    }
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    let workers = 4;
+    let running = inbox.concurrency(workers).prefetch(8).start().await;
+    eventually("all are here", || async {
+        record.deliveries("slow-7") == 1
+    })
+    .await;
+    // Several times the `ack_wait`, both for running and for queued messages.
+    tokio::time::sleep(4 * SECOND).await;
+    runs.pass(8);
+    eventually("all are acked", || async { record.acks().len() == 8 }).await;
+    running.stop().await;
+    for id in &ids {
+        assert_eq!(record.deliveries(id), 1, "{id}");
+        assert_eq!(runs.entries(id).len(), 1, "{id}");
+        sandbox.assert_stored_once(id).await;
+    }
+    assert_eq!(stream.consumer().await["num_redelivered"], 0);
+    stream.until_all_acked().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unextended_message_is_redelivered_and_processed_once() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(ack_wait(2 * SECOND)).await;
+    let runs = Runs::new();
+    for n in 0..5 {
+        stream.publish(order(&format!("m-{n}"))).await;
+    }
+    let builder = sandbox.builder().serve(charge_slowly::handler());
+    let (inbox, record) = recorded(builder, &runs, stream.source().without_extension());
+    let running = inbox.concurrency(1).prefetch(8).start().await;
+    // Processing them in sequence takes five seconds.
+    sandbox.until_count(5, "ledger").await;
+    stream.until_all_acked().await;
+    running.stop().await;
+    assert!(
+        record.redelivered() > 0,
+        "the last ones waited for too long"
+    );
+    for n in 0..5 {
+        sandbox.assert_stored_once(&format!("m-{n}")).await;
+    }
+    assert_eq!(sandbox.ledger_total().await, 5);
+    assert_eq!(sandbox.dead_letters().await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_messages_are_redelivered_after_their_delays_while_others_continue() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(ack_wait(SECOND)).await;
+    let runs = Runs::new();
+    stream.publish(order("fails-thrice-1")).await;
+    for n in 0..20 {
+        stream.publish(order(&format!("m-{n}"))).await;
+    }
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    // The last delay is longer than the `ack_wait`.
+    let first = Duration::from_millis(500);
+    let inbox = inbox
+        .concurrency(1)
+        .prefetch(4)
+        .retry(RetryPolicy::default().first_delay(first));
+    let running = inbox.start().await;
+    eventually("all is acked", || async { record.acks().len() == 21 }).await;
+    running.stop().await;
+    let entries = runs.entries("fails-thrice-1");
+    assert_runs(entries.len(), 4, "three failures and the success");
+    let alone = &entries[entries.len() - 4..];
+    for (n, pair) in alone.windows(2).enumerate() {
+        let waited = pair[1] - pair[0];
+        assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
+    }
+    assert_eq!(
+        record.acks().last().unwrap().0,
+        "fails-thrice-1",
+        "the others continue"
+    );
+    assert_eq!(record.nacks(), 3);
+    assert_eq!(record.deliveries("fails-thrice-1"), 4);
+    sandbox.assert_stored_once("fails-thrice-1").await;
+    assert_eq!(sandbox.ledger_total().await, 21);
+    assert_eq!(
+        sandbox.attempts("fails-thrice-1").await,
+        0,
+        "a success deletes the attempts"
+    );
+    stream.until_all_acked().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_delay_is_parked_and_leaves_nothing_unacked() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(json!({})).await;
+    let runs = Runs::new();
+    stream.publish(order("later-1")).await;
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    let running = inbox.start().await;
+    eventually("it is acked", || async { record.acks().len() == 1 }).await;
+    stream.until_all_acked().await;
+    running.stop().await;
+    let parked = "SELECT count(*) FROM inbox_messages WHERE status = 'pending'";
+    assert_eq!(sandbox.number(parked).await, 1);
+    assert_eq!(sandbox.attempts("later-1").await, 1);
+    assert_eq!(sandbox.ledger_total().await, 0);
+    assert_eq!(record.nacks(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_used_up_its_attempts_is_a_dead_letter_before_it_is_acked() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(json!({})).await;
+    let runs = Runs::new();
+    stream.publish(order("poison-1")).await;
+    for n in 2..6 {
+        stream.publish(order(&format!("m-{n}"))).await;
+    }
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    let letters_at_ack = Arc::new(Mutex::new(None));
+    let inbox = inbox.fast_retries().on_fail_point({
+        let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
+        move |point, id| {
+            if point == FailPoint::BeforeAck && id == "poison-1" {
+                let count = Postgres::number(&pool, "SELECT count(*) FROM inbox_dead_letters");
+                *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
+                    tokio::runtime::Handle::current().block_on(count)
+                }));
             }
-            poison if poison.starts_with("poison") => Err("it never works".into()),
-            thrice if thrice.starts_with("fails-thrice") && attempt <= 3 => Err("not yet".into()),
-            later if later.starts_with("later") && attempt == 1 => Err(HandlerError::retry_after(
-                Duration::from_secs(60 * 60),
-                "not today",
-            )),
-            _ => Ok(()),
         }
+    });
+    let running = inbox.start().await;
+    eventually("all are acked", || async { record.acks().len() == 5 }).await;
+    running.stop().await;
+    assert_eq!(
+        *letters_at_ack.lock().unwrap(),
+        Some(1),
+        "dead letter first, ack second"
+    );
+    assert_runs(runs.entries("poison-1").len(), 4, "max_attempts is 4");
+    assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
+    assert_eq!(sandbox.claims("poison-1").await, 0);
+    assert_eq!(sandbox.ledger_rows("poison-1").await, 0);
+    for n in 2..6 {
+        sandbox.assert_stored_once(&format!("m-{n}")).await;
     }
+    stream.until_all_acked().await;
+}
 
-    /// Takes most of a two-second `ack_wait`.
-    #[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "2s")]
-    async fn charge_slowly(
-        order: OrderPlaced,
-        tx: &mut Tx<Db>,
-        id: MessageId,
-        State(runs): State<Runs>,
-    ) -> Result<(), HandlerError> {
-        runs.enter(id.as_str());
-        bill!(Db, order, id, tx);
-        tokio::time::sleep(SECOND).await;
-        Ok(())
+#[tokio::test(flavor = "multi_thread")]
+async fn no_more_than_the_prefetch_is_ever_unacked() {
+    let sandbox = Postgres::fresh(6).await;
+    let stream = TestStream::new(json!({})).await;
+    let runs = Runs::new();
+    for n in 0..40 {
+        stream.publish(order(&format!("slow-{n}"))).await;
     }
-
-    pub(super) fn inbox(
-        sandbox: &Sandbox<Db>,
-        runs: &Runs,
-        source: JetStreamSource,
-    ) -> (InboxBuilder<Db>, Record) {
-        recorded(sandbox.builder().serve(charge::handler()), runs, source)
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    let workers = 4;
+    let running = inbox.concurrency(workers).prefetch(6).start().await;
+    eventually("six are taken", || async {
+        record.deliveries("slow-5") == 1
+    })
+    .await;
+    let seen = stream.seen().await;
+    assert_eq!(
+        (seen.unacked, seen.pending),
+        (6, 34),
+        "the others stay with the broker"
+    );
+    let mut most = 0;
+    while record.acks().len() < 40 {
+        runs.pass(1);
+        most = most.max(stream.seen().await.unacked);
     }
+    assert_eq!(most, 6, "by the server's own count");
+    assert_eq!(record.max_outstanding(), 6);
+    running.stop().await;
+    stream.until_all_acked().await;
+    assert_eq!(sandbox.ledger_total().await, 40);
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_is_acked_when_its_change_is_durable_and_not_before() {
-        let sandbox = Db::fresh(5).await;
-        let stream = Arc::new(TestStream::new(json!({})).await);
-        let runs = Runs::new();
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let inbox = inbox.on_fail_point({
-            let (seen, pool, stream) =
-                (Arc::clone(&seen), sandbox.pool.clone(), Arc::clone(&stream));
-            move |point, _| {
-                if matches!(point, FailPoint::BeforeCommit | FailPoint::BeforeAck) {
-                    let look = async {
-                        let rows =
-                            <Db as TestDatabase>::number(&pool, "SELECT count(*) FROM ledger")
-                                .await;
-                        (
-                            point == FailPoint::BeforeAck,
-                            rows,
-                            stream.seen().await.unacked,
-                        )
-                    };
-                    let looked = tokio::task::block_in_place(|| {
-                        tokio::runtime::Handle::current().block_on(look)
-                    });
-                    seen.lock().unwrap().push(looked);
-                }
-            }
-        });
-        let running = inbox.start().await;
-        stream.publish(order("m-1")).await;
-        eventually("it is acked", || async { record.acks().len() == 1 }).await;
-        running.stop().await;
-        let seen = seen.lock().unwrap().clone();
-        let before_acks: Vec<_> = seen.iter().filter(|(is_ack, ..)| *is_ack).collect();
-        assert_eq!(
-            before_acks,
-            [&(true, 1, 1)],
-            "durable, and not acked yet: {seen:?}"
-        );
-        let early = seen
-            .iter()
-            .filter(|(is_ack, rows, unacked)| !is_ack && (*rows, *unacked) != (0, 1));
-        assert_eq!(early.count(), 0, "neither durable nor acked: {seen:?}");
-        sandbox.assert_stored_once("m-1").await;
-        stream.until_all_acked().await;
+#[tokio::test(flavor = "multi_thread")]
+async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
+    let sandbox = Postgres::fresh(5).await;
+    // A message that is not nacked will not be redelivered during this test.
+    let stream = TestStream::new(ack_wait(Duration::from_secs(600))).await;
+    let runs = Runs::new();
+    let workers = 3;
+    let all = 20 + workers;
+    let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
+    for id in &ids {
+        stream.publish(order(id)).await;
     }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_whose_ack_was_lost_is_redelivered_as_a_duplicate() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(ack_wait(SECOND)).await;
-        let proxy = Arc::new(FaultProxy::to(stream.server()).await);
-        let runs = Runs::new();
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source_through(proxy.address()));
-        let cuts = Arc::new(Mutex::new(1));
-        let inbox = inbox.on_fail_point({
-            let (cuts, proxy) = (Arc::clone(&cuts), Arc::clone(&proxy));
-            move |point, _| {
-                let mut cuts = cuts.lock().unwrap();
-                if point == FailPoint::AfterCommit && *cuts > 0 {
-                    *cuts -= 1;
-                    proxy.cut();
-                }
-            }
-        });
-        let running = inbox.start().await;
-        stream.publish(order("m-1")).await;
-        stream.until_all_acked().await;
-        running.stop().await;
-        assert!(record.deliveries("m-1") >= 2, "{:?}", record.events());
-        assert_eq!(runs.entries("m-1").len(), 1);
-        sandbox.assert_stored_once("m-1").await;
-        assert_eq!(sandbox.attempts("m-1").await, 0);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn deliveries_on_a_broken_connection_are_dropped_and_redelivered() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(ack_wait(2 * SECOND)).await;
-        let proxy = FaultProxy::to(stream.server()).await;
-        let runs = Runs::new();
-        let ids = ["slow-1", "m-2", "m-3", "m-4"];
-        for id in ids {
-            stream.publish(order(id)).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source_through(proxy.address()));
-        let running = inbox.concurrency(1).prefetch(4).start().await;
-        eventually("all four are here, the first in flight", || async {
-            record.deliveries("m-4") == 1 && runs.entries("slow-1").len() == 1
-        })
-        .await;
-
-        proxy.cut();
-        eventually("the source is open again", || async {
-            record.opened().1 == 2
-        })
-        .await;
-        runs.pass(2);
-        eventually("all four are acked", || async { record.acks().len() == 4 }).await;
-        let void = record.failed_settles();
-        assert!(in_one_transaction().contains(&void.len()), "{void:?}");
-        assert_eq!(
-            void,
-            ids[..void.len()],
-            "only running messages may try to settle"
-        );
-        for id in ids {
-            assert!(record.deliveries(id) >= 2, "{id}");
-            assert_eq!(runs.entries(id).len(), 1, "{id}");
-            sandbox.assert_stored_once(id).await;
-            assert_eq!(sandbox.attempts(id).await, 0, "{id}");
-        }
-        assert_eq!(record.opened().1, 2);
-        running.stop().await;
-        stream.until_all_acked().await;
-        assert_eq!(record.nacks(), 0);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn in_flight_and_queued_messages_are_extended_and_delivered_once() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(ack_wait(SECOND)).await;
-        let runs = Runs::new();
-        let ids: Vec<_> = (0..8).map(|n| format!("slow-{n}")).collect();
-        for id in &ids {
-            stream.publish(order(id)).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        let workers = workers::<Db>(4);
-        let running = inbox.concurrency(workers).prefetch(8).start().await;
-        eventually("all are here", || async {
-            record.deliveries("slow-7") == 1
-        })
-        .await;
-        // Several times the `ack_wait`, both for running and for queued messages.
-        tokio::time::sleep(4 * SECOND).await;
-        runs.pass(8);
-        eventually("all are acked", || async { record.acks().len() == 8 }).await;
-        running.stop().await;
-        for id in &ids {
-            assert_eq!(record.deliveries(id), 1, "{id}");
-            assert_eq!(runs.entries(id).len(), 1, "{id}");
-            sandbox.assert_stored_once(id).await;
-        }
-        assert_eq!(stream.consumer().await["num_redelivered"], 0);
-        stream.until_all_acked().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_unextended_message_is_redelivered_and_processed_once() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(ack_wait(2 * SECOND)).await;
-        let runs = Runs::new();
-        for n in 0..5 {
-            stream.publish(order(&format!("m-{n}"))).await;
-        }
-        let builder = sandbox.builder().serve(charge_slowly::handler());
-        let (inbox, record) = recorded(builder, &runs, stream.source().without_extension());
-        let running = inbox.concurrency(1).prefetch(8).start().await;
-        // Processing them in sequence takes five seconds.
-        sandbox.until_count(5, "ledger").await;
-        stream.until_all_acked().await;
-        running.stop().await;
-        assert!(
-            record.redelivered() > 0,
-            "the last ones waited for too long"
-        );
-        for n in 0..5 {
-            sandbox.assert_stored_once(&format!("m-{n}")).await;
-        }
-        assert_eq!(sandbox.ledger_total().await, 5);
-        assert_eq!(sandbox.dead_letters().await, [""; 0]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn failed_messages_are_redelivered_after_their_delays_while_others_continue() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(ack_wait(SECOND)).await;
-        let runs = Runs::new();
-        stream.publish(order("fails-thrice-1")).await;
-        for n in 0..20 {
-            stream.publish(order(&format!("m-{n}"))).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        // The last delay is longer than the `ack_wait`.
-        let first = Duration::from_millis(500);
-        let inbox = inbox
-            .concurrency(1)
-            .prefetch(4)
-            .retry(RetryPolicy::default().first_delay(first));
-        let running = inbox.start().await;
-        eventually("all is acked", || async { record.acks().len() == 21 }).await;
-        running.stop().await;
-        let entries = runs.entries("fails-thrice-1");
-        assert_runs(entries.len(), 4, "three failures and the success");
-        let alone = &entries[entries.len() - 4..];
-        for (n, pair) in alone.windows(2).enumerate() {
-            let waited = pair[1] - pair[0];
-            assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
-        }
-        assert_eq!(
-            record.acks().last().unwrap().0,
-            "fails-thrice-1",
-            "the others continue"
-        );
-        assert_eq!(record.nacks(), 3);
-        assert_eq!(record.deliveries("fails-thrice-1"), 4);
-        sandbox.assert_stored_once("fails-thrice-1").await;
-        assert_eq!(sandbox.ledger_total().await, 21);
-        assert_eq!(
-            sandbox.attempts("fails-thrice-1").await,
-            0,
-            "a success deletes the attempts"
-        );
-        stream.until_all_acked().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_long_delay_is_parked_and_leaves_nothing_unacked() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(json!({})).await;
-        let runs = Runs::new();
-        stream.publish(order("later-1")).await;
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        let running = inbox.start().await;
-        eventually("it is acked", || async { record.acks().len() == 1 }).await;
-        stream.until_all_acked().await;
-        running.stop().await;
-        let parked = "SELECT count(*) FROM inbox_messages WHERE status = 'pending'";
-        assert_eq!(sandbox.number(parked).await, 1);
-        assert_eq!(sandbox.attempts("later-1").await, 1);
-        assert_eq!(sandbox.ledger_total().await, 0);
-        assert_eq!(record.nacks(), 0);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_used_up_its_attempts_is_a_dead_letter_before_it_is_acked() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(json!({})).await;
-        let runs = Runs::new();
-        stream.publish(order("poison-1")).await;
-        for n in 2..6 {
-            stream.publish(order(&format!("m-{n}"))).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        let letters_at_ack = Arc::new(Mutex::new(None));
-        let inbox = inbox.fast_retries().on_fail_point({
-            let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
-            move |point, id| {
-                if point == FailPoint::BeforeAck && id == "poison-1" {
-                    let count = <Db as TestDatabase>::number(
-                        &pool,
-                        "SELECT count(*) FROM inbox_dead_letters",
-                    );
-                    *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
-                        tokio::runtime::Handle::current().block_on(count)
-                    }));
-                }
-            }
-        });
-        let running = inbox.start().await;
-        eventually("all are acked", || async { record.acks().len() == 5 }).await;
-        running.stop().await;
-        assert_eq!(
-            *letters_at_ack.lock().unwrap(),
-            Some(1),
-            "dead letter first, ack second"
-        );
-        assert_runs(runs.entries("poison-1").len(), 4, "max_attempts is 4");
-        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-        assert_eq!(sandbox.claims("poison-1").await, 0);
-        assert_eq!(sandbox.ledger_rows("poison-1").await, 0);
-        for n in 2..6 {
-            sandbox.assert_stored_once(&format!("m-{n}")).await;
-        }
-        stream.until_all_acked().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn no_more_than_the_prefetch_is_ever_unacked() {
-        let sandbox = Db::fresh(6).await;
-        let stream = TestStream::new(json!({})).await;
-        let runs = Runs::new();
-        for n in 0..40 {
-            stream.publish(order(&format!("slow-{n}"))).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        let workers = workers::<Db>(4);
-        let running = inbox.concurrency(workers).prefetch(6).start().await;
-        eventually("six are taken", || async {
-            record.deliveries("slow-5") == 1
-        })
-        .await;
-        let seen = stream.seen().await;
-        assert_eq!(
-            (seen.unacked, seen.pending),
-            (6, 34),
-            "the others stay with the broker"
-        );
-        let mut most = 0;
-        while record.acks().len() < 40 {
-            runs.pass(1);
-            most = most.max(stream.seen().await.unacked);
-        }
-        assert_eq!(most, 6, "by the server's own count");
-        assert_eq!(record.max_outstanding(), 6);
-        running.stop().await;
-        stream.until_all_acked().await;
-        assert_eq!(sandbox.ledger_total().await, 40);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
-        let sandbox = Db::fresh(5).await;
-        // A message that is not nacked will not be redelivered during this test.
-        let stream = TestStream::new(ack_wait(Duration::from_secs(600))).await;
-        let runs = Runs::new();
-        let workers = workers::<Db>(3);
-        let all = 20 + workers;
-        let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
-        for id in &ids {
-            stream.publish(order(id)).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        // The prefetch is not full, so a pull is still open at shutdown.
-        let running = inbox.concurrency(workers).prefetch(all + 10).start().await;
-        eventually("all are taken, each worker runs one", || async {
-            let taken = record.deliveries(&ids[all - 1]) == 1;
-            taken && ids.iter().filter(|id| runs.entries(id).len() == 1).count() == workers
-        })
-        .await;
-        let stopping = tokio::spawn(running.stop());
-        let most = all.min(workers * in_one_transaction().end());
-        // Queued messages are nacked before the running ones finish. Another client receives them, and nacks them too.
-        let mut other = stream
-            .source()
-            .open(NonZeroUsize::new(all).unwrap())
-            .await
-            .unwrap();
-        let mut tokens = Vec::new();
-        while tokens.len() < all - most {
-            let next = TimeLimit::new(60 * SECOND)
-                .wait_for(other.deliveries.next())
-                .await;
-            tokens.push(next.expect("not nacked").unwrap().unwrap().token);
-        }
-        other.deliveries.stop().await;
-        let back = tokens
-            .into_iter()
-            .map(|token| (token, Disposition::Nack { delay: None }));
-        let answers = other.settle.settle(back.collect()).await;
-        assert!(answers.iter().all(Result::is_ok), "{answers:?}");
-        drop(other);
-        runs.pass(most);
-        let stopped = stopping.await.unwrap();
-        let finished = record.acks().len();
-        assert!((workers..=most).contains(&finished), "{finished}");
-        assert_eq!((stopped.nacked, stopped.aborted), (all - finished, 0));
-        assert_eq!(
-            sandbox.ledger_total().await,
-            i64::try_from(finished).unwrap()
-        );
-        assert_eq!(
-            sandbox.claims_total().await,
-            i64::try_from(finished).unwrap()
-        );
-
-        runs.pass(all);
-        let (inbox, record) = self::inbox(&sandbox, &runs, stream.source());
-        let running = inbox.concurrency(workers).start().await;
-        eventually("another one has the rest", || async {
-            record.acks().len() == all - finished
-        })
-        .await;
-        running.stop().await;
-        assert_eq!(sandbox.ledger_total().await, i64::try_from(all).unwrap());
-        stream.until_all_acked().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_unprocessable_message_is_dead_lettered_with_its_bytes_and_not_redelivered() {
-        let sandbox = Db::fresh(5).await;
-        let stream = TestStream::new(json!({})).await;
-        let runs = Runs::new();
-        let id = "Nats-Msg-Id";
-        let typed = ("type", "OrderPlaced");
-        let body = br#"{"account":"acc-1","amount":1}"#;
-        stream
-            .publish_raw(&[(id, "undecodable-1"), typed], b"\xff\xfe\x00 no JSON")
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    // The prefetch is not full, so a pull is still open at shutdown.
+    let running = inbox.concurrency(workers).prefetch(all + 10).start().await;
+    eventually("all are taken, each worker runs one", || async {
+        let taken = record.deliveries(&ids[all - 1]) == 1;
+        taken && ids.iter().filter(|id| runs.entries(id).len() == 1).count() == workers
+    })
+    .await;
+    let stopping = tokio::spawn(running.stop());
+    let most = all.min(workers * in_one_transaction().end());
+    // Queued messages are nacked before the running ones finish. Another client receives them, and nacks them too.
+    let mut other = stream
+        .source()
+        .open(NonZeroUsize::new(all).unwrap())
+        .await
+        .unwrap();
+    let mut tokens = Vec::new();
+    while tokens.len() < all - most {
+        let next = TimeLimit::new(60 * SECOND)
+            .wait_for(other.deliveries.next())
             .await;
-        stream
-            .publish_raw(&[(id, "incomplete-1"), typed], br#"{"account":"acc-1"}"#)
-            .await;
-        stream.publish_raw(&[typed], body).await;
-        let ambiguous = br#"{"account":"acc-1","amount":2}"#;
-        stream
-            .publish_raw(
-                &[(id, "one"), (id, "two"), typed, ("ce-id", "three")],
-                ambiguous,
-            )
-            .await;
-        stream
-            .publish_raw(&[(id, "unknown-1"), ("type", "OrderPlaced.v2")], b"v2")
-            .await;
-        stream.publish_raw(&[(id, "untyped-1")], b"").await;
-        stream
-            .publish_raw(
-                &[
-                    (id, "1"),
-                    ("ce-source", "/shop"),
-                    ("ce-id", "1"),
-                    ("ce-type", "OrderPlaced"),
-                ],
-                body,
-            )
-            .await;
-        stream
-            .publish_raw(&[(id, "same"), (id, "same"), typed], body)
-            .await;
-        stream.publish(order("m-2")).await;
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        let running = inbox.concurrency(1).start().await;
-        eventually("all nine are acked", || async { record.acks().len() == 9 }).await;
-        running.stop().await;
+        tokens.push(next.expect("not nacked").unwrap().unwrap().token);
+    }
+    other.deliveries.stop().await;
+    let back = tokens
+        .into_iter()
+        .map(|token| (token, Disposition::Nack { delay: None }));
+    let answers = other.settle.settle(back.collect()).await;
+    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    drop(other);
+    runs.pass(most);
+    let stopped = stopping.await.unwrap();
+    let finished = record.acks().len();
+    assert!((workers..=most).contains(&finished), "{finished}");
+    assert_eq!((stopped.nacked, stopped.aborted), (all - finished, 0));
+    assert_eq!(
+        sandbox.ledger_total().await,
+        i64::try_from(finished).unwrap()
+    );
+    assert_eq!(
+        sandbox.claims_total().await,
+        i64::try_from(finished).unwrap()
+    );
 
-        stream.until_all_acked().await;
-        let mut reasons = sandbox.dead_letters().await;
-        reasons.sort();
-        assert_eq!(
-            reasons,
-            [
-                "invalid_id",
-                "invalid_id",
-                "undecodable",
-                "undecodable",
-                "unknown_type",
-                "unknown_type"
-            ]
-        );
-        let texts = sandbox.dead_letter_texts().await.join("\n");
-        for says in [
-            "`Nats-Msg-Id` has several different values",
-            "missing",
-            "\"OrderPlaced.v2\"",
-            ".placed\"",
-        ] {
-            assert!(texts.contains(says), "{says}: {texts}");
-        }
-        let kept = Db::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await;
-        for body in [
-            &b"\xff\xfe\x00 no JSON"[..],
-            br#"{"account":"acc-1"}"#,
-            body,
+    runs.pass(all);
+    let (inbox, record) = self::inbox(&sandbox, &runs, stream.source());
+    let running = inbox.concurrency(workers).start().await;
+    eventually("another one has the rest", || async {
+        record.acks().len() == all - finished
+    })
+    .await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger_total().await, i64::try_from(all).unwrap());
+    stream.until_all_acked().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unprocessable_message_is_dead_lettered_with_its_bytes_and_not_redelivered() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(json!({})).await;
+    let runs = Runs::new();
+    let id = "Nats-Msg-Id";
+    let typed = ("type", "OrderPlaced");
+    let body = br#"{"account":"acc-1","amount":1}"#;
+    stream
+        .publish_raw(&[(id, "undecodable-1"), typed], b"\xff\xfe\x00 no JSON")
+        .await;
+    stream
+        .publish_raw(&[(id, "incomplete-1"), typed], br#"{"account":"acc-1"}"#)
+        .await;
+    stream.publish_raw(&[typed], body).await;
+    let ambiguous = br#"{"account":"acc-1","amount":2}"#;
+    stream
+        .publish_raw(
+            &[(id, "one"), (id, "two"), typed, ("ce-id", "three")],
             ambiguous,
-            b"v2",
-            b"",
-        ] {
-            assert!(
-                kept.iter().any(|payload| payload == body),
-                "{body:?} is not kept"
-            );
-        }
-        for id in ["5:/shop:1", "same", "m-2"] {
-            sandbox.assert_stored_once(id).await;
-        }
-        assert_eq!(sandbox.claims_total().await, 3);
-        assert_eq!(sandbox.ledger_total().await, 3);
-    }
+        )
+        .await;
+    stream
+        .publish_raw(&[(id, "unknown-1"), ("type", "OrderPlaced.v2")], b"v2")
+        .await;
+    stream.publish_raw(&[(id, "untyped-1")], b"").await;
+    stream
+        .publish_raw(
+            &[
+                (id, "1"),
+                ("ce-source", "/shop"),
+                ("ce-id", "1"),
+                ("ce-type", "OrderPlaced"),
+            ],
+            body,
+        )
+        .await;
+    stream
+        .publish_raw(&[(id, "same"), (id, "same"), typed], body)
+        .await;
+    stream.publish(order("m-2")).await;
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    let running = inbox.concurrency(1).start().await;
+    eventually("all nine are acked", || async { record.acks().len() == 9 }).await;
+    running.stop().await;
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn retries_do_not_count_toward_a_delivery_limit() {
-        let sandbox = Db::fresh(5).await;
-        let stream =
-            TestStream::new(json!({ "max_deliver": 5, "ack_wait": nanoseconds(SECOND) })).await;
-        let runs = Runs::new();
-        stream.publish(order("fails-thrice-1")).await;
-        let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-        let retry = RetryPolicy::default().first_delay(Duration::from_millis(400));
-        let inbox = inbox.retry(retry.max_delay_in_memory(60 * SECOND));
-        let running = inbox.start().await;
-        eventually("it is acked", || async { record.acks().len() == 1 }).await;
-        running.stop().await;
-        assert_eq!(
-            (record.deliveries("fails-thrice-1"), record.nacks()),
-            (1, 0),
-            "it is delayed in memory"
-        );
-        sandbox.assert_stored_once("fails-thrice-1").await;
-        stream.until_all_acked().await;
+    stream.until_all_acked().await;
+    let mut reasons = sandbox.dead_letters().await;
+    reasons.sort();
+    assert_eq!(
+        reasons,
+        [
+            "invalid_id",
+            "invalid_id",
+            "undecodable",
+            "undecodable",
+            "unknown_type",
+            "unknown_type"
+        ]
+    );
+    let texts = sandbox.dead_letter_texts().await.join("\n");
+    for says in [
+        "`Nats-Msg-Id` has several different values",
+        "missing",
+        "\"OrderPlaced.v2\"",
+        ".placed\"",
+    ] {
+        assert!(texts.contains(says), "{says}: {texts}");
     }
-);
+    let kept = Postgres::bytes(&sandbox.pool, "SELECT payload FROM inbox_dead_letters").await;
+    for body in [
+        &b"\xff\xfe\x00 no JSON"[..],
+        br#"{"account":"acc-1"}"#,
+        body,
+        ambiguous,
+        b"v2",
+        b"",
+    ] {
+        assert!(
+            kept.iter().any(|payload| payload == body),
+            "{body:?} is not kept"
+        );
+    }
+    for id in ["5:/shop:1", "same", "m-2"] {
+        sandbox.assert_stored_once(id).await;
+    }
+    assert_eq!(sandbox.claims_total().await, 3);
+    assert_eq!(sandbox.ledger_total().await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_do_not_count_toward_a_delivery_limit() {
+    let sandbox = Postgres::fresh(5).await;
+    let stream =
+        TestStream::new(json!({ "max_deliver": 5, "ack_wait": nanoseconds(SECOND) })).await;
+    let runs = Runs::new();
+    stream.publish(order("fails-thrice-1")).await;
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
+    let retry = RetryPolicy::default().first_delay(Duration::from_millis(400));
+    let inbox = inbox.retry(retry.max_delay_in_memory(60 * SECOND));
+    let running = inbox.start().await;
+    eventually("it is acked", || async { record.acks().len() == 1 }).await;
+    running.stop().await;
+    assert_eq!(
+        (record.deliveries("fails-thrice-1"), record.nacks()),
+        (1, 0),
+        "it is delayed in memory"
+    );
+    sandbox.assert_stored_once("fails-thrice-1").await;
+    stream.until_all_acked().await;
+}
 
 fn of(sandbox: &Sandbox<Postgres>, runs: &Runs) -> InboxBuilder<Postgres> {
     sandbox
         .builder()
-        .serve(postgres::charge::handler())
+        .serve(charge::handler())
         .state(runs.clone())
 }
 
@@ -758,7 +677,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
         .max_deliver(NonZeroU32::new(100).unwrap());
     for _ in 0..2 {
         let (builder, record) = recorded(
-            sandbox.builder().serve(postgres::charge::handler()),
+            sandbox.builder().serve(charge::handler()),
             &runs,
             stream.source().declare(declared.clone()),
         );
@@ -815,7 +734,7 @@ async fn unreadable_headers_drop_the_connection_but_lose_no_message() {
     stream.publish_bytes(no_id, BODY).await;
     stream.publish(order("m-2")).await;
 
-    let (inbox, record) = postgres::inbox(&sandbox, &runs, stream.source());
+    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
     let running = inbox.prefetch(10).start().await;
     stream.until_all_acked().await;
     running.stop().await;
@@ -1087,7 +1006,7 @@ mod slow {
             let sandbox = Postgres::fresh(5).await;
             let stream = TestStream::on(&url, json!({}), ack_wait(2 * SECOND)).await;
             let runs = Runs::new();
-            let builder = sandbox.builder().serve(postgres::charge::handler());
+            let builder = sandbox.builder().serve(charge::handler());
             let (builder, record) = recorded(builder, &runs, stream.source());
             let running = builder.concurrency(2).prefetch(4).start().await;
             let monitor = running.monitor();

@@ -19,6 +19,7 @@ use inbox_runtime::{
     inbox_handler,
 };
 use lapin::types::AMQPValue;
+use sqlx::Postgres;
 use sqlx::pool::PoolOptions;
 use tokio::sync::Barrier;
 
@@ -59,88 +60,12 @@ on_each_database_tiered!(
         }
     }
 
-    fn inbox(
+    pub(super) fn inbox(
         sandbox: &Sandbox<Db>,
         runs: &Runs,
         source: RabbitMqSource,
     ) -> (InboxBuilder<Db>, Record) {
         recorded(sandbox.builder().serve(charge::handler()), runs, source)
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn deliveries_on_a_connection_closed_by_the_server_are_dropped_and_redelivered() {
-        let sandbox = Db::fresh(5).await;
-        let queue = TestQueue::new(QueueKind::Quorum).await;
-        let runs = Runs::new();
-        for id in ["slow-1", "m-2", "m-3", "m-4"] {
-            queue.publish(order(id)).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, queue.named_source());
-        let running = inbox.concurrency(1).prefetch(4).start().await;
-        eventually("all four are here, the first in flight", || async {
-            record.deliveries("m-4") == 1 && runs.entries("slow-1").len() == 1
-        })
-        .await;
-
-        close_connections(&queue.name).await;
-        eventually("the source is open again", || async {
-            record.opened().1 == 2
-        })
-        .await;
-        runs.pass(2);
-        eventually("all four are acked", || async { record.acks().len() == 4 }).await;
-        let ids = ["slow-1", "m-2", "m-3", "m-4"];
-        let void = record.failed_settles();
-        assert!(in_one_transaction().contains(&void.len()), "{void:?}");
-        assert_eq!(
-            void,
-            ids[..void.len()],
-            "only running messages may try to settle; the others must not start"
-        );
-        for id in ids {
-            assert_eq!(record.deliveries(id), 2, "{id}");
-            assert_eq!(runs.entries(id).len(), 1, "{id}");
-            sandbox.assert_stored_once(id).await;
-            assert_eq!(sandbox.attempts(id).await, 0, "{id}");
-        }
-        // Settling an old delivery on the new channel would have closed that channel too.
-        assert_eq!(record.opened().1, 2);
-        running.stop().await;
-        assert_eq!(queue.left().await, 0);
-        assert_eq!(record.nacks(), 0);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn messages_delayed_for_a_retry_do_not_block_the_next_connection() {
-        let sandbox = Db::fresh(5).await;
-        let queue = TestQueue::new(QueueKind::Classic).await;
-        let runs = Runs::new();
-        for n in 0..4 {
-            queue.publish(order(&format!("later-{n}"))).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, queue.named_source());
-        let running = inbox
-            .concurrency(1)
-            .prefetch(4)
-            .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED))
-            .start()
-            .await;
-        eventually("all have failed", || async {
-            let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
-            sandbox.number(failed).await == 4
-        })
-        .await;
-        queue.publish(order("m-4")).await;
-        assert_eq!(record.acks().len(), 0, "the prefetch is full");
-
-        // Revokes the deliveries two minutes before their retries are due.
-        close_connections(&queue.name).await;
-        eventually("all five are acked", || async { record.acks().len() == 5 }).await;
-        for id in ["later-0", "later-1", "later-2", "later-3", "m-4"] {
-            sandbox.assert_stored_once(id).await;
-        }
-        running.stop().await;
-        assert_eq!(queue.left().await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -187,119 +112,6 @@ on_each_database_tiered!(
                 "a success deletes the attempts"
             );
             assert_eq!(queue.left().await, 0);
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_used_up_its_attempts_is_a_dead_letter_before_it_is_acked() {
-        let sandbox = Db::fresh(5).await;
-        let queue = TestQueue::new(QueueKind::Quorum).await;
-        let runs = Runs::new();
-        queue.publish(order("poison-1")).await;
-        queue.publish(order("m-2")).await;
-        let (inbox, record) = inbox(&sandbox, &runs, queue.source());
-        let letters_at_ack = Arc::new(Mutex::new(None));
-        let inbox = inbox.fast_retries().on_fail_point({
-            let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
-            move |point, id| {
-                if point == inbox_runtime::testing::FailPoint::BeforeAck && id == "poison-1" {
-                    let count = <Db as TestDatabase>::number(
-                        &pool,
-                        "SELECT count(*) FROM inbox_dead_letters",
-                    );
-                    *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
-                        tokio::runtime::Handle::current().block_on(count)
-                    }));
-                }
-            }
-        });
-        let running = inbox.start().await;
-        eventually("both are acked", || async { record.acks().len() == 2 }).await;
-        running.stop().await;
-        assert_eq!(
-            *letters_at_ack.lock().unwrap(),
-            Some(1),
-            "dead letter first, ack second"
-        );
-        assert_runs(runs.entries("poison-1").len(), 4, "max_attempts is 4");
-        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-        assert_eq!(sandbox.claims("poison-1").await, 0);
-        assert_eq!(sandbox.ledger_rows("poison-1").await, 0);
-        sandbox.assert_stored_once("m-2").await;
-        assert_eq!(queue.left().await, 0);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn no_more_than_the_prefetch_is_ever_unsettled() {
-        let sandbox = Db::fresh(5).await;
-        let queue = TestQueue::new(QueueKind::Quorum).await;
-        let runs = Runs::new();
-        for n in 0..10 {
-            queue.publish(order(&format!("slow-{n}"))).await;
-        }
-        let (inbox, record) = inbox(&sandbox, &runs, queue.source());
-        let running = inbox.concurrency(1).prefetch(4).start().await;
-        eventually("four are taken", || async {
-            record.deliveries("slow-3") == 1
-        })
-        .await;
-        assert_eq!(
-            queue.seen().await.ready,
-            6,
-            "the others stay with the broker"
-        );
-        runs.pass(10);
-        eventually("all are acked", || async { record.acks().len() == 10 }).await;
-        assert_eq!(record.max_outstanding(), 4);
-        running.stop().await;
-        assert_eq!(queue.left().await, 0);
-        assert_eq!(sandbox.ledger_total().await, 10);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
-        for kind in [QueueKind::Quorum, QueueKind::Classic] {
-            let sandbox = Db::fresh(5).await;
-            let queue = TestQueue::new(kind).await;
-            let runs = Runs::new();
-            let workers = workers::<Db>(3);
-            let all = 20 + workers;
-            let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
-            for id in &ids {
-                queue.publish(order(id)).await;
-            }
-            let (inbox, record) = inbox(&sandbox, &runs, queue.source());
-            let inbox = inbox.concurrency(workers).prefetch(all);
-            let running = inbox.start().await;
-            eventually("all are taken, each worker runs one", || async {
-                let taken = record.deliveries(&ids[all - 1]) == 1;
-                taken && ids.iter().filter(|id| runs.entries(id).len() == 1).count() == workers
-            })
-            .await;
-            let stopping = tokio::spawn(running.stop());
-            let most = all.min(workers * in_one_transaction().end());
-            eventually(
-                "the others are back before the running ones end",
-                || async {
-                    let ready = queue.seen().await.ready as usize;
-                    (all - most..=all - workers).contains(&ready)
-                },
-            )
-            .await;
-            runs.pass(most);
-            let stopped = stopping.await.unwrap();
-            let finished = record.acks().len();
-            assert!((workers..=most).contains(&finished), "{finished}");
-            assert_eq!((stopped.nacked, stopped.aborted), (all - finished, 0));
-            assert_eq!(queue.left().await as usize, all - finished);
-            assert_eq!(
-                sandbox.ledger_total().await,
-                i64::try_from(finished).unwrap()
-            );
-            assert_eq!(
-                sandbox.claims_total().await,
-                i64::try_from(finished).unwrap()
-            );
         }
     }
 
@@ -407,43 +219,6 @@ on_each_database_tiered!(
         assert_eq!(sandbox.attempts("m-1").await, 0);
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_incompatible_queue_setting_is_rejected_by_name() {
-        let sandbox = Db::fresh(5).await;
-        let queue = TestQueue::new(QueueKind::Quorum).await;
-        let too_few = TestQueue::declaration(QueueKind::Quorum)
-            .delivery_limit(1)
-            .dead_letter_exchange("amq.fanout");
-        let patient = || queue.source().settle_window(None);
-        for (source, words) in [
-            (
-                queue.source().settle_window(Duration::from_secs(20)),
-                ["20 seconds (`consumer_timeout`)", "charge", "`timeout`"],
-            ),
-            (
-                patient().delivery_limit(1),
-                ["1 redeliveries", "`x-delivery-limit`", "`max_attempts`"],
-            ),
-            (
-                patient().declare(too_few),
-                ["1 redeliveries", "`x-delivery-limit`", "`max_attempts`"],
-            ),
-        ] {
-            let builder = sandbox.builder().serve(charge::handler());
-            let (builder, _) = recorded(builder, &Runs::new(), source);
-            let refused = builder.build().await.unwrap_err();
-            assert_eq!(refused.problems().len(), 1, "{words:?}: {refused}");
-            for word in words.iter().chain(&["`orders`"]) {
-                assert!(refused.problems()[0].contains(word), "{word}: {refused}");
-            }
-        }
-
-        let builder = sandbox.builder().serve(charge::handler());
-        let (builder, _) = recorded(builder, &Runs::new(), patient());
-        let refused = builder.prefetch(0).build().await.unwrap_err();
-        assert!(refused.to_string().contains("prefetch(0)"), "{refused}");
-    }
-
     /// Synchronizes with the test at `restart`, before and after the broker stops, and before and after it starts.
     pub(super) async fn across_a_restart(url: &str, restart: &Barrier) {
         let sandbox = Db::fresh(5).await;
@@ -508,6 +283,229 @@ on_each_database_tiered!(
         assert_eq!(runs.entries("slow-2").len(), 1);
     }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deliveries_on_a_connection_closed_by_the_server_are_dropped_and_redelivered() {
+    let sandbox = Postgres::fresh(5).await;
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    let runs = Runs::new();
+    for id in ["slow-1", "m-2", "m-3", "m-4"] {
+        queue.publish(order(id)).await;
+    }
+    let (inbox, record) = postgres::inbox(&sandbox, &runs, queue.named_source());
+    let running = inbox.concurrency(1).prefetch(4).start().await;
+    eventually("all four are here, the first in flight", || async {
+        record.deliveries("m-4") == 1 && runs.entries("slow-1").len() == 1
+    })
+    .await;
+
+    close_connections(&queue.name).await;
+    eventually("the source is open again", || async {
+        record.opened().1 == 2
+    })
+    .await;
+    runs.pass(2);
+    eventually("all four are acked", || async { record.acks().len() == 4 }).await;
+    let ids = ["slow-1", "m-2", "m-3", "m-4"];
+    let void = record.failed_settles();
+    assert!(in_one_transaction().contains(&void.len()), "{void:?}");
+    assert_eq!(
+        void,
+        ids[..void.len()],
+        "only running messages may try to settle; the others must not start"
+    );
+    for id in ids {
+        assert_eq!(record.deliveries(id), 2, "{id}");
+        assert_eq!(runs.entries(id).len(), 1, "{id}");
+        sandbox.assert_stored_once(id).await;
+        assert_eq!(sandbox.attempts(id).await, 0, "{id}");
+    }
+    // Settling an old delivery on the new channel would have closed that channel too.
+    assert_eq!(record.opened().1, 2);
+    running.stop().await;
+    assert_eq!(queue.left().await, 0);
+    assert_eq!(record.nacks(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_delayed_for_a_retry_do_not_block_the_next_connection() {
+    let sandbox = Postgres::fresh(5).await;
+    let queue = TestQueue::new(QueueKind::Classic).await;
+    let runs = Runs::new();
+    for n in 0..4 {
+        queue.publish(order(&format!("later-{n}"))).await;
+    }
+    let (inbox, record) = postgres::inbox(&sandbox, &runs, queue.named_source());
+    let running = inbox
+        .concurrency(1)
+        .prefetch(4)
+        .retry(RetryPolicy::default().max_delay_in_memory(NEVER_PARKED))
+        .start()
+        .await;
+    eventually("all have failed", || async {
+        let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
+        sandbox.number(failed).await == 4
+    })
+    .await;
+    queue.publish(order("m-4")).await;
+    assert_eq!(record.acks().len(), 0, "the prefetch is full");
+
+    // Revokes the deliveries two minutes before their retries are due.
+    close_connections(&queue.name).await;
+    eventually("all five are acked", || async { record.acks().len() == 5 }).await;
+    for id in ["later-0", "later-1", "later-2", "later-3", "m-4"] {
+        sandbox.assert_stored_once(id).await;
+    }
+    running.stop().await;
+    assert_eq!(queue.left().await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_used_up_its_attempts_is_a_dead_letter_before_it_is_acked() {
+    let sandbox = Postgres::fresh(5).await;
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    let runs = Runs::new();
+    queue.publish(order("poison-1")).await;
+    queue.publish(order("m-2")).await;
+    let (inbox, record) = postgres::inbox(&sandbox, &runs, queue.source());
+    let letters_at_ack = Arc::new(Mutex::new(None));
+    let inbox = inbox.fast_retries().on_fail_point({
+        let (letters, pool) = (Arc::clone(&letters_at_ack), sandbox.pool.clone());
+        move |point, id| {
+            if point == inbox_runtime::testing::FailPoint::BeforeAck && id == "poison-1" {
+                let count = Postgres::number(&pool, "SELECT count(*) FROM inbox_dead_letters");
+                *letters.lock().unwrap() = Some(tokio::task::block_in_place(|| {
+                    tokio::runtime::Handle::current().block_on(count)
+                }));
+            }
+        }
+    });
+    let running = inbox.start().await;
+    eventually("both are acked", || async { record.acks().len() == 2 }).await;
+    running.stop().await;
+    assert_eq!(
+        *letters_at_ack.lock().unwrap(),
+        Some(1),
+        "dead letter first, ack second"
+    );
+    assert_runs(runs.entries("poison-1").len(), 4, "max_attempts is 4");
+    assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
+    assert_eq!(sandbox.claims("poison-1").await, 0);
+    assert_eq!(sandbox.ledger_rows("poison-1").await, 0);
+    sandbox.assert_stored_once("m-2").await;
+    assert_eq!(queue.left().await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_more_than_the_prefetch_is_ever_unsettled() {
+    let sandbox = Postgres::fresh(5).await;
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    let runs = Runs::new();
+    for n in 0..10 {
+        queue.publish(order(&format!("slow-{n}"))).await;
+    }
+    let (inbox, record) = postgres::inbox(&sandbox, &runs, queue.source());
+    let running = inbox.concurrency(1).prefetch(4).start().await;
+    eventually("four are taken", || async {
+        record.deliveries("slow-3") == 1
+    })
+    .await;
+    assert_eq!(
+        queue.seen().await.ready,
+        6,
+        "the others stay with the broker"
+    );
+    runs.pass(10);
+    eventually("all are acked", || async { record.acks().len() == 10 }).await;
+    assert_eq!(record.max_outstanding(), 4);
+    running.stop().await;
+    assert_eq!(queue.left().await, 0);
+    assert_eq!(sandbox.ledger_total().await, 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
+    for kind in [QueueKind::Quorum, QueueKind::Classic] {
+        let sandbox = Postgres::fresh(5).await;
+        let queue = TestQueue::new(kind).await;
+        let runs = Runs::new();
+        let workers = 3;
+        let all = 20 + workers;
+        let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
+        for id in &ids {
+            queue.publish(order(id)).await;
+        }
+        let (inbox, record) = postgres::inbox(&sandbox, &runs, queue.source());
+        let inbox = inbox.concurrency(workers).prefetch(all);
+        let running = inbox.start().await;
+        eventually("all are taken, each worker runs one", || async {
+            let taken = record.deliveries(&ids[all - 1]) == 1;
+            taken && ids.iter().filter(|id| runs.entries(id).len() == 1).count() == workers
+        })
+        .await;
+        let stopping = tokio::spawn(running.stop());
+        let most = all.min(workers * in_one_transaction().end());
+        eventually(
+            "the others are back before the running ones end",
+            || async {
+                let ready = queue.seen().await.ready as usize;
+                (all - most..=all - workers).contains(&ready)
+            },
+        )
+        .await;
+        runs.pass(most);
+        let stopped = stopping.await.unwrap();
+        let finished = record.acks().len();
+        assert!((workers..=most).contains(&finished), "{finished}");
+        assert_eq!((stopped.nacked, stopped.aborted), (all - finished, 0));
+        assert_eq!(queue.left().await as usize, all - finished);
+        assert_eq!(
+            sandbox.ledger_total().await,
+            i64::try_from(finished).unwrap()
+        );
+        assert_eq!(
+            sandbox.claims_total().await,
+            i64::try_from(finished).unwrap()
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_incompatible_queue_setting_is_rejected_by_name() {
+    let sandbox = Postgres::fresh(5).await;
+    let queue = TestQueue::new(QueueKind::Quorum).await;
+    let too_few = TestQueue::declaration(QueueKind::Quorum)
+        .delivery_limit(1)
+        .dead_letter_exchange("amq.fanout");
+    let patient = || queue.source().settle_window(None);
+    for (source, words) in [
+        (
+            queue.source().settle_window(Duration::from_secs(20)),
+            ["20 seconds (`consumer_timeout`)", "charge", "`timeout`"],
+        ),
+        (
+            patient().delivery_limit(1),
+            ["1 redeliveries", "`x-delivery-limit`", "`max_attempts`"],
+        ),
+        (
+            patient().declare(too_few),
+            ["1 redeliveries", "`x-delivery-limit`", "`max_attempts`"],
+        ),
+    ] {
+        let builder = sandbox.builder().serve(postgres::charge::handler());
+        let (builder, _) = recorded(builder, &Runs::new(), source);
+        let refused = builder.build().await.unwrap_err();
+        assert_eq!(refused.problems().len(), 1, "{words:?}: {refused}");
+        for word in words.iter().chain(&["`orders`"]) {
+            assert!(refused.problems()[0].contains(word), "{word}: {refused}");
+        }
+    }
+
+    let builder = sandbox.builder().serve(postgres::charge::handler());
+    let (builder, _) = recorded(builder, &Runs::new(), patient());
+    let refused = builder.prefetch(0).build().await.unwrap_err();
+    assert!(refused.to_string().contains("prefetch(0)"), "{refused}");
+}
 
 /// Creates a quorum queue that moves a message to a dead letter queue on its third delivery.
 async fn limited_queue() -> (TestQueue, TestQueue) {

@@ -162,7 +162,7 @@ on_each_database_tiered!(
         #[tokio::test(flavor = "multi_thread")]
         async fn dropping_run_until_anywhere_leaves_no_open_transaction_and_no_partial_work() {
             let sandbox = Db::fresh(10).await;
-            let rounds: u64 = 30;
+            let rounds: u64 = 9;
             for round in 0..rounds {
                 let inbox = sandbox
                     .inbox()

@@ -198,31 +198,6 @@ on_each_database_tiered!(
         calls.play(ids(&orders), tx).await
     }
 
-    #[inbox_handler(consumer = "ledger", batch(max = 8, linger = "2s"))]
-    async fn post_slowly(
-        orders: Batch<OrderPlaced>,
-        tx: &mut Tx<Db>,
-        State(calls): State<Calls>,
-    ) -> Result<(), HandlerError> {
-        for order in &orders {
-            bill!(Db, **order, order.id(), tx);
-        }
-        calls.play(ids(&orders), tx).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn waiting_messages_arrive_in_order_in_as_few_batches_as_the_limit_allows() {
-        let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), many(), |b| b).await;
-        ledger.sandbox.until_acked().await;
-        ledger.harmed_nobody_but(&[]).await;
-        let calls = ledger.calls.all();
-        assert_eq!(calls.concat(), (0..MANY).map(id).collect::<Vec<_>>());
-        assert!(calls.iter().all(|call| call.len() <= 32), "{calls:?}");
-        // The first call may start before the other messages are fetched.
-        assert!(calls.len() <= 4, "{} calls", calls.len());
-        ledger.running.stop().await;
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn duplicates_and_copies_never_reach_the_handler() {
         let twice = many().chain(many());
@@ -243,70 +218,7 @@ on_each_database_tiered!(
         ledger.running.stop().await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_undecodable_message_is_removed_from_the_batch_without_affecting_others() {
-        let broken = [3_usize, 4, 40];
-        let messages = (0..MANY).map(|number| match broken.contains(&number) {
-            true => Envelope::new("{")
-                .id(id(number))
-                .message_type("OrderPlaced"),
-            false => order(&id(number)),
-        });
-        let ledger = Ledger::<Db>::with(post::handler(), Calls::default(), messages, |b| b).await;
-        ledger.sandbox.until_acked().await;
-        ledger.harmed_nobody_but(&broken).await;
-        assert_eq!(ledger.sandbox.dead_letters().await, ["undecodable"; 3]);
-        let expected: Vec<_> = (0..MANY)
-            .filter(|number| !broken.contains(number))
-            .map(id)
-            .collect();
-        assert_eq!(
-            ledger.calls.all().concat(),
-            expected,
-            "each good one is seen once"
-        );
-        ledger.running.stop().await;
-    }
-
-    #[inbox_handler(consumer = "ledger", batch(max = 32), order_by = "key")]
-    async fn post_in_order(
-        orders: Batch<OrderPlaced>,
-        tx: &mut Tx<Db>,
-        State(calls): State<Calls>,
-    ) -> Result<(), HandlerError> {
-        post(orders, tx, State(calls)).await
-    }
-
-    #[tokio::test]
-    async fn the_halves_of_a_failed_batch_keep_the_order_of_each_key() {
-        const KEYS: usize = 3;
-        let messages = many()
-            .enumerate()
-            .map(|(number, message)| message.key((number % KEYS).to_string()));
-        let ledger = Ledger::<Db>::with(
-            post_in_order::handler(),
-            Calls::with("m-10", Does::Reject),
-            messages,
-            |b| b,
-        )
-        .await;
-        ledger.sandbox.until_acked().await;
-        ledger.harmed_nobody_but(&[10]).await;
-        let booked = ledger.sandbox.ledger().await;
-        let numbers = booked.iter().map(|id| id[2..].parse::<usize>().unwrap());
-        for key in 0..KEYS {
-            assert!(
-                numbers
-                    .clone()
-                    .filter(|number| number % KEYS == key)
-                    .is_sorted(),
-                "{booked:?}"
-            );
-        }
-        ledger.running.stop().await;
-    }
-
-    async fn is_found(does: Does, reason: &str) {
+    pub(super) async fn is_found(does: Does, reason: &str) {
         let ledger =
             Ledger::<Db>::with(post::handler(), Calls::with("m-40", does), many(), |b| b).await;
         ledger.sandbox.until_acked().await;
@@ -323,16 +235,6 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failing_message_is_isolated_by_bisection_without_affecting_others() {
         is_found(Does::Fail, "attempts_exhausted").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_rejected_message_is_isolated_by_bisection_without_affecting_others() {
-        is_found(Does::Reject, "rejected").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_panicking_message_is_isolated_by_bisection_without_affecting_others() {
-        is_found(Does::Panic, "attempts_exhausted").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -385,43 +287,145 @@ on_each_database_tiered!(
             }
         }
     }
+);
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_batch_that_lingers_fills_up_and_one_that_is_full_does_not_wait() {
-        let ledger = Ledger::<Db>::with(post_slowly::handler(), Calls::default(), [], |b| b).await;
-        for number in 0..8 {
-            ledger.sandbox.publish(order(&id(number)));
-            eventually("it is taken", || async {
-                ledger.sandbox.broker.queue_state("orders").ready == 0
-            })
-            .await;
-        }
-        ledger.sandbox.until_acked().await;
-        assert_eq!(ledger.calls.all(), [(0..8).map(id).collect::<Vec<_>>()]);
-        // A partial batch runs when its linger time is over.
-        ledger.sandbox.deliver(order("last")).await;
-        assert_eq!(ledger.calls.all().last().unwrap(), &["last"]);
-        ledger.running.stop().await;
+#[inbox_handler(consumer = "ledger", batch(max = 8, linger = "2s"))]
+async fn post_slowly(
+    orders: Batch<OrderPlaced>,
+    tx: &mut Tx<Postgres>,
+    State(calls): State<Calls>,
+) -> Result<(), HandlerError> {
+    for order in &orders {
+        bill!(Postgres, **order, order.id(), tx);
     }
+    calls.play(ids(&orders), tx).await
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn shutdown_nacks_a_lingering_batch() {
-        let ledger = Ledger::<Db>::with(
-            post_slowly::handler(),
-            Calls::default(),
-            [order("m-1")],
-            |b| b,
-        )
-        .await;
+#[inbox_handler(consumer = "ledger", batch(max = 32), order_by = "key")]
+async fn post_in_order(
+    orders: Batch<OrderPlaced>,
+    tx: &mut Tx<Postgres>,
+    State(calls): State<Calls>,
+) -> Result<(), HandlerError> {
+    postgres::post(orders, tx, State(calls)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_messages_arrive_in_order_in_as_few_batches_as_the_limit_allows() {
+    let ledger =
+        Ledger::<Postgres>::with(postgres::post::handler(), Calls::default(), many(), |b| b).await;
+    ledger.sandbox.until_acked().await;
+    ledger.harmed_nobody_but(&[]).await;
+    let calls = ledger.calls.all();
+    assert_eq!(calls.concat(), (0..MANY).map(id).collect::<Vec<_>>());
+    assert!(calls.iter().all(|call| call.len() <= 32), "{calls:?}");
+    // The first call may start before the other messages are fetched.
+    assert!(calls.len() <= 4, "{} calls", calls.len());
+    ledger.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undecodable_message_is_removed_from_the_batch_without_affecting_others() {
+    let broken = [3_usize, 4, 40];
+    let messages = (0..MANY).map(|number| match broken.contains(&number) {
+        true => Envelope::new("{")
+            .id(id(number))
+            .message_type("OrderPlaced"),
+        false => order(&id(number)),
+    });
+    let ledger =
+        Ledger::<Postgres>::with(postgres::post::handler(), Calls::default(), messages, |b| b)
+            .await;
+    ledger.sandbox.until_acked().await;
+    ledger.harmed_nobody_but(&broken).await;
+    assert_eq!(ledger.sandbox.dead_letters().await, ["undecodable"; 3]);
+    let expected: Vec<_> = (0..MANY)
+        .filter(|number| !broken.contains(number))
+        .map(id)
+        .collect();
+    assert_eq!(
+        ledger.calls.all().concat(),
+        expected,
+        "each good one is seen once"
+    );
+    ledger.running.stop().await;
+}
+
+#[tokio::test]
+async fn the_halves_of_a_failed_batch_keep_the_order_of_each_key() {
+    const KEYS: usize = 3;
+    let messages = many()
+        .enumerate()
+        .map(|(number, message)| message.key((number % KEYS).to_string()));
+    let ledger = Ledger::<Postgres>::with(
+        post_in_order::handler(),
+        Calls::with("m-10", Does::Reject),
+        messages,
+        |b| b,
+    )
+    .await;
+    ledger.sandbox.until_acked().await;
+    ledger.harmed_nobody_but(&[10]).await;
+    let booked = ledger.sandbox.ledger().await;
+    let numbers = booked.iter().map(|id| id[2..].parse::<usize>().unwrap());
+    for key in 0..KEYS {
+        assert!(
+            numbers
+                .clone()
+                .filter(|number| number % KEYS == key)
+                .is_sorted(),
+            "{booked:?}"
+        );
+    }
+    ledger.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejected_message_is_isolated_by_bisection_without_affecting_others() {
+    postgres::is_found(Does::Reject, "rejected").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panicking_message_is_isolated_by_bisection_without_affecting_others() {
+    postgres::is_found(Does::Panic, "attempts_exhausted").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_lingers_fills_up_and_one_that_is_full_does_not_wait() {
+    let ledger =
+        Ledger::<Postgres>::with(post_slowly::handler(), Calls::default(), [], |b| b).await;
+    for number in 0..8 {
+        ledger.sandbox.publish(order(&id(number)));
         eventually("it is taken", || async {
-            ledger.sandbox.broker.queue_state("orders").outstanding == 1
+            ledger.sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
-        let stopped = ledger.running.stop().await;
-        assert_eq!((stopped.nacked, ledger.calls.all().len()), (1, 0));
-        assert_eq!(ledger.sandbox.claims_total().await, 0);
     }
-);
+    ledger.sandbox.until_acked().await;
+    assert_eq!(ledger.calls.all(), [(0..8).map(id).collect::<Vec<_>>()]);
+    // A partial batch runs when its linger time is over.
+    ledger.sandbox.deliver(order("last")).await;
+    assert_eq!(ledger.calls.all().last().unwrap(), &["last"]);
+    ledger.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shutdown_nacks_a_lingering_batch() {
+    let ledger = Ledger::<Postgres>::with(
+        post_slowly::handler(),
+        Calls::default(),
+        [order("m-1")],
+        |b| b,
+    )
+    .await;
+    eventually("it is taken", || async {
+        ledger.sandbox.broker.queue_state("orders").outstanding == 1
+    })
+    .await;
+    let stopped = ledger.running.stop().await;
+    assert_eq!((stopped.nacked, ledger.calls.all().len()), (1, 0));
+    assert_eq!(ledger.sandbox.claims_total().await, 0);
+}
 
 /// The set-based form that the documentation shows.
 #[inbox_handler(consumer = "ledger", batch(max = 100))]

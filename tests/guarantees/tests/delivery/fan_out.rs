@@ -12,7 +12,7 @@ use inbox_guarantees::{
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
-use sqlx::Sqlite;
+use sqlx::{Postgres, Sqlite};
 
 /// Which handler got which message, in order.
 #[derive(Clone, Default)]
@@ -47,7 +47,7 @@ fn retry() -> RetryPolicy {
 
 on_each_database_tiered!(
     #[inbox_handler(consumer = "billing")]
-    async fn charge(
+    pub(super) async fn charge(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
@@ -59,7 +59,7 @@ on_each_database_tiered!(
     }
 
     #[inbox_handler(consumer = "notifications")]
-    async fn notify(
+    pub(super) async fn notify(
         _order: OrderPlaced,
         _tx: &mut Tx<Db>,
         id: MessageId,
@@ -69,42 +69,8 @@ on_each_database_tiered!(
         Ok(())
     }
 
-    #[inbox_handler(consumer = "billing", on = "OrderPlaced", from = "eu")]
-    async fn charge_eu(
-        _order: OrderPlaced,
-        _tx: &mut Tx<Db>,
-        id: MessageId,
-        State(seen): State<Seen>,
-    ) -> Result<(), HandlerError> {
-        seen.note("charge_eu", &id);
-        Ok(())
-    }
-
-    #[inbox_handler(consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = ["us", "asia"])]
-    async fn charge_others(
-        _order: OrderPlaced,
-        _tx: &mut Tx<Db>,
-        id: MessageId,
-        State(seen): State<Seen>,
-    ) -> Result<(), HandlerError> {
-        seen.note("charge_others", &id);
-        Ok(())
-    }
-
-    /// Accepts any JSON payload.
-    #[inbox_handler(consumer = "archive")]
-    async fn archive(
-        _any: serde_json::Value,
-        _tx: &mut Tx<Db>,
-        id: MessageId,
-        State(seen): State<Seen>,
-    ) -> Result<(), HandlerError> {
-        seen.note("archive", &id);
-        Ok(())
-    }
-
     #[inbox_handler(consumer = "strict")]
-    async fn reject(
+    pub(super) async fn reject(
         _order: OrderPlaced,
         _tx: &mut Tx<Db>,
         State(rejections): State<Rejections>,
@@ -114,7 +80,7 @@ on_each_database_tiered!(
     }
 
     #[inbox_handler(consumer = "healing", max_attempts = 1000)]
-    async fn heal(
+    pub(super) async fn heal(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
@@ -165,146 +131,6 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn one_delivery_reaches_each_of_its_consumers_once_and_is_acked_once() {
-        let sandbox = Db::fresh(10).await;
-        let seen = Seen::default();
-        let inbox = sandbox
-            .inbox()
-            .serve(charge::handler())
-            .serve(notify::handler())
-            .state(seen.clone())
-            .build()
-            .await
-            .unwrap();
-        sandbox.broker.publish_repeated("orders", order("m-1"), 3);
-        let running = Running::start(inbox);
-        sandbox.until_acked().await;
-        running.stop().await;
-        assert_eq!(seen.by("charge"), ["m-1"]);
-        assert_eq!(seen.by("notify"), ["m-1"]);
-        assert_eq!(sandbox.claims("m-1").await, 2);
-        assert_eq!(sandbox.broker.settled().len(), 3);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn on_and_from_decide_which_handler_gets_a_message() {
-        let sandbox = Db::fresh(10).await;
-        let seen = Seen::default();
-        let running = sandbox
-            .builder()
-            .source("eu", sandbox.broker.queue("eu"))
-            .source("us", sandbox.broker.queue("us"))
-            .source("asia", sandbox.broker.queue("asia"))
-            .shared_id_space(["eu", "us", "asia"])
-            .serve(charge_eu::handler())
-            .serve(charge_others::handler())
-            .serve(archive::handler())
-            .state(seen.clone())
-            .start()
-            .await;
-        let of_type = |id: &str, name: &str| order(id).message_type(name);
-        sandbox
-            .broker
-            .publish("eu", of_type("eu-placed", "OrderPlaced"));
-        sandbox
-            .broker
-            .publish("eu", of_type("eu-changed", "OrderChanged"));
-        sandbox
-            .broker
-            .publish("us", of_type("us-placed", "OrderPlaced"));
-        sandbox
-            .broker
-            .publish("asia", of_type("asia-changed", "OrderChanged"));
-        sandbox
-            .broker
-            .publish("asia", of_type("asia-case", "orderchanged"));
-        // Without a type property, the CloudEvents attribute is used.
-        let mut event = order("us-event").header("ce-type", "OrderChanged");
-        event.message_type = None;
-        sandbox.broker.publish("us", event);
-        sandbox.until_acked().await;
-        running.stop().await;
-        let sorted = |mut ids: Vec<String>| {
-            ids.sort();
-            ids
-        };
-        assert_eq!(seen.by("charge_eu"), ["eu-placed"]);
-        assert_eq!(
-            sorted(seen.by("charge_others")),
-            ["asia-changed", "us-event", "us-placed"]
-        );
-        assert_eq!(seen.by("archive").len(), 6);
-        assert_eq!(sandbox.dead_letters().await, [""; 0]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn ignored_types_are_acked_and_leave_no_rows() {
-        let sandbox = Db::fresh(10).await;
-        let seen = Seen::default();
-        let inbox = sandbox
-            .builder()
-            .source("eu", sandbox.broker.queue("eu"))
-            .serve(charge_eu::handler())
-            .ignore(["OrderViewed"])
-            .state(seen.clone())
-            .build()
-            .await
-            .unwrap();
-        for number in 0..1000 {
-            sandbox.broker.publish(
-                "eu",
-                order(&format!("v-{number}")).message_type("OrderViewed"),
-            );
-        }
-        sandbox.broker.publish("eu", order("m-1"));
-        let running = Running::start(inbox);
-        sandbox.until_acked().await;
-        running.stop().await;
-        assert_eq!(seen.by("charge_eu"), ["m-1"]);
-        assert_eq!(sandbox.claims_total().await, 1);
-        assert!(sandbox.dead_letters().await.is_empty());
-        let settled = sandbox.broker.settled();
-        assert_eq!(settled.len(), 1001);
-        assert!(settled.iter().all(|s| s.disposition == Disposition::Ack));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn one_consumer_is_retried_without_a_nack_when_the_other_has_dead_lettered() {
-        let sandbox = Db::fresh(10).await;
-        let (healed, rejections) = (Healed::default(), Rejections::default());
-        let inbox = sandbox
-            .inbox()
-            .serve(reject::handler())
-            .serve(heal::handler())
-            .state(healed.clone())
-            .state(rejections.clone())
-            .retry(retry())
-            .build()
-            .await
-            .unwrap();
-        sandbox.publish(order("m-1"));
-        let running = Running::start(inbox);
-        eventually("three failures", || async {
-            sandbox.attempts("m-1").await >= 3
-        })
-        .await;
-        assert!(
-            sandbox.broker.settled().is_empty(),
-            "{:?}",
-            sandbox.broker.settled()
-        );
-        healed.0.store(true, Ordering::SeqCst);
-        sandbox.until_acked().await;
-        running.stop().await;
-        let settled = sandbox.broker.settled();
-        assert_eq!(settled.len(), 1, "{settled:?}");
-        assert_eq!(settled[0].disposition, Disposition::Ack);
-        assert_eq!(rejections.0.load(Ordering::SeqCst), 1);
-        assert_eq!(sandbox.dead_letters().await, ["rejected"]);
-        sandbox.assert_stored_once("m-1").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn a_redelivery_finds_the_dead_letter_and_does_not_run_its_handler_again() {
         let sandbox = Db::fresh(10).await;
         let (healed, rejections) = (Healed::default(), Rejections::default());
@@ -345,46 +171,6 @@ on_each_database_tiered!(
             "the dead letter has no claim"
         );
         sandbox.assert_stored_once("m-1").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_without_an_id_is_dead_lettered_only_for_the_consumer_that_needs_one() {
-        let sandbox = Db::fresh(10).await;
-        let seen = Seen::default();
-        let inbox = sandbox
-            .inbox()
-            .serve(notify::handler())
-            .serve(by_payload::handler())
-            .state(seen.clone())
-            .build()
-            .await
-            .unwrap();
-        sandbox.publish(Envelope::new(
-            r#"{"account":"acc-1","amount":100,"id":"o-1"}"#,
-        ));
-        let running = Running::start(inbox);
-        sandbox.until_acked().await;
-        running.stop().await;
-        assert_eq!(seen.by("by_payload"), ["o-1"]);
-        assert!(seen.by("notify").is_empty());
-        assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
-        assert_eq!(
-            sandbox
-                .texts("SELECT consumer_name FROM inbox_dead_letters")
-                .await,
-            ["notifications"]
-        );
-    }
-
-    #[inbox_handler(consumer = "by_payload", id = "payload:/id")]
-    async fn by_payload(
-        _order: OrderPlaced,
-        _tx: &mut Tx<Db>,
-        id: MessageId,
-        State(seen): State<Seen>,
-    ) -> Result<(), HandlerError> {
-        seen.note("by_payload", &id);
-        Ok(())
     }
 
     #[inbox_handler(consumer = "changes", on = "OrderChanged")]
@@ -428,6 +214,220 @@ on_each_database_tiered!(
         running.stop().await;
     }
 );
+
+#[inbox_handler(consumer = "billing", on = "OrderPlaced", from = "eu")]
+async fn charge_eu(
+    _order: OrderPlaced,
+    _tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(seen): State<Seen>,
+) -> Result<(), HandlerError> {
+    seen.note("charge_eu", &id);
+    Ok(())
+}
+
+#[inbox_handler(consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = ["us", "asia"])]
+async fn charge_others(
+    _order: OrderPlaced,
+    _tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(seen): State<Seen>,
+) -> Result<(), HandlerError> {
+    seen.note("charge_others", &id);
+    Ok(())
+}
+
+/// Accepts any JSON payload.
+#[inbox_handler(consumer = "archive")]
+async fn archive(
+    _any: serde_json::Value,
+    _tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(seen): State<Seen>,
+) -> Result<(), HandlerError> {
+    seen.note("archive", &id);
+    Ok(())
+}
+
+#[inbox_handler(consumer = "by_payload", id = "payload:/id")]
+async fn by_payload(
+    _order: OrderPlaced,
+    _tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(seen): State<Seen>,
+) -> Result<(), HandlerError> {
+    seen.note("by_payload", &id);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_delivery_reaches_each_of_its_consumers_once_and_is_acked_once() {
+    let sandbox = Postgres::fresh(10).await;
+    let seen = Seen::default();
+    let inbox = sandbox
+        .inbox()
+        .serve(postgres::charge::handler())
+        .serve(postgres::notify::handler())
+        .state(seen.clone())
+        .build()
+        .await
+        .unwrap();
+    sandbox.broker.publish_repeated("orders", order("m-1"), 3);
+    let running = Running::start(inbox);
+    sandbox.until_acked().await;
+    running.stop().await;
+    assert_eq!(seen.by("charge"), ["m-1"]);
+    assert_eq!(seen.by("notify"), ["m-1"]);
+    assert_eq!(sandbox.claims("m-1").await, 2);
+    assert_eq!(sandbox.broker.settled().len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_and_from_decide_which_handler_gets_a_message() {
+    let sandbox = Postgres::fresh(10).await;
+    let seen = Seen::default();
+    let running = sandbox
+        .builder()
+        .source("eu", sandbox.broker.queue("eu"))
+        .source("us", sandbox.broker.queue("us"))
+        .source("asia", sandbox.broker.queue("asia"))
+        .shared_id_space(["eu", "us", "asia"])
+        .serve(charge_eu::handler())
+        .serve(charge_others::handler())
+        .serve(archive::handler())
+        .state(seen.clone())
+        .start()
+        .await;
+    let of_type = |id: &str, name: &str| order(id).message_type(name);
+    sandbox
+        .broker
+        .publish("eu", of_type("eu-placed", "OrderPlaced"));
+    sandbox
+        .broker
+        .publish("eu", of_type("eu-changed", "OrderChanged"));
+    sandbox
+        .broker
+        .publish("us", of_type("us-placed", "OrderPlaced"));
+    sandbox
+        .broker
+        .publish("asia", of_type("asia-changed", "OrderChanged"));
+    sandbox
+        .broker
+        .publish("asia", of_type("asia-case", "orderchanged"));
+    // Without a type property, the CloudEvents attribute is used.
+    let mut event = order("us-event").header("ce-type", "OrderChanged");
+    event.message_type = None;
+    sandbox.broker.publish("us", event);
+    sandbox.until_acked().await;
+    running.stop().await;
+    let sorted = |mut ids: Vec<String>| {
+        ids.sort();
+        ids
+    };
+    assert_eq!(seen.by("charge_eu"), ["eu-placed"]);
+    assert_eq!(
+        sorted(seen.by("charge_others")),
+        ["asia-changed", "us-event", "us-placed"]
+    );
+    assert_eq!(seen.by("archive").len(), 6);
+    assert_eq!(sandbox.dead_letters().await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ignored_types_are_acked_and_leave_no_rows() {
+    let sandbox = Postgres::fresh(10).await;
+    let seen = Seen::default();
+    let inbox = sandbox
+        .builder()
+        .source("eu", sandbox.broker.queue("eu"))
+        .serve(charge_eu::handler())
+        .ignore(["OrderViewed"])
+        .state(seen.clone())
+        .build()
+        .await
+        .unwrap();
+    for number in 0..1000 {
+        sandbox.broker.publish(
+            "eu",
+            order(&format!("v-{number}")).message_type("OrderViewed"),
+        );
+    }
+    sandbox.broker.publish("eu", order("m-1"));
+    let running = Running::start(inbox);
+    sandbox.until_acked().await;
+    running.stop().await;
+    assert_eq!(seen.by("charge_eu"), ["m-1"]);
+    assert_eq!(sandbox.claims_total().await, 1);
+    assert!(sandbox.dead_letters().await.is_empty());
+    let settled = sandbox.broker.settled();
+    assert_eq!(settled.len(), 1001);
+    assert!(settled.iter().all(|s| s.disposition == Disposition::Ack));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_consumer_is_retried_without_a_nack_when_the_other_has_dead_lettered() {
+    let sandbox = Postgres::fresh(10).await;
+    let (healed, rejections) = (Healed::default(), Rejections::default());
+    let inbox = sandbox
+        .inbox()
+        .serve(postgres::reject::handler())
+        .serve(postgres::heal::handler())
+        .state(healed.clone())
+        .state(rejections.clone())
+        .retry(retry())
+        .build()
+        .await
+        .unwrap();
+    sandbox.publish(order("m-1"));
+    let running = Running::start(inbox);
+    eventually("three failures", || async {
+        sandbox.attempts("m-1").await >= 3
+    })
+    .await;
+    assert!(
+        sandbox.broker.settled().is_empty(),
+        "{:?}",
+        sandbox.broker.settled()
+    );
+    healed.0.store(true, Ordering::SeqCst);
+    sandbox.until_acked().await;
+    running.stop().await;
+    let settled = sandbox.broker.settled();
+    assert_eq!(settled.len(), 1, "{settled:?}");
+    assert_eq!(settled[0].disposition, Disposition::Ack);
+    assert_eq!(rejections.0.load(Ordering::SeqCst), 1);
+    assert_eq!(sandbox.dead_letters().await, ["rejected"]);
+    sandbox.assert_stored_once("m-1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_without_an_id_is_dead_lettered_only_for_the_consumer_that_needs_one() {
+    let sandbox = Postgres::fresh(10).await;
+    let seen = Seen::default();
+    let inbox = sandbox
+        .inbox()
+        .serve(postgres::notify::handler())
+        .serve(by_payload::handler())
+        .state(seen.clone())
+        .build()
+        .await
+        .unwrap();
+    sandbox.publish(Envelope::new(
+        r#"{"account":"acc-1","amount":100,"id":"o-1"}"#,
+    ));
+    let running = Running::start(inbox);
+    sandbox.until_acked().await;
+    running.stop().await;
+    assert_eq!(seen.by("by_payload"), ["o-1"]);
+    assert!(seen.by("notify").is_empty());
+    assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
+    assert_eq!(
+        sandbox
+            .texts("SELECT consumer_name FROM inbox_dead_letters")
+            .await,
+        ["notifications"]
+    );
+}
 
 #[inbox_handler(consumer = "billing", on = "OrderPlaced")]
 async fn placed(_: OrderPlaced, _: &mut Tx<Sqlite>) -> Result<(), HandlerError> {

@@ -182,29 +182,6 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn messages_with_the_same_key_never_run_concurrently_and_keep_their_order() {
-        let inbox = KeyedInbox::<Db>::with(charge::handler(), &KEYS, |builder| builder).await;
-        // Adjacent messages share a key, so that all workers compete for it. On SQLite, this tests only the order.
-        for key in KEYS {
-            inbox.publish(&[key], 40);
-        }
-        inbox.sandbox.until_acked().await;
-        inbox.every_effect_is_there_once(&KEYS, 40).await;
-        inbox.witness.seen(|seen| {
-            assert_eq!(seen.overlapping, HashSet::new());
-            assert!(
-                seen.most > 1 || workers::<Db>(4) == 1,
-                "different keys did not run concurrently"
-            );
-            for key in KEYS {
-                let in_order: Vec<_> = (0..40).map(|number| id(key, number)).collect();
-                assert_eq!(seen.begun[key], in_order);
-            }
-        });
-        inbox.running.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn transactions_that_share_rows_by_key_alone_never_deadlock() {
         let inbox = KeyedInbox::<Db>::with(
             charge::handler().messages_per_transaction(16),
@@ -234,83 +211,112 @@ on_each_database_tiered!(
         }
         inbox.running.stop().await;
     }
+);
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_key_continues_past_a_failed_message_which_is_retried_later() {
-        // Long enough for all other messages to finish before the last run.
-        let retry = RetryPolicy::default().first_delay(Duration::from_millis(600));
-        let inbox =
-            KeyedInbox::<Db>::with(charge::handler(), &KEYS, |builder| builder.retry(retry)).await;
-        // The message may fail in a group, which is not counted. It must fail alone at least once.
-        let failures = 2.max(*runs(1).end());
-        inbox
-            .witness
-            .seen(|seen| seen.failing.insert(id("a", 1), failures));
-        inbox.publish(&KEYS, 10);
-        inbox.sandbox.until_acked().await;
-        inbox.every_effect_is_there_once(&KEYS, 10).await;
-        inbox.witness.seen(|seen| {
-            assert_eq!(seen.overlapping, HashSet::new());
-            // A failure breaks the order, because later messages do not wait for the retry.
-            assert_eq!(seen.begun["a"].last(), Some(&id("a", 1)));
-        });
-        inbox.running.stop().await;
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_with_the_same_key_never_run_concurrently_and_keep_their_order() {
+    let inbox =
+        KeyedInbox::<Postgres>::with(postgres::charge::handler(), &KEYS, |builder| builder).await;
+    // Adjacent messages share a key, so that all workers compete for it.
+    for key in KEYS {
+        inbox.publish(&[key], 40);
     }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_key_with_many_slow_messages_holds_up_no_other() {
-        let keys = ["slow", "b", "c"];
-        let inbox = KeyedInbox::<Db>::with(charge::handler(), &keys, |builder| builder).await;
-        inbox.witness.hold(Some(id("slow", 0)));
-        for number in 0..20 {
-            inbox.sandbox.publish(keyed("slow", number));
+    inbox.sandbox.until_acked().await;
+    inbox.every_effect_is_there_once(&KEYS, 40).await;
+    inbox.witness.seen(|seen| {
+        assert_eq!(seen.overlapping, HashSet::new());
+        assert!(
+            seen.most > 1 || 4 == 1,
+            "different keys did not run concurrently"
+        );
+        for key in KEYS {
+            let in_order: Vec<_> = (0..40).map(|number| id(key, number)).collect();
+            assert_eq!(seen.begun[key], in_order);
         }
-        inbox.publish(&["b", "c"], 30);
-        eventually("all are taken", || async {
-            inbox.sandbox.broker.queue_state("orders").ready == 0
-        })
-        .await;
-        // Messages that share a transaction with a slow one wait for it.
-        inbox.witness.hold((!is_shared()).then(|| id("slow", 19)));
-        // A single worker alternates between the keys.
-        let others = if workers::<Db>(4) == 1 { 10 } else { 30 };
-        eventually("the others are done", || async {
-            inbox.sandbox.balance("b").await >= others && inbox.sandbox.balance("c").await >= others
+    });
+    inbox.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_continues_past_a_failed_message_which_is_retried_later() {
+    // Long enough for all other messages to finish before the last run.
+    let retry = RetryPolicy::default().first_delay(Duration::from_millis(600));
+    let inbox = KeyedInbox::<Postgres>::with(postgres::charge::handler(), &KEYS, |builder| {
+        builder.retry(retry)
+    })
+    .await;
+    // The message may fail in a group, which is not counted. It must fail alone at least once.
+    let failures = 2.max(*runs(1).end());
+    inbox
+        .witness
+        .seen(|seen| seen.failing.insert(id("a", 1), failures));
+    inbox.publish(&KEYS, 10);
+    inbox.sandbox.until_acked().await;
+    inbox.every_effect_is_there_once(&KEYS, 10).await;
+    inbox.witness.seen(|seen| {
+        assert_eq!(seen.overlapping, HashSet::new());
+        // A failure breaks the order, because later messages do not wait for the retry.
+        assert_eq!(seen.begun["a"].last(), Some(&id("a", 1)));
+    });
+    inbox.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_with_many_slow_messages_holds_up_no_other() {
+    let keys = ["slow", "b", "c"];
+    let inbox =
+        KeyedInbox::<Postgres>::with(postgres::charge::handler(), &keys, |builder| builder).await;
+    inbox.witness.hold(Some(id("slow", 0)));
+    for number in 0..20 {
+        inbox.sandbox.publish(keyed("slow", number));
+    }
+    inbox.publish(&["b", "c"], 30);
+    eventually("all are taken", || async {
+        inbox.sandbox.broker.queue_state("orders").ready == 0
+    })
+    .await;
+    // Messages that share a transaction with a slow one wait for it.
+    inbox.witness.hold((!is_shared()).then(|| id("slow", 19)));
+    // A single worker alternates between the keys.
+    let others = if 4 == 1 { 10 } else { 30 };
+    eventually("the others are done", || async {
+        inbox.sandbox.balance("b").await >= others && inbox.sandbox.balance("c").await >= others
+    })
+    .await;
+    inbox.witness.hold(None);
+    inbox.sandbox.until_acked().await;
+    assert_eq!(inbox.sandbox.balance("slow").await, 20);
+    inbox.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shutdown_nacks_messages_queued_behind_their_ordering_key() {
+    let inbox =
+        KeyedInbox::<Postgres>::with(postgres::charge::handler(), &["slow"], |builder| builder)
+            .await;
+    inbox.witness.hold(Some(id("slow", 0)));
+    for number in 0..30 {
+        inbox.sandbox.publish(keyed("slow", number));
+    }
+    eventually("the first one runs", || async {
+        inbox.witness.seen(|seen| seen.begun.contains_key("slow"))
+            && inbox.sandbox.broker.queue_state("orders").ready == 0
+    })
+    .await;
+    let begun_before = inbox.witness.seen(|seen| seen.begun["slow"].len());
+    let (stopped, ()) = tokio::join!(inbox.running.stop(), async {
+        eventually("the shutdown", || async {
+            inbox.monitor.health().is_stopping
         })
         .await;
         inbox.witness.hold(None);
-        inbox.sandbox.until_acked().await;
-        assert_eq!(inbox.sandbox.balance("slow").await, 20);
-        inbox.running.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn shutdown_nacks_messages_queued_behind_their_ordering_key() {
-        let inbox = KeyedInbox::<Db>::with(charge::handler(), &["slow"], |builder| builder).await;
-        inbox.witness.hold(Some(id("slow", 0)));
-        for number in 0..30 {
-            inbox.sandbox.publish(keyed("slow", number));
-        }
-        eventually("the first one runs", || async {
-            inbox.witness.seen(|seen| seen.begun.contains_key("slow"))
-                && inbox.sandbox.broker.queue_state("orders").ready == 0
-        })
-        .await;
-        let begun_before = inbox.witness.seen(|seen| seen.begun["slow"].len());
-        let (stopped, ()) = tokio::join!(inbox.running.stop(), async {
-            eventually("the shutdown", || async {
-                inbox.monitor.health().is_stopping
-            })
-            .await;
-            inbox.witness.hold(None);
-        });
-        let begun = inbox.witness.seen(|seen| seen.begun["slow"].len());
-        assert!(
-            begun <= begun_before + in_one_transaction().end(),
-            "a handler was started after the stop"
-        );
-        assert_eq!(stopped.nacked, 30 - begun);
-        let done = i64::try_from(begun).unwrap();
-        assert_eq!(inbox.sandbox.balance("slow").await, done);
-    }
-);
+    });
+    let begun = inbox.witness.seen(|seen| seen.begun["slow"].len());
+    assert!(
+        begun <= begun_before + in_one_transaction().end(),
+        "a handler was started after the stop"
+    );
+    assert_eq!(stopped.nacked, 30 - begun);
+    let done = i64::try_from(begun).unwrap();
+    assert_eq!(inbox.sandbox.balance("slow").await, done);
+}

@@ -7,6 +7,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::{Cron, Tick};
 use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use sqlx::Postgres;
 
 fn second(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap();
@@ -15,7 +16,11 @@ fn second(time: SystemTime) -> i64 {
 
 on_each_database_tiered!(
     #[inbox_handler(consumer = "inline", from = "clock", on = "settle")]
-    async fn inline(tick: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+    pub(super) async fn inline(
+        tick: Tick,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
         bill!(
             Db,
             OrderPlaced {
@@ -102,26 +107,26 @@ on_each_database_tiered!(
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
         assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
-
-    #[tokio::test]
-    async fn a_catch_up_beyond_the_retention_is_rejected_with_the_other_mistakes() {
-        let sandbox = Db::fresh(8).await;
-        let cron = Cron::new("settle", "nightly")
-            .time_zone("Berlin")
-            .catch_up(Duration::from_hours(30 * 24));
-        let built = sandbox
-            .builder()
-            .source("clock", cron)
-            .register(inline::handler())
-            .build()
-            .await;
-        let refused = built.unwrap_err().to_string();
-        for part in [
-            "\"nightly\"",
-            "\"Berlin\"",
-            "(`catch_up`), but the retention",
-        ] {
-            assert!(refused.contains(part), "{part}: {refused}");
-        }
-    }
 );
+
+#[tokio::test]
+async fn a_catch_up_beyond_the_retention_is_rejected_with_the_other_mistakes() {
+    let sandbox = Postgres::fresh(8).await;
+    let cron = Cron::new("settle", "nightly")
+        .time_zone("Berlin")
+        .catch_up(Duration::from_hours(30 * 24));
+    let built = sandbox
+        .builder()
+        .source("clock", cron)
+        .register(postgres::inline::handler())
+        .build()
+        .await;
+    let refused = built.unwrap_err().to_string();
+    for part in [
+        "\"nightly\"",
+        "\"Berlin\"",
+        "(`catch_up`), but the retention",
+    ] {
+        assert!(refused.contains(part), "{part}: {refused}");
+    }
+}

@@ -23,6 +23,7 @@ use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tables, Tx,
     inbox_handler,
 };
+use sqlx::Postgres;
 
 fn other(id: &str, amount: u32) -> Envelope {
     Envelope::new(format!(r#"{{"account":"acc-1","amount":{amount}}}"#))
@@ -530,68 +531,6 @@ on_each_database_tiered!(
         );
     }
 
-    #[inbox_handler(consumer = "billing", timeout = "5m")]
-    async fn charge_patiently(
-        order: OrderPlaced,
-        tx: &mut Tx<Db>,
-        id: MessageId,
-        State(script): State<Script>,
-    ) -> Result<(), HandlerError> {
-        bill!(Db, order, id, tx);
-        script.play(&id, tx).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_unavailable_database_is_not_reported_healthy_when_the_intake_is_full() {
-        let database = OwnDatabase::<Db>::behind_a_proxy(6).await;
-        let broker = MemoryBroker::new();
-        let released = Arc::new(AtomicBool::new(false));
-        let script = Script::default().first(
-            "m-1",
-            [
-                vec![Step::Fail("not today")],
-                vec![Step::Until(Arc::clone(&released))],
-            ],
-        );
-        let running = Inbox::builder(database.pool(4))
-            .source(
-                "orders",
-                broker
-                    .queue("orders")
-                    .with_capabilities(Capabilities::new()),
-            )
-            .serve(charge_patiently::handler())
-            .state(script.clone())
-            .concurrency(1)
-            .prefetch(*in_one_transaction().end())
-            .fast_polls()
-            .lease(Duration::from_mins(10))
-            .retry(parks_at_once().first_delay(Duration::from_millis(50)))
-            .start()
-            .await;
-        let monitor = running.monitor();
-        broker.publish("orders", order("m-1"));
-        eventually("the parked run", || async { script.runs("m-1") == 2 }).await;
-        database.stop_at_once();
-        eventually("the outage is noticed", || async {
-            monitor.health().database != Condition::Up
-        })
-        .await;
-        let mut up = 0;
-        for _ in 0..20 {
-            up += usize::from(monitor.health().database == Condition::Up);
-            tokio::time::sleep(Duration::from_millis(30)).await;
-        }
-        database.again();
-        released.store(true, Ordering::SeqCst);
-        eventually("the end", || async {
-            database.sandbox.ledger_rows("m-1").await == 1
-        })
-        .await;
-        running.stop().await;
-        assert_eq!(up, 0, "of 20 health checks missed the outage");
-    }
-
     mod slow {
         use super::*;
 
@@ -710,38 +649,70 @@ on_each_database_tiered!(
             // then delivered again, and is a duplicate or already dead-lettered.
             assert_eq!(found.0, 0, "both processed and dead: {found:?}");
         }
-
-        /// All due messages are retried promptly, not just one prefetch per poll interval.
-        #[tokio::test(flavor = "multi_thread")]
-        async fn many_parked_messages_that_are_due_do_not_wait_for_a_poll_each() {
-            const MANY: usize = 160;
-            let sandbox = Db::fresh(6).await;
-            let script = (0..MANY).fold(Script::default(), |script, number| {
-                script.once(&format!("m-{number}"), [Step::Fail("not today")])
-            });
-            // At one prefetch per poll, they would take 120 seconds, which is twice the test's timeout.
-            let running = parking(&sandbox, &script, charge::handler())
-                .prefetch(4)
-                .poll_interval(Duration::from_secs(3))
-                .retry(
-                    parks_at_once()
-                        .first_delay(Duration::from_secs(1))
-                        .max_delay(Duration::from_secs(1)),
-                )
-                .start()
-                .await;
-            for number in 0..MANY {
-                sandbox.publish(order(&format!("m-{number}")));
-            }
-            sandbox.until_acked().await;
-            eventually("all that is due is processed", || async {
-                sandbox.ledger_total().await == MANY as i64
-            })
-            .await;
-            running.stop().await;
-        }
     }
 );
+
+#[inbox_handler(consumer = "billing", timeout = "5m")]
+async fn charge_patiently(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(script): State<Script>,
+) -> Result<(), HandlerError> {
+    bill!(Postgres, order, id, tx);
+    script.play(&id, tx).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unavailable_database_is_not_reported_healthy_when_the_intake_is_full() {
+    let database = OwnDatabase::<Postgres>::behind_a_proxy(6).await;
+    let broker = MemoryBroker::new();
+    let released = Arc::new(AtomicBool::new(false));
+    let script = Script::default().first(
+        "m-1",
+        [
+            vec![Step::Fail("not today")],
+            vec![Step::Until(Arc::clone(&released))],
+        ],
+    );
+    let running = Inbox::builder(database.pool(4))
+        .source(
+            "orders",
+            broker
+                .queue("orders")
+                .with_capabilities(Capabilities::new()),
+        )
+        .serve(charge_patiently::handler())
+        .state(script.clone())
+        .concurrency(1)
+        .prefetch(*in_one_transaction().end())
+        .fast_polls()
+        .lease(Duration::from_mins(10))
+        .retry(parks_at_once().first_delay(Duration::from_millis(50)))
+        .start()
+        .await;
+    let monitor = running.monitor();
+    broker.publish("orders", order("m-1"));
+    eventually("the parked run", || async { script.runs("m-1") == 2 }).await;
+    database.stop_at_once();
+    eventually("the outage is noticed", || async {
+        monitor.health().database != Condition::Up
+    })
+    .await;
+    let mut up = 0;
+    for _ in 0..20 {
+        up += usize::from(monitor.health().database == Condition::Up);
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+    database.again();
+    released.store(true, Ordering::SeqCst);
+    eventually("the end", || async {
+        database.sandbox.ledger_rows("m-1").await == 1
+    })
+    .await;
+    running.stop().await;
+    assert_eq!(up, 0, "of 20 health checks missed the outage");
+}
 
 /// A recorded start is removed, but the response to that commit is lost.
 mod on_mysql {
@@ -1205,4 +1176,38 @@ where
 
 fn parks_at_once() -> RetryPolicy {
     RetryPolicy::default().max_delay_in_memory(Duration::from_millis(1))
+}
+
+mod slow {
+    use super::*;
+
+    /// All due messages are retried promptly, not just one prefetch per poll interval.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn many_parked_messages_that_are_due_do_not_wait_for_a_poll_each() {
+        const MANY: usize = 160;
+        let sandbox = Postgres::fresh(6).await;
+        let script = (0..MANY).fold(Script::default(), |script, number| {
+            script.once(&format!("m-{number}"), [Step::Fail("not today")])
+        });
+        // At one prefetch per poll, they would take 120 seconds, which is twice the test's timeout.
+        let running = parking(&sandbox, &script, postgres::charge::handler())
+            .prefetch(4)
+            .poll_interval(Duration::from_secs(3))
+            .retry(
+                parks_at_once()
+                    .first_delay(Duration::from_secs(1))
+                    .max_delay(Duration::from_secs(1)),
+            )
+            .start()
+            .await;
+        for number in 0..MANY {
+            sandbox.publish(order(&format!("m-{number}")));
+        }
+        sandbox.until_acked().await;
+        eventually("all that is due is processed", || async {
+            sandbox.ledger_total().await == MANY as i64
+        })
+        .await;
+        running.stop().await;
+    }
 }

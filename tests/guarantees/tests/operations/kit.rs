@@ -16,6 +16,7 @@ use inbox_runtime::testing::{Outcome, TestInbox};
 use inbox_runtime::{
     Attempt, Batch, Envelope, HandlerError, MessageId, State, Steps, TableKind, Tx, inbox_handler,
 };
+use sqlx::Postgres;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -195,34 +196,6 @@ on_each_database_tiered!(
     }
 
     #[inbox_handler(consumer = "billing")]
-    pub(super) async fn inline(
-        order: OrderPlaced,
-        tx: &mut Tx<Db>,
-        id: MessageId,
-    ) -> sqlx::Result<()> {
-        Db::bill(tx, &order, id.as_str()).await?;
-        let mut optional = tx.savepoint().await?;
-        _ = sqlx::query("SELECT 1").execute(&mut *optional).await;
-        optional.release().await
-    }
-
-    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
-    async fn stored(
-        order: OrderPlaced,
-        steps: Steps<Db>,
-        id: MessageId,
-        State(calls): State<Calls>,
-    ) -> sqlx::Result<()> {
-        steps
-            .run("call", async |key| {
-                calls.lock().unwrap().push(key);
-                Ok::<_, sqlx::Error>(())
-            })
-            .await?;
-        Db::bill(&mut *steps.begin().await, &order, id.as_str()).await
-    }
-
-    #[inbox_handler(consumer = "billing")]
     async fn swallows(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> sqlx::Result<()> {
         Db::bill(tx, &order, id.as_str()).await?;
         _ = sqlx::query("UPDATE accounts SET balance = 7")
@@ -277,35 +250,31 @@ on_each_database_tiered!(
             }
         }
     }
-
-    mod slow {
-        use super::*;
-
-        #[tokio::test]
-        async fn handlers_that_are_right_pass() {
-            let calls = Calls::default();
-            let sandbox = Db::fresh(2).await;
-            check_all(&sandbox, inline::handler, &calls, async || {
-                sandbox.balance("acc-1").await
-            })
-            .await;
-            let sandbox = Db::fresh(2).await;
-            check_all(&sandbox, stored::handler, &calls, async || {
-                sandbox.ledger_total().await
-            })
-            .await;
-            let (rows, calls) = (sandbox.ledger_total().await, calls.lock().unwrap());
-            assert_eq!(
-                BTreeSet::from_iter(&*calls).len(),
-                usize::try_from(rows).unwrap()
-            );
-            assert!(
-                calls.len() > usize::try_from(rows).unwrap(),
-                "no crash came between a call and its result"
-            );
-        }
-    }
 );
+
+#[inbox_handler(consumer = "billing")]
+async fn inline(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+    Postgres::bill(tx, &order, id.as_str()).await?;
+    let mut optional = tx.savepoint().await?;
+    _ = sqlx::query("SELECT 1").execute(&mut *optional).await;
+    optional.release().await
+}
+
+#[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
+async fn stored(
+    order: OrderPlaced,
+    steps: Steps<Postgres>,
+    id: MessageId,
+    State(calls): State<Calls>,
+) -> sqlx::Result<()> {
+    steps
+        .run("call", async |key| {
+            calls.lock().unwrap().push(key);
+            Ok::<_, sqlx::Error>(())
+        })
+        .await?;
+    Postgres::bill(&mut *steps.begin().await, &order, id.as_str()).await
+}
 
 // The remaining tests do not depend on the database.
 
@@ -386,7 +355,7 @@ async fn consumers_of_similar_types_run_side_by_side() {
         inbox
             .register(placed::handler())
             .register(packed::handler())
-            .register(postgres::inline::handler())
+            .register(inline::handler())
     })
     .await;
     assert_eq!(inbox.deliver(order("m-1")).await, Outcome::Processed);
@@ -404,7 +373,7 @@ async fn a_wrong_type_shows_in_the_consumers_of_a_message() {
     let sandbox = sqlx::Postgres::fresh(2).await;
     let inbox = TestInbox::start(&sandbox.pool, |inbox| {
         inbox
-            .register(postgres::inline::handler())
+            .register(inline::handler())
             .register(misnamed::handler())
     })
     .await;
@@ -429,4 +398,32 @@ async fn an_ordering_key_that_is_not_found_is_named_once() {
             .count(),
         1
     );
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn handlers_that_are_right_pass() {
+        let calls = Calls::default();
+        let sandbox = Postgres::fresh(2).await;
+        check_all(&sandbox, inline::handler, &calls, async || {
+            sandbox.balance("acc-1").await
+        })
+        .await;
+        let sandbox = Postgres::fresh(2).await;
+        check_all(&sandbox, stored::handler, &calls, async || {
+            sandbox.ledger_total().await
+        })
+        .await;
+        let (rows, calls) = (sandbox.ledger_total().await, calls.lock().unwrap());
+        assert_eq!(
+            BTreeSet::from_iter(&*calls).len(),
+            usize::try_from(rows).unwrap()
+        );
+        assert!(
+            calls.len() > usize::try_from(rows).unwrap(),
+            "no crash came between a call and its result"
+        );
+    }
 }

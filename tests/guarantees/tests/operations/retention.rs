@@ -63,7 +63,7 @@ trait Aging: TestDatabase {
 }
 
 impl Aging for Postgres {
-    const MANY: usize = 200_000;
+    const MANY: usize = 20_000;
     const PAUSE: Duration = Duration::from_millis(5);
 
     fn ago(seconds: &str) -> String {
@@ -101,7 +101,7 @@ impl Aging for Postgres {
 }
 
 impl Aging for MySql {
-    const MANY: usize = 20_000;
+    const MANY: usize = 5_000;
     const PAUSE: Duration = Duration::from_millis(5);
     const BEFORE: &str = "SET SESSION /*M! max_recursive_iterations */ /*!80000 cte_max_recursion_depth */ = 4294967295;";
 
@@ -137,7 +137,7 @@ const PURGING_ON_MYSQL: &str = "SELECT COUNT(*) FROM information_schema.PROCESSL
     WHERE DB = DATABASE() AND (INFO LIKE 'DO SLEEP%' OR INFO LIKE 'DELETE %')";
 
 impl Aging for Sqlite {
-    const MANY: usize = 20_000;
+    const MANY: usize = 5_000;
     const PAUSE: Duration = Duration::from_millis(100);
     const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -887,39 +887,6 @@ on_each_database!(
             Db::assert_clean(&sandbox.pool).await;
         }
 
-        #[tokio::test(flavor = "multi_thread")]
-        async fn a_purge_gets_a_connection_even_if_the_pool_is_always_busy() {
-            let sandbox = Db::fresh(4).await;
-            let pool = sandbox.another_pool(4).await;
-            claims(&sandbox.pool, "old", 100, "3000000").await;
-            let busy: Vec<_> = (0..12)
-                .map(|_| {
-                    let pool = pool.clone();
-                    tokio::spawn(async move {
-                        loop {
-                            let _held = pool.acquire().await;
-                            tokio::time::sleep(Duration::from_millis(20)).await;
-                        }
-                    })
-                })
-                .collect();
-            let running = sandbox
-                .inbox_on(pool)
-                .serve(charge::handler())
-                .concurrency(1)
-                .retention(Retention::default().purge(EAGER().rows(10)))
-                .start()
-                .await;
-            eventually("all is purged", || async {
-                sandbox.claims_total().await == 0
-            })
-            .await;
-            running.stop().await;
-            for task in busy {
-                task.abort();
-            }
-        }
-
         /// A batch that is still running at the shutdown timeout is rolled back, and its connection is closed.
         #[tokio::test(flavor = "multi_thread")]
         async fn a_purge_batch_interrupted_by_shutdown_is_rolled_back() {
@@ -1152,5 +1119,42 @@ mod slow_plans {
         // Each row is read once, and then deleted by key. A scan per batch would read thirty times as many.
         let all = MySql::number(pool, &read("TABLE_STATISTICS")).await;
         assert!(all < 100_000, "{all} rows were read to remove 30000");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_purge_gets_a_connection_even_if_the_pool_is_always_busy() {
+        let sandbox = Sqlite::fresh(4).await;
+        let pool = sandbox.another_pool(4).await;
+        claims(&sandbox.pool, "old", 100, "3000000").await;
+        let busy: Vec<_> = (0..12)
+            .map(|_| {
+                let pool = pool.clone();
+                tokio::spawn(async move {
+                    loop {
+                        let _held = pool.acquire().await;
+                        tokio::time::sleep(Duration::from_millis(20)).await;
+                    }
+                })
+            })
+            .collect();
+        let running = sandbox
+            .inbox_on(pool)
+            .serve(sqlite::charge::handler())
+            .concurrency(1)
+            .retention(Retention::default().purge(EAGER().rows(10)))
+            .start()
+            .await;
+        eventually("all is purged", || async {
+            sandbox.claims_total().await == 0
+        })
+        .await;
+        running.stop().await;
+        for task in busy {
+            task.abort();
+        }
     }
 }

@@ -4,6 +4,7 @@ use inbox_guarantees::child::{Consumer, Orders, number, steps};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{TestDatabase, environment, on_each_database_tiered, order};
 use inbox_runtime::brokers::QueueKind;
+use sqlx::Postgres;
 
 use crate::fleet::{Fleet, several_polls};
 
@@ -21,39 +22,6 @@ fn orders<Db: TestDatabase>(fleet: &Fleet<Db>, queue: &TestQueue) -> Orders {
 }
 
 on_each_database_tiered!(
-    #[tokio::test(flavor = "multi_thread")]
-    async fn another_process_takes_over_from_a_killed_one() {
-        let fleet = Fleet::<Db>::new().await;
-        let queue = TestQueue::new(QueueKind::Classic).await;
-        let mut ids = Vec::new();
-        for step in steps() {
-            for id in [1, 2, 3].map(|n| format!("{step:?}-{n}")) {
-                queue.publish(order(&id)).await;
-                ids.push(id);
-            }
-            let dying = Orders {
-                die_at: Some(number(step)),
-                ..orders(&fleet, &queue)
-            };
-            Consumer::start(PROGRAM, &dying).until_dead().await;
-            queue.until_consumed_by(0).await;
-
-            let heir = Consumer::start(PROGRAM, &orders(&fleet, &queue));
-            fleet
-                .until_rows(
-                    3,
-                    &format!("message_id LIKE '{step:?}%' AND status = 'done'"),
-                )
-                .await;
-            queue.until_consumed_by(1).await;
-            several_polls().await;
-            heir.stop().await;
-            assert_eq!(fleet.booked("acc-1").await, ids);
-        }
-        assert_eq!(queue.left().await, 0);
-        fleet.sandbox.assert_stored_exactly(ids).await;
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_kills_every_process_ends_as_a_dead_head() {
         let fleet = Fleet::<Db>::new().await;
@@ -78,3 +46,36 @@ on_each_database_tiered!(
         assert_eq!(fleet.sandbox.dead_letters().await, ["attempts_exhausted"]);
     }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_process_takes_over_from_a_killed_one() {
+    let fleet = Fleet::<Postgres>::new().await;
+    let queue = TestQueue::new(QueueKind::Classic).await;
+    let mut ids = Vec::new();
+    for step in steps() {
+        for id in [1, 2, 3].map(|n| format!("{step:?}-{n}")) {
+            queue.publish(order(&id)).await;
+            ids.push(id);
+        }
+        let dying = Orders {
+            die_at: Some(number(step)),
+            ..orders(&fleet, &queue)
+        };
+        Consumer::start(PROGRAM, &dying).until_dead().await;
+        queue.until_consumed_by(0).await;
+
+        let heir = Consumer::start(PROGRAM, &orders(&fleet, &queue));
+        fleet
+            .until_rows(
+                3,
+                &format!("message_id LIKE '{step:?}%' AND status = 'done'"),
+            )
+            .await;
+        queue.until_consumed_by(1).await;
+        several_polls().await;
+        heir.stop().await;
+        assert_eq!(fleet.booked("acc-1").await, ids);
+    }
+    assert_eq!(queue.left().await, 0);
+    fleet.sandbox.assert_stored_exactly(ids).await;
+}

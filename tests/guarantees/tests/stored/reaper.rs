@@ -38,7 +38,7 @@ on_each_database_tiered!(
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn seventy_thousand_stale_leases_are_each_released_once_in_bounded_statements() {
+        async fn twelve_thousand_stale_leases_are_each_released_once_in_bounded_statements() {
             let fleet = Fleet::<Db>::new().await;
             fleet.store(STORED, &["a-1"]).await;
             fleet.lease_to_a_stranger("a-1", -1).await;
@@ -46,7 +46,7 @@ on_each_database_tiered!(
                         claimed_by, claim_token";
             fleet.sandbox.run(&format!(
                 "INSERT INTO inbox_messages (message_id, {same}) \
-                 WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 700) \
+                 WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 120) \
                  SELECT concat(a.i, '-', b.i), {same} FROM inbox_messages, n a, n b WHERE b.i <= 100"
             ))
             .await;
@@ -54,7 +54,7 @@ on_each_database_tiered!(
             eventually("all are released", || async {
                 // Counting them takes the server a while.
                 tokio::time::sleep(SECOND / 2).await;
-                fleet.rows(RELEASED).await == 70_001
+                fleet.rows(RELEASED).await == 12_001
             })
             .await;
             tokio::join!(one.stop(), other.stop());

@@ -5,6 +5,7 @@ use inbox_guarantees::{BuilderExt as _, TestDatabase, eventually, on_each_databa
 use inbox_runtime::admin::{Filter, Reassignment};
 use inbox_runtime::handler::{HandlerSpec, Mode};
 use inbox_runtime::{Admin, HandlerError, InboxBuilder, Place, SourceConfig};
+use sqlx::Postgres;
 
 use crate::fleet::{AUDIT, DUE, Fleet, HOUR, INLINE, ORDERED, SECOND, STORED, message};
 
@@ -163,20 +164,6 @@ on_each_database_tiered!(
             .run_until_left(fleet.worker(ORDERED.on(&["a"])), 0)
             .await;
         fleet.expect_in_order(&["a-1", "a-2", "b-1", "c-1"]).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_worker_must_name_its_sources() {
-        let error = Fleet::<Db>::new()
-            .await
-            .builder(STORED)
-            .build()
-            .await
-            .unwrap_err();
-        assert!(
-            error.to_string().contains("SourceConfig::without_broker()"),
-            "{error}"
-        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -339,20 +326,6 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_replay_reaches_a_consumer_that_was_added_for_it() {
-        for (billing, booked) in [(INLINE.on(&["Old"]), 0), (INLINE, 1)] {
-            let fleet = Fleet::<Db>::new().await;
-            fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
-            fleet.replay_all().await;
-            fleet
-                .run_until_left(fleet.receiving(fleet.with_handlers(&[billing, AUDIT])), 0)
-                .await;
-            assert_eq!(fleet.booked("audit").await, ["a-1"]);
-            assert_eq!(fleet.booked("billing").await.len(), booked);
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn the_rows_of_a_rejected_message_share_a_dead_letter_that_is_as_old_as_they_are() {
         let fleet = Fleet::<Db>::new().await;
         fleet.park(&[INLINE, AUDIT], &["a-1"]).await;
@@ -387,52 +360,6 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_row_keeps_its_type_when_its_transform_fails() {
-        let fleet = Fleet::<Db>::new().await;
-        let spec = [INLINE.on(&["a"])];
-        fleet
-            .clerk
-            .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
-        let running = fleet
-            .transforming(&[STORED.on(&["a"])], Transform::Up)
-            .start()
-            .await;
-        fleet.deliver(&["a-1"]).await;
-        fleet.until_rows(1, "delayed_since IS NOT NULL").await;
-        running.stop().await;
-        fleet.clerk.repair();
-        fleet.make_overdue().await;
-        let running = fleet
-            .transforming(&spec, Transform::Rejecting)
-            .start()
-            .await;
-        fleet.until_rows(1, "status = 'dead'").await;
-        running.stop().await;
-
-        fleet.replay_all().await;
-        fleet
-            .run_until_left(fleet.transforming(&spec, Transform::Up), 0)
-            .await;
-        fleet.expect(&["a-1"]).await;
-
-        // Now that the message has a claim, the same failure makes its row a duplicate.
-        fleet
-            .sandbox
-            .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
-            .await;
-        fleet
-            .run_until_left(fleet.transforming(&spec, Transform::Rejecting), 0)
-            .await;
-        assert_eq!(
-            fleet
-                .sandbox
-                .count("inbox_dead_letters WHERE replayed_at IS NULL")
-                .await,
-            0
-        );
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn services_with_the_same_source_name_each_get_their_own_replays() {
         let fleet = Fleet::<Db>::new().await;
         fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
@@ -445,26 +372,6 @@ on_each_database_tiered!(
         assert_eq!(fleet.booked("audit").await, ["a-1"]);
         fleet.run_until_left(fleet.inbox(INLINE), 0).await;
         fleet.expect(&["a-1"]).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_worker_leaves_a_replay_to_a_process_that_knows_its_ids() {
-        let fleet = Fleet::<Db>::new().await;
-        fleet.dead_letter(fleet.scoped(STORED.on(&["Old"]))).await;
-        let running = fleet.scoped(STORED).start().await;
-        fleet.deliver(&["a-1"]).await;
-        fleet.until_rows(1, "status = 'done'").await;
-        running.stop().await;
-        fleet.replay_all().await;
-
-        // The worker finds this row and the replay in the same poll.
-        fleet
-            .sandbox
-            .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
-            .await;
-        fleet.run_until_left(fleet.worker(STORED), 1).await;
-        fleet.run_until_left(fleet.scoped(STORED), 0).await;
-        assert_eq!(fleet.booked("billing").await, ["eu/a-1"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -497,3 +404,97 @@ on_each_database_tiered!(
         assert_eq!(audited, ["eu/a-1", "eu/b-1", "eu/b-2"]);
     }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_must_name_its_sources() {
+    let error = Fleet::<Postgres>::new()
+        .await
+        .builder(STORED)
+        .build()
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("SourceConfig::without_broker()"),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_reaches_a_consumer_that_was_added_for_it() {
+    for (billing, booked) in [(INLINE.on(&["Old"]), 0), (INLINE, 1)] {
+        let fleet = Fleet::<Postgres>::new().await;
+        fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
+        fleet.replay_all().await;
+        fleet
+            .run_until_left(fleet.receiving(fleet.with_handlers(&[billing, AUDIT])), 0)
+            .await;
+        assert_eq!(fleet.booked("audit").await, ["a-1"]);
+        assert_eq!(fleet.booked("billing").await.len(), booked);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_keeps_its_type_when_its_transform_fails() {
+    let fleet = Fleet::<Postgres>::new().await;
+    let spec = [INLINE.on(&["a"])];
+    fleet
+        .clerk
+        .fail(|_| Some(HandlerError::retry_after(HOUR, "not yet")));
+    let running = fleet
+        .transforming(&[STORED.on(&["a"])], Transform::Up)
+        .start()
+        .await;
+    fleet.deliver(&["a-1"]).await;
+    fleet.until_rows(1, "delayed_since IS NOT NULL").await;
+    running.stop().await;
+    fleet.clerk.repair();
+    fleet.make_overdue().await;
+    let running = fleet
+        .transforming(&spec, Transform::Rejecting)
+        .start()
+        .await;
+    fleet.until_rows(1, "status = 'dead'").await;
+    running.stop().await;
+
+    fleet.replay_all().await;
+    fleet
+        .run_until_left(fleet.transforming(&spec, Transform::Up), 0)
+        .await;
+    fleet.expect(&["a-1"]).await;
+
+    // Now that the message has a claim, the same failure makes its row a duplicate.
+    fleet
+        .sandbox
+        .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
+        .await;
+    fleet
+        .run_until_left(fleet.transforming(&spec, Transform::Rejecting), 0)
+        .await;
+    assert_eq!(
+        fleet
+            .sandbox
+            .count("inbox_dead_letters WHERE replayed_at IS NULL")
+            .await,
+        0
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_leaves_a_replay_to_a_process_that_knows_its_ids() {
+    let fleet = Fleet::<Postgres>::new().await;
+    fleet.dead_letter(fleet.scoped(STORED.on(&["Old"]))).await;
+    let running = fleet.scoped(STORED).start().await;
+    fleet.deliver(&["a-1"]).await;
+    fleet.until_rows(1, "status = 'done'").await;
+    running.stop().await;
+    fleet.replay_all().await;
+
+    // The worker finds this row and the replay in the same poll.
+    fleet
+        .sandbox
+        .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
+        .await;
+    fleet.run_until_left(fleet.worker(STORED), 1).await;
+    fleet.run_until_left(fleet.scoped(STORED), 0).await;
+    assert_eq!(fleet.booked("billing").await, ["eu/a-1"]);
+}

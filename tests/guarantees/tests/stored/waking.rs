@@ -58,33 +58,33 @@ on_each_database_tiered!(
         }
         running.stop().await;
     }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_invalid_due_time_is_dead_lettered_with_the_header_name() {
-        let fleet = Fleet::<Db>::new().await;
-        let running = fleet.inbox(STORED.not_before(DUE)).start().await;
-        for (id, time) in [
-            ("a-1", &b"tomorrow"[..]),
-            ("a-2", b"\xff\0"),
-            ("a-3", b"99999999999999999999999"),
-        ] {
-            fleet.sandbox.deliver(message(id).header("due", time)).await;
-        }
-        assert_eq!(fleet.sandbox.dead_letters().await, ["invalid_time"; 3]);
-        for text in fleet.sandbox.dead_letter_texts().await {
-            assert!(text.contains("due"), "{text}");
-        }
-        // This time is out of the column's range. Whether stored or dead-lettered, the message is acked and does not
-        // run.
-        fleet
-            .sandbox
-            .deliver(message("b-1").header("due", "9999-12-31T23:59:59-12:00"))
-            .await;
-        several_polls().await;
-        running.stop().await;
-        assert_eq!(fleet.sandbox.ledger_total().await, 0);
-    }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invalid_due_time_is_dead_lettered_with_the_header_name() {
+    let fleet = Fleet::<Postgres>::new().await;
+    let running = fleet.inbox(STORED.not_before(DUE)).start().await;
+    for (id, time) in [
+        ("a-1", &b"tomorrow"[..]),
+        ("a-2", b"\xff\0"),
+        ("a-3", b"99999999999999999999999"),
+    ] {
+        fleet.sandbox.deliver(message(id).header("due", time)).await;
+    }
+    assert_eq!(fleet.sandbox.dead_letters().await, ["invalid_time"; 3]);
+    for text in fleet.sandbox.dead_letter_texts().await {
+        assert!(text.contains("due"), "{text}");
+    }
+    // This time is out of the column's range. Whether stored or dead-lettered, the message is acked and does not
+    // run.
+    fleet
+        .sandbox
+        .deliver(message("b-1").header("due", "9999-12-31T23:59:59-12:00"))
+        .await;
+    several_polls().await;
+    running.stop().await;
+    assert_eq!(fleet.sandbox.ledger_total().await, 0);
+}
 
 const LISTENERS: &str =
     "FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";

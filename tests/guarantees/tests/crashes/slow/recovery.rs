@@ -119,7 +119,7 @@ on_each_database!(
     }
 );
 
-/// Runs one consumer through a broker outage. The barrier synchronizes the outage with the other shops.
+/// Runs one consumer through a broker outage. The barrier synchronizes the outage with the other consumers.
 async fn without_the_broker<H: Handler>(handler: H, broker: &OwnServer, all: &Barrier)
 where
     H::Db: TestDatabase,

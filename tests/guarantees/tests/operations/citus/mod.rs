@@ -9,14 +9,13 @@ use inbox_guarantees::citus::{self, Layout};
 use inbox_guarantees::script::{Script, run};
 use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _,
-    all_acked, environment, eventually, from_orders, order,
+    environment, eventually, from_orders, order,
 };
 use inbox_runtime::admin::{Filter, ReplayRequest};
-use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    Admin, Envelope, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder, MessageId,
-    MigrationError, Partitions, Place, Retention, State, Tables, Tenant, Tx, inbox_handler,
-    migrate, migrate_tables, migration_sql,
+    Admin, Envelope, Handled, HandlerCall, HandlerError, InboxBuilder, MessageId, MigrationError,
+    Partitions, Place, Retention, State, Tables, Tenant, Tx, inbox_handler, migrate,
+    migrate_tables, migration_sql,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, Executor as _, PgPool, Postgres, Sqlite};
