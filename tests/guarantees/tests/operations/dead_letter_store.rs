@@ -600,7 +600,7 @@ on_each_database_tiered!(
         let (envelope, text) = (order("m-1"), FailureText::new("held back"));
         let mut held = DeadLetter::new("orders", &envelope, DeadLetterReason::Blocked, &text);
         held.consumer = Some("billing");
-        held.id = Some("m-1");
+        held.id = Some(StoredId::from_encoded("m-1"));
         let before = dead_letters.get(id).await.unwrap();
         keeper.keep_as(&held, ExistingEntry::Leave).await;
         assert_eq!(dead_letters.get(id).await.unwrap(), before);
