@@ -282,7 +282,7 @@ fn with_source_line<'a>(error: &'a (dyn Error + 'static)) -> Option<(String, &'a
 /// Implements `Debug` as the error's text and causes, because `main` and `unwrap` print errors with `Debug`.
 #[doc(hidden)]
 #[macro_export]
-macro_rules! debug_in_words {
+macro_rules! debug_as_display {
     ($error:ty) => {
         impl ::std::fmt::Debug for $error {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {

@@ -64,7 +64,7 @@ macro_rules! executor_for_tx {
                 }
                 let (conn, last_error, fault) = self.start_statement();
                 let results = conn.fetch_many(Watched { query, fault });
-                Box::pin(results.inspect_err(|error| last_error.note::<$db>(error)))
+                Box::pin(results.inspect_err(|error| last_error.record::<$db>(error)))
             }
 
             fn fetch_optional<'e, 'q: 'e, E>(
@@ -80,7 +80,7 @@ macro_rules! executor_for_tx {
                 }
                 let (conn, last_error, fault) = self.start_statement();
                 let result = conn.fetch_optional(Watched { query, fault });
-                Box::pin(result.inspect_err(|error| last_error.note::<$db>(error)))
+                Box::pin(result.inspect_err(|error| last_error.record::<$db>(error)))
             }
 
             fn prepare_with<'e>(
@@ -93,7 +93,7 @@ macro_rules! executor_for_tx {
             {
                 let (conn, last_error, _) = self.start_statement();
                 let result = conn.prepare_with(sql, parameters);
-                Box::pin(result.inspect_err(|error| last_error.note::<$db>(error)))
+                Box::pin(result.inspect_err(|error| last_error.record::<$db>(error)))
             }
 
             // Requires sqlx-core's `offline` feature, which our manifest always enables.

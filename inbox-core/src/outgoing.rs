@@ -108,7 +108,7 @@ impl Target {
             Ok(1) => Ok(()),
             Ok(_) => Err(self.rejected(None)),
             Err(error) => {
-                let error = Db::name_sequence(error);
+                let error = Db::explain_sequence_error(error);
                 // These classes would cost the handler's message an attempt.
                 let is_rejected = error.as_database_error().is_some()
                     && matches!(

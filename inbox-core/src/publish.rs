@@ -509,7 +509,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
                 let inserted = target
                     .insert::<Db>(conn, destination, &self.envelope, cause, self.delay)
                     .await;
-                inserted.inspect_err(|error| last_error.note::<Db>(error))?;
+                inserted.inspect_err(|error| last_error.record::<Db>(error))?;
             }
             Writer::Connection(conn) => {
                 target
@@ -552,8 +552,8 @@ pub fn application_writes(tables: &Tables) -> watch::Receiver<()> {
     with_signal(tables.name(TableKind::Outbox), watch::Sender::subscribe)
 }
 
-fn with_signal<T>(outbox: &str, act: impl FnOnce(&watch::Sender<()>) -> T) -> T {
+fn with_signal<T>(outbox: &str, action: impl FnOnce(&watch::Sender<()>) -> T) -> T {
     static SIGNALS: Mutex<BTreeMap<String, watch::Sender<()>>> = Mutex::new(BTreeMap::new());
     let mut signals = SIGNALS.lock().unwrap_or_else(PoisonError::into_inner);
-    act(signals.entry(outbox.to_owned()).or_default())
+    action(signals.entry(outbox.to_owned()).or_default())
 }

@@ -279,7 +279,7 @@ fn problem_of(role: &str, name: &str, max_bytes: usize) -> Option<String> {
 #[error("{}", .0.join("; "))]
 pub struct InvalidTableNames(Vec<String>);
 
-crate::debug_in_words!(InvalidTableNames);
+crate::debug_as_display!(InvalidTableNames);
 
 impl InvalidTableNames {
     /// Returns a description of each problem.

@@ -165,7 +165,7 @@ impl<Db: Database> Tx<Db> {
     /// Fails a statement without running it.
     pub(crate) fn inject(&mut self, fault: &StatementFault, statement: &str) -> sqlx::Error {
         let error = fault.inject(statement);
-        self.last_error.note::<Db>(&error);
+        self.last_error.record::<Db>(&error);
         error
     }
 
@@ -300,7 +300,7 @@ pub(crate) struct LastError {
 }
 
 impl LastError {
-    pub(crate) fn note<Db: Database>(&mut self, error: &sqlx::Error) {
+    pub(crate) fn record<Db: Database>(&mut self, error: &sqlx::Error) {
         let class = Db::classify(error);
         self.met_conflict |= class == ErrorClass::Transient;
         self.error = Some((class, error.to_string()));

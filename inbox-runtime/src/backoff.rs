@@ -5,7 +5,7 @@ use std::time::Duration;
 const GROWTH: f64 = 1.25;
 
 /// After this many tries, a fault is persistent rather than a connection's stale view of the schema.
-pub(crate) const LASTING_TRIES: u32 = 4;
+pub(crate) const PERSISTENT_AFTER: u32 = 4;
 
 /// The delay before the n-th try to reach a server.
 pub(crate) fn reconnect(tries: u32) -> Duration {

@@ -15,7 +15,7 @@ use sqlx::{Connection as _, Pool};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::db::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase, Owner,
     RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
@@ -162,7 +162,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
     async fn serve(&self) {
         let (mut tickets, mut checked_at) = (Vec::new(), Instant::now());
         while self.collect(&mut tickets) {
-            let polled = limited(STATEMENT_LIMIT, "reading the standbys", self.poll()).await;
+            let polled = with_timeout(STATEMENT_LIMIT, "reading the standbys", self.poll()).await;
             let (mut servers, mut has_moved) = (Vec::new(), false);
             if let Ok(replication) = &polled {
                 servers = self.release(&mut tickets, replication);
@@ -262,14 +262,14 @@ impl<Db: InboxDatabase> Barrier<Db> {
             let server = Db::read_server(&mut conn).await?;
             conn.close().await.and(Ok(server))
         };
-        let Ok(current) = limited(STATEMENT_LIMIT, "connecting", asking).await else {
+        let Ok(current) = with_timeout(STATEMENT_LIMIT, "connecting", asking).await else {
             return;
         };
-        self.session_config.note_primary(current);
+        self.session_config.record_primary(current);
         let is_former = |server: &&Server| ![current, Server::NONE].contains(server);
         if let Some(former) = servers.iter().find(is_former) {
             tracing::warn!("the database has restarted or failed over; reconnecting");
-            self.session_config.note_former_primary(*former);
+            self.session_config.record_former_primary(*former);
             for _ in 0..self.pool.num_idle() {
                 drop(self.pool.try_acquire().map(ConnectionGuard::new));
             }
@@ -298,7 +298,7 @@ pub(crate) async fn try_commit<Db: InboxDatabase>(
     let claims = Claims {
         begin,
         claims: &[Claim::new(TRIAL, &envelope).looking_up(HistoryLookup::AnyDeadLetter)],
-        gives_way: false,
+        fails_on_lock: false,
     };
     if let Some(ClaimOutcome::Won { .. }) = session.claim(&claims).await?.pop() {
         session.withdraw_claim(TRIAL).await?;

@@ -22,7 +22,7 @@ pub(crate) const MAX_INSERT_BYTES: usize = 1 << 20;
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
 
 /// Runs statements with a timeout. A timeout is reported as a lost connection, which the caller must close.
-pub(crate) async fn limited<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     what: &'static str,
     statements: impl Future<Output = Result<T, sqlx::Error>>,
@@ -101,7 +101,7 @@ pub(crate) async fn reuse_or_open<Db: InboxDatabase>(
         return Ok(session);
     }
     let opening = Session::open(pool, Arc::clone(session_config));
-    limited(
+    with_timeout(
         STATEMENT_LIMIT,
         "taking a connection from the pool",
         opening,
@@ -113,7 +113,7 @@ pub(crate) async fn reuse_or_open<Db: InboxDatabase>(
 pub(crate) async fn rolled_back<Db: InboxDatabase>(
     mut session: Session<Db>,
 ) -> Option<Session<Db>> {
-    let result = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+    let result = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
     result.is_ok().then_some(session)
 }
 

@@ -10,7 +10,7 @@ pub(crate) fn place(spec: &HandlerSpec) -> String {
 }
 
 /// Formats a duration in the largest unit that divides it evenly.
-pub(crate) fn in_words(time: Duration) -> String {
+pub(crate) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     if seconds == 0 || time.subsec_nanos() != 0 {
         return format!("{time:?}");

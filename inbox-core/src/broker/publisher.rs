@@ -139,7 +139,7 @@ pub enum PublishError {
     },
 }
 
-crate::debug_in_words!(PublishError);
+crate::debug_as_display!(PublishError);
 
 #[cfg(test)]
 mod tests {

@@ -266,7 +266,7 @@ pub struct SourceError {
     source: Option<BoxError>,
 }
 
-crate::debug_in_words!(SourceError);
+crate::debug_as_display!(SourceError);
 
 impl SourceError {
     /// Creates an error that describes the failed operation.

@@ -63,7 +63,7 @@ pub trait Backend: sqlx::Database {
     ///
     /// Only PostgreSQL has that fault. The other databases never generate an id below the table's highest.
     #[must_use]
-    fn name_sequence(error: sqlx::Error) -> sqlx::Error {
+    fn explain_sequence_error(error: sqlx::Error) -> sqlx::Error {
         error
     }
 

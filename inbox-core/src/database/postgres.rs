@@ -21,7 +21,7 @@ impl Backend for Postgres {
         errors::postgres::is_callers_fault(error)
     }
 
-    fn name_sequence(error: sqlx::Error) -> sqlx::Error {
+    fn explain_sequence_error(error: sqlx::Error) -> sqlx::Error {
         match errors::postgres::describe_sequence_error(&error) {
             Some(text) => errors::inbox_table_error(text, Some(error)),
             None => error,

@@ -146,11 +146,11 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
 --
 --   pending  not tried yet
 --   delayed  scheduled by the publisher for next_attempt_at
---   waiting  for a retry, or behind an earlier row with the same held_key
+--   waiting  for a retry, or behind an earlier row with the same blocked_key
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
--- `tenant` is also part of `ordering_key` and `held_key`, but not of `message_id`.
+-- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE IF NOT EXISTS inbox_outbox (
     id               BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -163,14 +163,14 @@ CREATE TABLE IF NOT EXISTS inbox_outbox (
     payload          LONGBLOB NOT NULL,
     created_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     status           VARCHAR(16) NOT NULL,
-    held_key         VARBINARY(255),
+    blocked_key         VARBINARY(255),
     next_attempt_at  DATETIME(6),
     attempts         INT NOT NULL DEFAULT 0,
     failure          TEXT,
     unroutable_since DATETIME(6),
     sent_at          DATETIME(6),
     KEY inbox_outbox_unsent (status, id),
-    KEY inbox_outbox_held (held_key, id),
+    KEY inbox_outbox_blocked (blocked_key, id),
     KEY inbox_outbox_due (next_attempt_at),
     KEY inbox_outbox_sent_at (sent_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

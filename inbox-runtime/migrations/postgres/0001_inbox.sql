@@ -173,11 +173,11 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 --
 --   pending  not tried yet
 --   delayed  scheduled by the publisher for next_attempt_at
---   waiting  for a retry, or behind an earlier row with the same held_key
+--   waiting  for a retry, or behind an earlier row with the same blocked_key
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
--- `tenant` is also part of `ordering_key` and `held_key`, but not of `message_id`.
+-- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE inbox_outbox (
     id               bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -190,7 +190,7 @@ CREATE TABLE inbox_outbox (
     payload          bytea NOT NULL,
     created_at       timestamptz NOT NULL DEFAULT statement_timestamp(),
     status           text COLLATE "C" NOT NULL,
-    held_key         text COLLATE "C",
+    blocked_key         text COLLATE "C",
     next_attempt_at  timestamptz,
     attempts         integer NOT NULL DEFAULT 0,
     failure          text,
@@ -198,7 +198,7 @@ CREATE TABLE inbox_outbox (
     sent_at          timestamptz
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 CREATE INDEX inbox_outbox_unsent ON inbox_outbox (status, id) WHERE status <> 'sent';
-CREATE INDEX inbox_outbox_held ON inbox_outbox (held_key, id) WHERE held_key IS NOT NULL;
+CREATE INDEX inbox_outbox_blocked ON inbox_outbox (blocked_key, id) WHERE blocked_key IS NOT NULL;
 CREATE INDEX inbox_outbox_due ON inbox_outbox (next_attempt_at) WHERE next_attempt_at IS NOT NULL;
 CREATE INDEX inbox_outbox_sent_at ON inbox_outbox (sent_at) WHERE sent_at IS NOT NULL;
 

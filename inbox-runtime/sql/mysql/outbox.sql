@@ -5,8 +5,8 @@
 -- The status is a range so that only the index on (status, id) has this order.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     TIMESTAMPDIFF(MICROSECOND, unroutable_since, UTC_TIMESTAMP(6)) AS unroutable_for,
-    length(payload) AS bytes, held_key,
-    CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.held_key = taken.ordering_key LIMIT 1) IS NULL
+    length(payload) AS bytes, blocked_key,
+    CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
         THEN 1 ELSE 0 END AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
@@ -17,7 +17,7 @@ ORDER BY status, id LIMIT {limit};
 -- {except} is empty, or a condition that skips some destinations.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     TIMESTAMPDIFF(MICROSECOND, unroutable_since, UTC_TIMESTAMP(6)) AS unroutable_for,
-    length(payload) AS bytes, held_key,
+    length(payload) AS bytes, blocked_key,
     1 AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE next_attempt_at <= UTC_TIMESTAMP(6) AND {since} {except}
@@ -28,24 +28,24 @@ ORDER BY next_attempt_at LIMIT {limit};
 SELECT * FROM (
     SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
         TIMESTAMPDIFF(MICROSECOND, unroutable_since, UTC_TIMESTAMP(6)) AS unroutable_for,
-        length(payload) AS bytes, held_key,
+        length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= UTC_TIMESTAMP(6))
             THEN 1 ELSE 0 END AS is_ready, tenant
-    FROM {outbox} WHERE held_key = {key}
+    FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;
 
 -- name: record_sent_unblocked
 -- Marks confirmed messages as sent, except those of blocked ordering keys. Most rounds need no other update.
--- COALESCE and length() keep these updates off the indexes on `status` and `held_key`. Without them, MariaDB updated
+-- COALESCE and length() keep these updates off the indexes on `status` and `blocked_key`. Without them, MariaDB updated
 -- 100 of 1,100 rows through the status index, and waited there for a transaction that had published and not yet
 -- committed.
-UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), held_key = NULL, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND length(held_key) IS NULL;
+UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), blocked_key = NULL, next_attempt_at = NULL
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND length(blocked_key) IS NULL;
 
 -- name: record_sent
 -- Marks confirmed messages as sent.
-UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), held_key = NULL, next_attempt_at = NULL
+UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), blocked_key = NULL, next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
 -- name: record_postponed
@@ -53,14 +53,14 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- delay does not count as lag. It comes first, because the server assigns from left to right.
 UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
-    status = 'waiting', held_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND
+    status = 'waiting', blocked_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
 -- name: record_retry
 -- Like `record_postponed`, and counts the failure $1.
 UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
-    status = 'waiting', held_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND,
+    status = 'waiting', blocked_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND,
     attempts = attempts + 1, failure = $1,
     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, UTC_TIMESTAMP(6)) END
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
@@ -68,11 +68,11 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- name: record_dead
 -- Records the permanent failure $1.
 UPDATE {outbox}
-SET status = 'dead', attempts = attempts + 1, failure = $1, held_key = CASE WHEN {holds_key} THEN ordering_key END,
+SET status = 'dead', attempts = attempts + 1, failure = $1, blocked_key = CASE WHEN {blocks_key} THEN ordering_key END,
     next_attempt_at = NULL, unroutable_since = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
 -- name: record_blocked
 -- Queues messages behind an earlier one with the same ordering key.
-UPDATE {outbox} SET status = 'waiting', held_key = ordering_key, next_attempt_at = NULL
+UPDATE {outbox} SET status = 'waiting', blocked_key = ordering_key, next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';

@@ -9,8 +9,8 @@
 -- keys: 44 ms instead of 0.5 for 100,000 rows.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
-    length(payload) AS bytes, held_key,
-    CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.held_key = taken.ordering_key LIMIT 1) IS NULL
+    length(payload) AS bytes, blocked_key,
+    CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
         THEN 1 ELSE 0 END AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sent'
@@ -21,7 +21,7 @@ ORDER BY status, id LIMIT {limit};
 -- {except} is empty, or a condition that skips some destinations.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
-    length(payload) AS bytes, held_key,
+    length(payload) AS bytes, blocked_key,
     1 AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
@@ -32,10 +32,10 @@ ORDER BY next_attempt_at LIMIT {limit};
 SELECT * FROM (
     SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
         (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
-        length(payload) AS bytes, held_key,
+        length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= statement_timestamp())
             THEN 1 ELSE 0 END AS is_ready, tenant
-    FROM {outbox} WHERE held_key = {key}
+    FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;
 
@@ -43,12 +43,12 @@ SELECT * FROM (
 -- Marks confirmed messages as sent, except those of blocked ordering keys. Most rounds need no other update.
 -- COALESCE keeps these updates on the primary key. With stale statistics, the planner otherwise reads every unsent row:
 -- 12 ms instead of 2 for 100 of 20,000.
-UPDATE {outbox} SET status = 'sent', sent_at = statement_timestamp(), held_key = NULL, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND held_key IS NULL;
+UPDATE {outbox} SET status = 'sent', sent_at = statement_timestamp(), blocked_key = NULL, next_attempt_at = NULL
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND blocked_key IS NULL;
 
 -- name: record_sent
 -- Marks confirmed messages as sent.
-UPDATE {outbox} SET status = 'sent', sent_at = statement_timestamp(), held_key = NULL, next_attempt_at = NULL
+UPDATE {outbox} SET status = 'sent', sent_at = statement_timestamp(), blocked_key = NULL, next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
 -- name: record_postponed
@@ -56,7 +56,7 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- delay does not count as lag.
 UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
-    status = 'waiting', held_key = ordering_key,
+    status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = statement_timestamp() + {delay} * interval '1 microsecond'
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
@@ -64,7 +64,7 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- Like `record_postponed`, and counts the failure $1.
 UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
-    status = 'waiting', held_key = ordering_key,
+    status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = statement_timestamp() + {delay} * interval '1 microsecond',
     attempts = attempts + 1, failure = $1,
     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, statement_timestamp()) END
@@ -73,11 +73,11 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- name: record_dead
 -- Records the permanent failure $1.
 UPDATE {outbox}
-SET status = 'dead', attempts = attempts + 1, failure = $1, held_key = CASE WHEN {holds_key} THEN ordering_key END,
+SET status = 'dead', attempts = attempts + 1, failure = $1, blocked_key = CASE WHEN {blocks_key} THEN ordering_key END,
     next_attempt_at = NULL, unroutable_since = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
 -- name: record_blocked
 -- Queues messages behind an earlier one with the same ordering key.
-UPDATE {outbox} SET status = 'waiting', held_key = ordering_key, next_attempt_at = NULL
+UPDATE {outbox} SET status = 'waiting', blocked_key = ordering_key, next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';

@@ -5,8 +5,8 @@
 -- The status is a range so that only the index on (status, id) has this order.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
-    length(payload) AS bytes, held_key,
-    CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.held_key = taken.ordering_key LIMIT 1) IS NULL
+    length(payload) AS bytes, blocked_key,
+    CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
         THEN 1 ELSE 0 END AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
@@ -16,7 +16,7 @@ ORDER BY status, id LIMIT {limit};
 -- Reads delayed and failed messages that are due. {except} is empty, or a condition that skips some destinations.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
-    length(payload) AS bytes, held_key,
+    length(payload) AS bytes, blocked_key,
     1 AS is_ready, tenant
 FROM {outbox} AS taken
 WHERE next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
@@ -28,11 +28,11 @@ ORDER BY next_attempt_at LIMIT {limit};
 SELECT * FROM (
     SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
         CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
-        length(payload) AS bytes, held_key,
+        length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
                 AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE)
             THEN 1 ELSE 0 END AS is_ready, tenant
-    FROM {outbox} WHERE held_key = {key}
+    FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;
 
@@ -40,13 +40,13 @@ SELECT * FROM (
 -- Marks confirmed messages as sent, except those of blocked ordering keys. Most rounds need no other update.
 -- COALESCE keeps these updates on the primary key. After ANALYZE, an update of 1,024 ids otherwise scans all unsent
 -- rows.
-UPDATE {outbox} SET status = 'sent', sent_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), held_key = NULL,
+UPDATE {outbox} SET status = 'sent', sent_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), blocked_key = NULL,
     next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND held_key IS NULL;
+WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND blocked_key IS NULL;
 
 -- name: record_sent
 -- Marks confirmed messages as sent.
-UPDATE {outbox} SET status = 'sent', sent_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), held_key = NULL,
+UPDATE {outbox} SET status = 'sent', sent_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), blocked_key = NULL,
     next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
@@ -55,7 +55,7 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- delay does not count as lag.
 UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
-    status = 'waiting', held_key = ordering_key,
+    status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {delay} / 1e6))
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
@@ -63,7 +63,7 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- Like `record_postponed`, and counts the failure $1.
 UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
-    status = 'waiting', held_key = ordering_key,
+    status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {delay} / 1e6)),
     attempts = attempts + 1, failure = $1,
     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, strftime('%Y-%m-%dT%H:%M:%fZ', 'now')) END
@@ -72,11 +72,11 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 -- name: record_dead
 -- Records the permanent failure $1.
 UPDATE {outbox}
-SET status = 'dead', attempts = attempts + 1, failure = $1, held_key = CASE WHEN {holds_key} THEN ordering_key END,
+SET status = 'dead', attempts = attempts + 1, failure = $1, blocked_key = CASE WHEN {blocks_key} THEN ordering_key END,
     next_attempt_at = NULL, unroutable_since = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 
 -- name: record_blocked
 -- Queues messages behind an earlier one with the same ordering key.
-UPDATE {outbox} SET status = 'waiting', held_key = ordering_key, next_attempt_at = NULL
+UPDATE {outbox} SET status = 'waiting', blocked_key = ordering_key, next_attempt_at = NULL
 WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';

@@ -8,7 +8,7 @@ use crate::db::{InboxDatabase, StatisticsRows, StoredMessage, Timestamped, Unfin
 use crate::maintenance::partitions;
 use crate::maintenance::reports::ProcessReport;
 use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
-use crate::wording::{in_words, list};
+use crate::wording::{format_duration, list};
 
 /// How long a message may be due, and how long it may be delayed, without an alert.
 const MAX_LAG: Duration = Duration::from_mins(5);
@@ -109,7 +109,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             let name = &found.consumer;
             let mut raise = |kind, since, detail| alerts.push(about(name, kind, since, detail));
             let describe = |id, state, limit| {
-                let limit = in_words(limit);
+                let limit = format_duration(limit);
                 format!(
                     "a message of `{name}` {state} more than {limit}; run `inbox waiting show {id}`"
                 )

@@ -218,7 +218,7 @@ pub enum AdminError {
         name: String,
     },
     /// Partitions were requested for more than a year ahead.
-    #[error("cannot create partitions {} ahead; choose at most 366 days", crate::wording::in_words(*ahead))]
+    #[error("cannot create partitions {} ahead; choose at most 366 days", crate::wording::format_duration(*ahead))]
     TooFarAhead {
         /// The requested time.
         ahead: std::time::Duration,
@@ -228,7 +228,7 @@ pub enum AdminError {
     Database(#[from] sqlx::Error),
 }
 
-inbox_core::debug_in_words!(AdminError);
+inbox_core::debug_as_display!(AdminError);
 
 impl AdminError {
     /// Returns `true` if a bulk action can continue with the next entry.

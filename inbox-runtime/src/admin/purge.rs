@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Progress};
-use crate::connection::{ConnectionGuard, limited};
+use crate::connection::{ConnectionGuard, with_timeout};
 use crate::db::{Expiry, InboxDatabase, StatisticsRows, read_expiries};
 use crate::maintenance::partitions;
 use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
@@ -113,7 +113,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                 loop {
                     let mut conn = ConnectionGuard::new(self.pool.acquire().await?);
                     let batch = sweep.batch(*cutoff);
-                    let purged = limited(
+                    let purged = with_timeout(
                         BATCH_LIMIT,
                         "the purge",
                         Db::purge(&mut conn.conn, self.session_config.statements(), &batch),
@@ -121,7 +121,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                     .await?;
                     conn.done();
                     // If an inbox is purging, wait and try again.
-                    if matches!(sweep.note(purged), Swept::Wholly) {
+                    if matches!(sweep.record(purged), Swept::Wholly) {
                         break;
                     }
                     let done = removed + sweep.removed;
@@ -158,7 +158,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             return Err(AdminError::NoRetention);
         }
         let clock = Clock::new(Duration::ZERO);
-        clock.note(self.now().await?);
+        clock.record(self.now().await?);
         let with_cutoff = |expiry: Expiry| {
             let cutoff = clock.cutoff(expiry.retention);
             (expiry, cutoff)

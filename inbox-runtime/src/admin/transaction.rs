@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::handle::CLAIM_TIMEOUT;
 use super::{Admin, AdminError};
 use crate::backoff;
-use crate::connection::{STATEMENT_LIMIT, limited, read, release, reuse_or_open, rolled_back};
+use crate::connection::{STATEMENT_LIMIT, read, release, reuse_or_open, rolled_back, with_timeout};
 use crate::db::{InboxDatabase, Session, StoredRows};
 
 /// How long a COMMIT may take before its outcome counts as unknown.
@@ -66,7 +66,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             Box::pin(async move {
                 self.begin(session).await?;
                 let result =
-                    limited(STATEMENT_LIMIT, "the change", statements(session, &&())).await?;
+                    with_timeout(STATEMENT_LIMIT, "the change", statements(session, &&())).await?;
                 commit(session, subject).await?;
                 Ok(result)
             })
@@ -117,7 +117,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     pub(super) async fn begin(&self, session: &mut Session<Db>) -> sqlx::Result<()> {
-        limited(STATEMENT_LIMIT, "BEGIN", session.begin(&self.begin)).await
+        with_timeout(STATEMENT_LIMIT, "BEGIN", session.begin(&self.begin)).await
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) async fn commit<Db: InboxDatabase>(
     session: &mut Session<Db>,
     subject: &str,
 ) -> Result<(), AdminError> {
-    let result = limited(COMMIT_TIMEOUT, "COMMIT", session.commit()).await;
+    let result = with_timeout(COMMIT_TIMEOUT, "COMMIT", session.commit()).await;
     result.map_err(|source| match Db::is_known_rollback(&source) {
         true => source.into(),
         false => AdminError::CommitInDoubt {

@@ -28,7 +28,7 @@ use crate::settings::{SourceConfig, SubscriptionCounter};
 use crate::stored::Poller;
 
 /// The claim timeout when a client or all other workers are waiting.
-const IMPATIENT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
+const SHORT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// `inspected` has an entry for each source. Returns `None` only for values that the checks reject.
 pub(super) fn assemble<Db: InboxDatabase>(
@@ -284,11 +284,11 @@ fn register<Db: InboxDatabase>(
         hooks,
         always_reads_history: spec.has_steps || hooked.contains(&spec.consumer),
         begin: begin(settings.claim_timeout),
-        begin_impatient: begin(settings.claim_timeout.min(IMPATIENT_CLAIM_TIMEOUT)),
+        begin_short_timeout: begin(settings.claim_timeout.min(SHORT_CLAIM_TIMEOUT)),
         retry: settings.retry.of_handler(spec.retry),
         attempts: spec
             .max_attempts
-            .map_or(Attempts::ForADay, Attempts::AtMost),
+            .map_or(Attempts::Default, Attempts::AtMost),
         subscriptions: config
             .routing_entries(&spec)
             .into_iter()

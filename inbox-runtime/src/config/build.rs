@@ -18,7 +18,7 @@ use crate::maintenance::{
     NotRegistered, check_broker, inspect, migrate_tables, record_broker, recorded_namespace,
 };
 use crate::observe::Clock;
-use crate::process::FEW_ATTEMPTS;
+use crate::process::DEFAULT_MAX_ATTEMPTS;
 use crate::settings::SourceConfig;
 
 /// How long a broker may take to report its settings before the inbox is built without them.
@@ -121,7 +121,10 @@ fn cli_options(tables: &Tables) -> String {
     let prefix = Some(tables.name(migrations))
         .filter(|name| *name != Tables::default().name(migrations))
         .and_then(|name| name.strip_suffix("_migrations"));
-    let implied = prefix.into_iter().fold(Tables::default(), Tables::prefix);
+    let implied = match prefix {
+        Some(prefix) => Tables::default().prefix(prefix),
+        None => Tables::default(),
+    };
     let claims = Some(tables.name(processed)).filter(|name| *name != implied.name(processed));
     let options = [
         ("schema", tables.schema_name()),
@@ -198,13 +201,13 @@ fn source_checks<Db: InboxDatabase>(
     let max_timeout = handlers.iter().map(|spec| spec.timeout).max();
     let max_attempts = handlers
         .iter()
-        .map(|spec| spec.max_attempts.unwrap_or(FEW_ATTEMPTS))
+        .map(|spec| spec.max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS))
         .max();
     let mut limits = ConsumerLimits::new(
         NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
         max_timeout.unwrap_or_default(),
         // Until it is stored, a message must survive some crashes too.
-        max_attempts.unwrap_or(FEW_ATTEMPTS),
+        max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS),
     );
     limits.redelivery_window = config.redelivery_window_of(name, source);
     SourceChecks {
@@ -265,7 +268,7 @@ pub struct BuildError {
     problems: Vec<String>,
 }
 
-inbox_core::debug_in_words!(BuildError);
+inbox_core::debug_as_display!(BuildError);
 
 impl BuildError {
     /// Returns one message for each problem.

@@ -83,8 +83,10 @@ pub(super) struct Outcome {
 
 impl Action {
     /// Retries one waiting message, or all that match the filter.
-    pub(super) fn retry_now(filter: Filter, id: Option<i64>) -> Self {
-        let filter = id.into_iter().fold(filter, Filter::id);
+    pub(super) fn retry_now(mut filter: Filter, id: Option<i64>) -> Self {
+        if let Some(id) = id {
+            filter = filter.id(id);
+        }
         Self::RetryNow { filter, id }
     }
 

@@ -366,7 +366,7 @@ fn waiting_state(entry: &WaitingEntry) -> Cell {
         WaitingState::Due => "due",
         WaitingState::Delayed => "delayed",
         WaitingState::Scheduled => "scheduled",
-        WaitingState::Behind => "behind",
+        WaitingState::Blocked => "blocked",
     })
 }
 
@@ -378,7 +378,7 @@ pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
         }
         WaitingState::Delayed => "This message is waiting for its next attempt.",
         WaitingState::Scheduled => "This message is waiting for its `not_before` time.",
-        WaitingState::Behind => {
+        WaitingState::Blocked => {
             "This message runs after the earlier messages of its ordering key. Resolve the first of them."
         }
     }
@@ -434,7 +434,7 @@ pub(super) fn outbox(entries: &[(&'static str, OutboxEntry)]) -> Table {
             ("written", Time(entry.created_at)),
             ("destination", Cell::text(&entry.destination)),
             ("tenant", entry.tenant.as_ref().into()),
-            ("holds key", entry.held_key.as_ref().into()),
+            ("blocked key", entry.blocked_key.as_ref().into()),
             ("attempts", Number(entry.attempts.into())),
             ("failure", entry.failure.as_ref().into()),
         ]

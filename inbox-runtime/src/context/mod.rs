@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
 use crate::barrier::{Barrier, try_commit};
-use crate::connection::{STATEMENT_LIMIT, limited, read_consumers, timed_out};
+use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout};
 use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};
 use crate::observe::{AlertKind, Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
@@ -67,7 +67,7 @@ impl<Db: InboxDatabase> Context<Db> {
     pub(crate) async fn open_session(&self) -> sqlx::Result<Session<Db>> {
         let opening = Session::open(&self.pool, Arc::clone(&self.session_config));
         let what = "taking a connection from the pool";
-        let mut session = limited(STATEMENT_LIMIT, what, opening).await?;
+        let mut session = with_timeout(STATEMENT_LIMIT, what, opening).await?;
         if session.is_on_former_primary() {
             // The address may have moved back.
             Box::pin(self.barrier.check_address(&[])).await;
@@ -87,7 +87,7 @@ impl<Db: InboxDatabase> Context<Db> {
             tokio::time::sleep(MIN_TRIAL_TIME).await;
         };
         let committed = tokio::select! {
-            committed = limited(limit.max(MIN_TRIAL_TIME), WHAT, try_commit(session, &self.begin)) => committed,
+            committed = with_timeout(limit.max(MIN_TRIAL_TIME), WHAT, try_commit(session, &self.begin)) => committed,
             () = aborted => Err(timed_out(WHAT)),
         };
         if committed.is_ok() {
@@ -113,7 +113,7 @@ impl<Db: InboxDatabase> Context<Db> {
     /// Reads the records of all consumers, on a connection of its own.
     pub(crate) async fn consumer_records(&self) -> sqlx::Result<Vec<ConsumerRow>> {
         let reading = read_consumers::<Db>(&self.pool, self.session_config.statements());
-        limited(STATEMENT_LIMIT, "reading the consumer records", reading).await
+        with_timeout(STATEMENT_LIMIT, "reading the consumer records", reading).await
     }
 
     /// Returns `true` if a message from `source` becomes a dead letter when its id is known with another payload.
@@ -122,7 +122,7 @@ impl<Db: InboxDatabase> Context<Db> {
     }
 
     /// Notes that a handler has committed messages to the outbox.
-    pub(crate) fn note_published(&self) {
+    pub(crate) fn record_published(&self) {
         match &self.without_relay {
             None => self.published.notify_one(),
             Some(once) => once.call_once(|| {

@@ -12,7 +12,7 @@ use super::dialect::{Dialect, time_literal};
 use super::driver::{Driver, Query, Row};
 use super::session::Begin;
 use super::tables::TableNames;
-use super::time::moment;
+use super::time::from_micros;
 use crate::db::dead_letter::{DeadLetterEntry, DeadLetterReason};
 
 /// The columns that identify a message in each table.
@@ -63,7 +63,7 @@ pub(super) fn read_watermark<Db: Driver>(rows: &[Row<Db>]) -> sqlx::Result<Optio
         .first()
         .map(|row| row.optional_integer(0))
         .transpose()?;
-    Ok(time.flatten().map(moment))
+    Ok(time.flatten().map(from_micros))
 }
 
 /// Deletes the open transaction's claim, or fails. A leftover claim would make an unprocessed message a duplicate.
@@ -75,7 +75,7 @@ pub(crate) async fn withdraw<Db: Dialect>(
     for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
         let mut delete = key.query::<Db>(format!("DELETE FROM {table} WHERE {by_key}"));
         // The text for a partition differs for each message.
-        if Db::HAS_PARTITIONS && key.is_timed() {
+        if Db::HAS_PARTITIONS && key.has_created_at() {
             delete = delete.uncached();
         }
         if delete.execute(conn).await? > 0 {
@@ -123,13 +123,13 @@ impl<'a> ClaimKey<'a> {
         }
     }
 
-    pub(super) const fn is_timed(&self) -> bool {
+    pub(super) const fn has_created_at(&self) -> bool {
         self.created_at.is_some()
     }
 
     /// Returns `true` if the purge may have deleted an earlier claim of this message.
     pub(super) fn is_below(&self, watermark: Option<SystemTime>) -> bool {
-        self.is_timed() && self.created_at < watermark
+        self.has_created_at() && self.created_at < watermark
     }
 
     /// Returns each table that may hold this claim, with a condition for use with [`query`](Self::query).
@@ -269,14 +269,14 @@ pub struct Claims<'a> {
     pub claims: &'a [Claim<'a>],
     /// Whether the transaction fails almost immediately when it meets a lock, on databases that are slow to detect
     /// deadlocks. Shared transactions lock their rows in no particular order.
-    pub gives_way: bool,
+    pub fails_on_lock: bool,
 }
 
 impl<'a> Claims<'a> {
     /// Returns the key with the earliest creation time, if any has one.
     pub(super) fn timed(&self) -> Option<ClaimKey<'a>> {
         let keys = self.claims.iter().map(Claim::key);
-        keys.filter(ClaimKey::is_timed)
+        keys.filter(ClaimKey::has_created_at)
             .min_by_key(|key| key.created_at)
     }
 

@@ -39,13 +39,13 @@ pub enum CommitOutcome {
     Gone,
     /// The driver reports this transaction depth instead of 1. The handler left a savepoint open, so its later changes
     /// would be lost.
-    Uneven(usize),
+    UnbalancedSavepoints(usize),
     /// The response belonged to a query that the handler left unread. Only the claim can show whether it committed.
-    Garbled,
+    OutOfSync,
     /// The lease of a stored message was lost. Nothing was committed.
     LeaseLost,
     /// The fence's own statement failed. Nothing was committed.
-    Unproven(sqlx::Error),
+    FenceFailed(sqlx::Error),
     /// A bookkeeping statement failed after the fence. Nothing was committed.
     Failed(sqlx::Error),
     /// The database rejected the COMMIT and rolled back, for example because of a deferred constraint or a conflict.

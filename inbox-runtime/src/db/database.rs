@@ -25,7 +25,7 @@ use super::partitions::{Coverage, Partition};
 use super::retention::{Expiry, PurgeBatch, Purged};
 use super::session::Begin;
 use super::stored::{LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows};
-use super::time::moment;
+use super::time::from_micros;
 
 /// A database that can hold an inbox: `sqlx::Postgres`, `sqlx::MySql` or `sqlx::Sqlite`.
 ///
@@ -368,7 +368,10 @@ pub(crate) trait Purging: Dialect {
     fn now(conn: &mut Self::Connection) -> impl Future<Output = sqlx::Result<SystemTime>> + Send {
         async move {
             let select = format!("SELECT {}", Self::epoch_microseconds(Self::CURRENT_TIME));
-            one_row::<Self>(conn, select).await?.integer(0).map(moment)
+            one_row::<Self>(conn, select)
+                .await?
+                .integer(0)
+                .map(from_micros)
         }
     }
 

@@ -90,7 +90,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .text(letter.rerun)
             .execute(self.conn)
             .await
-            .map_err(Db::name_sequence)?;
+            .map_err(Db::explain_sequence_error)?;
         if existing == ExistingEntry::Reopen {
             check_written(stored)?;
         }

@@ -74,10 +74,10 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
         Vec::new()
     }
 
-    /// Returns the condition that the time in `column` is not after `moment`.
+    /// Returns the condition that the time in `column` is not after `time`.
     #[must_use]
-    fn is_reached(column: &str, moment: &str) -> String {
-        format!("{column} <= {moment}")
+    fn is_reached(column: &str, time: &str) -> String {
+        format!("{column} <= {time}")
     }
 
     /// Returns the upsert clause that applies `changes` to the row with the same `key`, if that row meets `condition`.

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use sqlx::{Column as _, Database, Either};
 use sqlx_core::transaction::TransactionManager;
 
-use super::time::{microseconds, moment};
+use super::time::{from_micros, microseconds};
 
 /// A driver's stream of rows and statement results.
 type Replies<'c, Db> =
@@ -284,11 +284,11 @@ impl<Db: Driver> Row<Db> {
         &self,
         column: impl ColumnIndex,
     ) -> sqlx::Result<Option<SystemTime>> {
-        Ok(self.optional_integer(column)?.map(moment))
+        Ok(self.optional_integer(column)?.map(from_micros))
     }
 
     pub(super) fn time(&self, column: impl ColumnIndex) -> sqlx::Result<SystemTime> {
-        self.integer(column).map(moment)
+        self.integer(column).map(from_micros)
     }
 
     /// Reads a number of seconds. A negative one reads as `None`.
@@ -426,14 +426,14 @@ pub(super) async fn unwind_to<Db: Database>(
 }
 
 /// Returns the driver's depth unless it is 1. A savepoint that was left open raises it, and a failed one lowers it.
-pub(super) fn uneven_depth<Db: Database>(conn: &Db::Connection) -> Option<usize> {
+pub(super) fn unbalanced_depth<Db: Database>(conn: &Db::Connection) -> Option<usize> {
     let depth = Db::TransactionManager::get_transaction_depth(conn);
     (depth != 1).then_some(depth)
 }
 
 /// Fails unless the depth is 1, because the driver would confuse savepoints and transactions.
 pub(crate) fn check_depth<Db: Database>(conn: &Db::Connection) -> sqlx::Result<()> {
-    match uneven_depth::<Db>(conn) {
+    match unbalanced_depth::<Db>(conn) {
         None => Ok(()),
         Some(depth) => Err(sqlx::Error::Protocol(format!(
             "the driver is at transaction depth {depth} instead of 1"
@@ -442,7 +442,7 @@ pub(crate) fn check_depth<Db: Database>(conn: &Db::Connection) -> sqlx::Result<(
 }
 
 /// Returns the error for a driver that is out of sync with the server. The session must be closed.
-pub(super) fn garbled() -> sqlx::Error {
+pub(super) fn out_of_sync() -> sqlx::Error {
     sqlx::Error::Protocol(
         "received the response to another statement, which a handler left half-read".to_owned(),
     )

@@ -85,7 +85,7 @@ pub enum MigrationError {
     Database(#[from] sqlx::Error),
 }
 
-inbox_core::debug_in_words!(MigrationError);
+inbox_core::debug_as_display!(MigrationError);
 
 /// Returns the name and SQL of each migration, with the configured table names substituted.
 pub(crate) fn migrations<'a, Db: Dialect>(

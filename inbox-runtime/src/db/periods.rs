@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
-use super::time::{moment, seconds};
+use super::time::{from_micros, seconds};
 
 /// Sorted periods, none of which is empty or touches another.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -14,7 +14,7 @@ impl Periods {
     pub(super) fn from_json(json: &str) -> sqlx::Result<Self> {
         let pairs: Vec<[i64; 2]> =
             serde_json::from_str(json).map_err(|error| sqlx::Error::Decode(error.into()))?;
-        let time = |seconds: i64| moment(seconds.saturating_mul(1_000_000));
+        let time = |seconds: i64| from_micros(seconds.saturating_mul(1_000_000));
         Ok(pairs
             .into_iter()
             .map(|[start, end]| time(start)..time(end))

@@ -82,7 +82,7 @@ impl FullPolls {
     }
 
     /// Notes that a full poll has just ended.
-    pub(crate) fn note(&mut self, took: Duration) {
+    pub(crate) fn record(&mut self, took: Duration) {
         let pause = took.saturating_mul(20).min(Self::MAX_PAUSE);
         self.next_at = Instant::now() + pause.max(self.min_pause);
     }

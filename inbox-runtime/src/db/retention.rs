@@ -84,9 +84,9 @@ pub(crate) async fn read_expiries<Db: Dialect>(
 /// stay until the watermark has passed that message.
 fn claim_margin(id_rules: &str) -> Duration {
     let items: Vec<serde_json::Value> = serde_json::from_str(id_rules).unwrap_or_default();
-    let has_rule = |is_timed| {
+    let has_rule = |has_created_at| {
         let mut rules = items.iter().filter(|item| item.get("id").is_some());
-        rules.any(|rule| rule.get("created_at").is_some() == is_timed)
+        rules.any(|rule| rule.get("created_at").is_some() == has_created_at)
     };
     if has_rule(true) && has_rule(false) {
         MAX_CREATED_AHEAD

@@ -88,7 +88,7 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
             dead_letters,
             ..
         } = self.tables;
-        let [open, pending, waiting, stopped] = [
+        let [open, pending, waiting, blocking] = [
             format!("{dead_letters} WHERE {IS_OPEN_LETTER}"),
             format!("{messages} WHERE status = 'pending'"),
             self.in_key_index("waiting"),
@@ -96,7 +96,7 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
         ]
         .map(|rows| count_up_to(MAX_COUNT, &rows));
         let select = format!(
-            "SELECT {open} AS dead_letters, {pending} AS pending, {waiting} AS waiting, {stopped} AS blocked_keys, \
+            "SELECT {open} AS dead_letters, {pending} AS pending, {waiting} AS waiting, {blocking} AS blocked_keys, \
              (SELECT {age} FROM ( \
                  SELECT COALESCE(not_before, received_at, \
                      (SELECT first_failed_at FROM {attempts} AS failed \

@@ -25,27 +25,27 @@ pub(crate) async fn trial_claim<Db: InboxDatabase>(
     statements: &Arc<Db::Statements>,
     pool: &Pool<Db>,
     consumer: &str,
-    is_timed: bool,
+    has_created_at: bool,
 ) -> sqlx::Result<bool> {
     let message_id = format!("{:032x}", fastrand::u128(..));
     let key = ClaimKey {
         consumer,
         message_id: StoredId::from_encoded(&message_id),
         // This time needs no partition, so a missing one does not prevent startup.
-        created_at: is_timed.then_some(UNIX_EPOCH),
+        created_at: has_created_at.then_some(UNIX_EPOCH),
     };
     let envelope = Envelope::new("");
     let claims = Claims {
         begin: &BEGIN,
         claims: &[Claim::new(key, &envelope)],
-        gives_way: false,
+        fails_on_lock: false,
     };
     let target = Arc::new(Target::new::<Db>(&Db::table_names(statements).plain));
     let tx = WorkerTx::new(conn, target, None);
     let mut backend = Db::prepare(tx, Arc::clone(statements), pool).await?;
     let mut outcomes = Db::claim(&mut backend, &claims).await;
     // The inspection skips the partitioned table, because other inboxes need no privileges on it.
-    if is_timed && matches!(outcomes.as_deref(), Ok([ClaimOutcome::Won { .. }])) {
+    if has_created_at && matches!(outcomes.as_deref(), Ok([ClaimOutcome::Won { .. }])) {
         outcomes = withdraw::<Db>(backend.tx.conn(), statements, key)
             .await
             .and(outcomes);

@@ -97,12 +97,12 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
     }
 
     /// Keeps the sessions on this server from beginning transactions.
-    pub(crate) fn note_former_primary(&self, server: Server) {
+    pub(crate) fn record_former_primary(&self, server: Server) {
         self.former_primary.store(server.0, Relaxed);
     }
 
-    /// Undoes [`note_former_primary`](Self::note_former_primary) if the address has moved back to this server.
-    pub(crate) fn note_primary(&self, server: Server) {
+    /// Undoes [`record_former_primary`](Self::record_former_primary) if the address has moved back to this server.
+    pub(crate) fn record_primary(&self, server: Server) {
         let _ = self
             .former_primary
             .compare_exchange(server.0, Server::NONE.0, Relaxed, Relaxed);

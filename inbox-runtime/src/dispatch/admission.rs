@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::breaker::{Admission, Breaker, Probe};
 use super::job::{Job, Status, Unrouted};
 use super::route::Route;
-use crate::backoff::LASTING_TRIES;
+use crate::backoff::PERSISTENT_AFTER;
 use crate::db::{DeadLetterReason, InboxDatabase};
 use crate::process::{Cause, Fault, Finished, Outcome, TransformError};
 
@@ -128,7 +128,7 @@ impl<Db: InboxDatabase> Job<Db> {
                     .saturating_add(self.history.uncounted_tries);
                 fault == Fault::Schema
                     && self.receipt.waited().is_none()
-                    && earlier_tries < LASTING_TRIES
+                    && earlier_tries < PERSISTENT_AFTER
             }
             _ => false,
         }

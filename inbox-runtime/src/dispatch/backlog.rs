@@ -64,19 +64,19 @@ impl Backlog {
     }
 
     /// Does nothing for a consumer of another process.
-    pub(crate) fn note_due(&self, consumer: &str) {
+    pub(crate) fn record_due(&self, consumer: &str) {
         if let Some(lane) = self.lane(consumer) {
             lane.is_due.raise();
             self.wake_leaser.notify_one();
         }
     }
 
-    pub(crate) fn note_stale(&self) {
+    pub(crate) fn record_stale(&self) {
         self.has_stale.raise();
         self.wake_leaser.notify_one();
     }
 
-    pub(crate) fn note_horizon(&self, horizon: Position) {
+    pub(crate) fn record_horizon(&self, horizon: Position) {
         *lock(&self.horizon) = Some((horizon, Instant::now()));
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::{Envelope, Gap, Source};
 
 use super::route::Route;
-use crate::connection::{STATEMENT_LIMIT, limited, read};
+use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received, StatisticsRows};
 use crate::observe::{AlertKind, Monitor, Subject};
@@ -43,7 +43,9 @@ pub(super) async fn report<Db: InboxDatabase>(
 ) {
     let checking = async {
         match gap.last {
-            Some(last) => limited(STATEMENT_LIMIT, "the check", is_missed(&cx, &route, last)).await,
+            Some(last) => {
+                with_timeout(STATEMENT_LIMIT, "the check", is_missed(&cx, &route, last)).await
+            }
             None => Ok(true),
         }
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec};
 
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
-use crate::wording::{in_words, place};
+use crate::wording::{format_duration, place};
 
 /// How much longer than the redelivery window a claim is kept, to allow for clock skew and messages in transit.
 const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
@@ -90,10 +90,10 @@ impl SourceChecks {
                 "source `{}`: the broker redelivers an unacknowledged message after {}{}, but {} may run for {}; \
                  raise the broker's limit, or lower the handler's `timeout`",
                 self.source,
-                in_words(window),
+                format_duration(window),
                 setting(capabilities.settle_setting),
                 place(spec),
-                in_words(spec.timeout),
+                format_duration(spec.timeout),
             )
         })
         .collect()
@@ -116,7 +116,10 @@ impl SourceChecks {
             return None;
         }
         let remedy = if needed <= MAX_RETENTION {
-            format!("set `.retention(..)` to at least {}", in_words(needed))
+            format!(
+                "set `.retention(..)` to at least {}",
+                format_duration(needed)
+            )
         } else {
             let remedy = capabilities
                 .redelivery_remedy
@@ -132,15 +135,15 @@ impl SourceChecks {
             if window == Duration::MAX {
                 "forever".to_owned()
             } else {
-                format!("for {}", in_words(window))
+                format!("for {}", format_duration(window))
             },
             setting(
                 capabilities
                     .redelivery_setting
                     .filter(|_| known == Some(window))
             ),
-            in_words(self.retention),
-            in_words(RETENTION_MARGIN),
+            format_duration(self.retention),
+            format_duration(RETENTION_MARGIN),
         ))
     }
 

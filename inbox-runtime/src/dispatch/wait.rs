@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use inbox_core::{Capabilities, Peer};
 
-use crate::backoff::LASTING_TRIES;
-use crate::process::{Cause, FEW_ATTEMPTS, Fault};
+use crate::backoff::PERSISTENT_AFTER;
+use crate::process::{Cause, DEFAULT_MAX_ATTEMPTS, Fault};
 
 /// The maximum delay for which an HTTP request is kept waiting.
 const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
@@ -73,7 +73,7 @@ pub(super) fn wait_for(
     // A request that is sent again has no history, so its first tries stay here to find out whether a fault lasts.
     let keeps_history = source.peer != Peer::Broker
         && matches!(cause, Cause::Fault(_) | Cause::Postponed(_))
-        && delivery.uncounted_tries < LASTING_TRIES
+        && delivery.uncounted_tries < PERSISTENT_AFTER
         && delay <= MAX_REQUEST_DELAY;
     if fits_source && !delivery.has_pending_writes && !keeps_history {
         return Wait::Source(Some(delay));
@@ -120,7 +120,7 @@ fn prefers_database(cause: Cause, delay: Duration, peer: Peer, max_in_memory: Du
             attempts,
             chose_delay,
         } if peer == Peer::Sender => {
-            chose_delay || attempts >= FEW_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SOURCE
+            chose_delay || attempts >= DEFAULT_MAX_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SOURCE
         }
         Cause::Failed { chose_delay, .. } => {
             !chose_delay && delay > MAX_DELAY_AT_SOURCE.max(max_in_memory)
@@ -156,7 +156,7 @@ impl DeliveryFacts {
 
     /// Returns `true` if it may be nacked once more. A broker that counts nacks is assumed to allow a few.
     const fn has_deliveries_left(self, source: &Capabilities) -> bool {
-        !source.counts_nacks || self.earlier_deliveries < FEW_ATTEMPTS - 1
+        !source.counts_nacks || self.earlier_deliveries < DEFAULT_MAX_ATTEMPTS - 1
     }
 
     /// Returns how much longer it may wait unsettled. Half of the broker's window is left for the next pass.
@@ -197,8 +197,8 @@ mod tests {
         let first = DeliveryFacts { can_be_parked: true, ..DeliveryFacts::default() };
         let woken = DeliveryFacts::default();
         let aged = |age| DeliveryFacts { age: secs(age), ..first };
-        let last = DeliveryFacts { earlier_deliveries: FEW_ATTEMPTS - 1, ..first };
-        let persistent = DeliveryFacts { uncounted_tries: LASTING_TRIES, ..first };
+        let last = DeliveryFacts { earlier_deliveries: DEFAULT_MAX_ATTEMPTS - 1, ..first };
+        let persistent = DeliveryFacts { uncounted_tries: PERSISTENT_AFTER, ..first };
         let shared = DeliveryFacts { has_other_consumers: true, ..first };
         let unwritten = DeliveryFacts { has_pending_writes: true, ..first };
         let row = DeliveryFacts { is_row: true, ..first };

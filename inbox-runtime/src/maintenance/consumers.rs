@@ -9,12 +9,12 @@ use inbox_core::__private::ErrorClass;
 use super::id_rules::IdChange;
 use super::partitions;
 use super::relay::DeclaredRelay;
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
 use crate::observe::{AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
-use crate::wording::in_words;
+use crate::wording::format_duration;
 
 /// How often a running process compares the rows with its configuration. This records its retention again after
 /// an operator has reset it, or has restored a backup.
@@ -33,7 +33,7 @@ struct Declared {
     retention: RecordedRetention,
     standbys: Standbys,
     /// Whether the handlers have `created_at`.
-    is_timed: bool,
+    has_created_at: bool,
     partition_period: Option<Duration>,
 }
 
@@ -73,10 +73,10 @@ impl ConsumerRecords {
             if entry.id_rule.is_some() {
                 declared.retention.processed = whole_seconds(retention.processed);
                 declared.retention.stored = whole_seconds(retention.stored);
-                declared.is_timed = entry.is_timed();
+                declared.has_created_at = entry.has_created_at();
                 declared.partition_period = retention
                     .partitions
-                    .filter(|_| declared.is_timed)
+                    .filter(|_| declared.has_created_at)
                     .map(Partitions::period);
                 declared.id_rules.insert(entry);
             }
@@ -148,7 +148,7 @@ impl ConsumerRecords {
     fn untimed<'s>(&'s self, rows: &'s [ConsumerRow]) -> BTreeMap<&'s String, String> {
         let untimed = self
             .partitioned(rows)
-            .filter(|(_, declared)| !declared.is_timed && !declared.id_rules.is_empty());
+            .filter(|(_, declared)| !declared.has_created_at && !declared.id_rules.is_empty());
         let describe = |name| {
             format!(
                 "the claims of consumer `{name}` are partitioned by creation time, so a handler without `created_at` \
@@ -278,7 +278,7 @@ impl ConsumerRecords {
             Ok(())
         };
         let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
-        limited(limit, "writing the consumer records", writing).await
+        with_timeout(limit, "writing the consumer records", writing).await
     }
 }
 
@@ -321,8 +321,8 @@ fn warn_if_longer(owner: &Owner, setting: &str, own: Option<Duration>, recorded:
         tracing::warn!(
             "`Retention::{setting}` is {}, but the purge keeps using the {} that another process recorded; if no \
              process needs that anymore, run `{}`",
-            in_words(own),
-            in_words(recorded),
+            format_duration(own),
+            format_duration(recorded),
             owner.command("reset-retention"),
         );
     }

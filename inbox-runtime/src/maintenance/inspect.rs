@@ -7,7 +7,7 @@ use inbox_core::__private::{ErrorClass, with_causes};
 use inbox_core::{HandlerSpec, TableKind, Tables};
 use sqlx::Pool;
 
-use crate::connection::{ConnectionGuard, limited};
+use crate::connection::{ConnectionGuard, with_timeout};
 use crate::db::{Finding, InboxDatabase, InspectOptions, Inspection, Severity, trial_claim};
 use crate::observe::Clock;
 
@@ -26,7 +26,7 @@ pub(crate) async fn inspect<Db: InboxDatabase>(
     let mut inspection = Db::inspect(&mut conn.conn, tables, options).await?;
     let sequences = Db::check_sequences(&mut conn.conn, &inspection.statements).await?;
     inspection.findings.extend(sequences);
-    clock.note(Db::now(&mut conn.conn).await?);
+    clock.record(Db::now(&mut conn.conn).await?);
     conn.done();
     if !options.behind_pooler && Db::share_sessions(pool).await? {
         inspection
@@ -50,9 +50,9 @@ async fn try_claim<Db: InboxDatabase>(
 ) -> sqlx::Result<Option<Finding>> {
     let conn = pool.acquire().await?;
     let consumer = handler.map_or("inbox", |spec| spec.consumer);
-    let is_timed = handler.is_some_and(|spec| spec.created_at.is_some());
-    let trial = trial_claim::<Db>(conn, statements, pool, consumer, is_timed);
-    let result = limited(TRIAL_LIMIT, "the trial claim", trial).await;
+    let has_created_at = handler.is_some_and(|spec| spec.created_at.is_some());
+    let trial = trial_claim::<Db>(conn, statements, pool, consumer, has_created_at);
+    let result = with_timeout(TRIAL_LIMIT, "the trial claim", trial).await;
     let why = match result {
         Ok(true) => return Ok(None),
         Ok(false) => "no row was inserted".to_owned(),

@@ -2,7 +2,7 @@
 
 use sqlx::{Connection as _, Pool};
 
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited, read};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, read, with_timeout};
 use crate::db::{InboxDatabase, create_namespace, read_namespace};
 
 /// Returns the namespace that the migration recorded. Creates one if the tables were copied without their rows.
@@ -25,7 +25,7 @@ pub(crate) async fn recorded_namespace<Db: InboxDatabase>(
         conn.done();
         Ok(())
     };
-    let created = limited(STATEMENT_LIMIT, "creating the namespace", creating).await;
+    let created = with_timeout(STATEMENT_LIMIT, "creating the namespace", creating).await;
     // If the insert failed, another process may have been first.
     let found = find::<Db>(pool, statements).await?;
     found.ok_or_else(|| created.err().unwrap_or(sqlx::Error::RowNotFound))
@@ -38,5 +38,5 @@ async fn find<Db: InboxDatabase>(
     let reading = read(pool, statements, |conn, statements| {
         Box::pin(read_namespace::<Db>(conn, *statements))
     });
-    limited(STATEMENT_LIMIT, "reading the namespace", reading).await
+    with_timeout(STATEMENT_LIMIT, "reading the namespace", reading).await
 }

@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use sqlx::Pool;
 
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited, read};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, read, with_timeout};
 use crate::db::{Coverage, Expiry, InboxDatabase};
 use crate::observe::AlertKind;
-use crate::wording::{in_words, list};
+use crate::wording::{format_duration, list};
 
 /// How far ahead an inbox creates partitions.
 pub(crate) const AHEAD: Duration = Duration::from_hours(48);
@@ -25,7 +25,7 @@ pub(super) async fn may_change<Db: InboxDatabase>(
 ) -> sqlx::Result<bool> {
     let mut conn = ConnectionGuard::new(pool.acquire().await?);
     let reading = Db::may_change_partitions(&mut conn.conn, statements);
-    let may_change = limited(STATEMENT_LIMIT, "reading the privileges", reading).await?;
+    let may_change = with_timeout(STATEMENT_LIMIT, "reading the privileges", reading).await?;
     conn.done();
     Ok(may_change)
 }
@@ -39,7 +39,7 @@ pub(crate) async fn coverage<Db: InboxDatabase>(
     let reading = read(pool, statements, |conn, statements| {
         Box::pin(Db::coverage(conn, *statements, consumer))
     });
-    limited(STATEMENT_LIMIT, "reading the partitions", reading).await
+    with_timeout(STATEMENT_LIMIT, "reading the partitions", reading).await
 }
 
 /// Returns each kind of alert about a consumer's partitions, with its detail if it applies.
@@ -76,7 +76,7 @@ pub(crate) async fn problems<Db: InboxDatabase>(
         format!(
             "the partitions of `{consumer}` reach less than {} ahead, and later messages will wait; run \
              `inbox partitions create` as the owner of the tables",
-            in_words(MIN_AHEAD)
+            format_duration(MIN_AHEAD)
         )
     });
     Ok([
@@ -95,7 +95,7 @@ pub(crate) async fn create<Db: InboxDatabase>(
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
     loop {
         let creating = Db::create_partitions(&mut conn.conn, statements, consumer, ahead);
-        match limited(CHANGE_LIMIT, "creating partitions", creating).await {
+        match with_timeout(CHANGE_LIMIT, "creating partitions", creating).await {
             Ok(0) => break,
             Ok(created) => total += created,
             Err(error) if Db::is_deadlock(&error) => continue,
@@ -120,7 +120,7 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
     loop {
         let dropping = Db::drop_partition(&mut conn.conn, statements, expiry, cutoff);
-        match limited(CHANGE_LIMIT, "dropping a partition", dropping).await {
+        match with_timeout(CHANGE_LIMIT, "dropping a partition", dropping).await {
             Ok(None) => break,
             Ok(Some(rows)) => total += rows,
             Err(error) if Db::is_deadlock(&error) => {}
@@ -128,7 +128,7 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
         }
     }
     let indexing = Db::index_partitions(&mut conn.conn, statements, consumer);
-    match limited(CHANGE_LIMIT, "indexing partitions", indexing).await {
+    match with_timeout(CHANGE_LIMIT, "indexing partitions", indexing).await {
         Ok(()) => conn.done(),
         // After a timeout, the server finishes the build. Otherwise the next purge repeats it.
         Err(error) => {

@@ -9,7 +9,7 @@ use sqlx::pool::PoolConnection;
 
 use super::partitions;
 use crate::backoff;
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged, read_expiries};
 use crate::settings::PurgePolicy;
@@ -62,7 +62,7 @@ impl Sweep {
         }
     }
 
-    pub(crate) fn note(&mut self, purged: Purged) -> Swept {
+    pub(crate) fn record(&mut self, purged: Purged) -> Swept {
         let Purged::Rows {
             examined,
             removed,
@@ -149,7 +149,7 @@ impl<Db: InboxDatabase> Purge<Db> {
             let mut sweep = Sweep::new(expiry.clone(), self.policy);
             loop {
                 let purged = self.batch(&sweep, tries).await?;
-                match sweep.note(purged) {
+                match sweep.record(purged) {
                     Swept::Partly => self
                         .cx
                         .sleep(self.policy.pause)
@@ -180,7 +180,7 @@ impl<Db: InboxDatabase> Purge<Db> {
 
     async fn expiries(&self, tries: u32) -> Result<Vec<Expiry>, Ended> {
         let mut conn = ConnectionGuard::new(self.connection(tries).await?);
-        let reading = limited(STATEMENT_LIMIT, "reading the consumer records", async {
+        let reading = with_timeout(STATEMENT_LIMIT, "reading the consumer records", async {
             let mut tx = conn.conn.begin().await?;
             let statements = self.cx.session_config.statements();
             let expiries = read_expiries::<Db>(&mut tx, statements).await?;
@@ -194,8 +194,8 @@ impl<Db: InboxDatabase> Purge<Db> {
 
     async fn batch(&self, sweep: &Sweep, tries: u32) -> Result<Purged, Ended> {
         let mut conn = ConnectionGuard::new(self.connection(tries).await?);
-        let purging = limited(BATCH_LIMIT, "the purge", async {
-            self.cx.clock.note(Db::now(&mut conn.conn).await?);
+        let purging = with_timeout(BATCH_LIMIT, "the purge", async {
+            self.cx.clock.record(Db::now(&mut conn.conn).await?);
             let batch = sweep.batch(self.cx.clock.cutoff(sweep.expiry.retention));
             Db::purge(&mut conn.conn, self.cx.session_config.statements(), &batch).await
         });

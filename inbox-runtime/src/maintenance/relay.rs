@@ -7,7 +7,7 @@ use std::time::Duration;
 use inbox_core::__private::with_causes;
 use sqlx::Pool;
 
-use crate::connection::{STATEMENT_LIMIT, limited, read};
+use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, RelayRow, RelayRows, Standbys};
 use crate::wording::list;
@@ -76,7 +76,7 @@ async fn read_record<Db: InboxDatabase>(
     let reading = read(pool, statements, |conn, statements| {
         Box::pin(async move { RelayRows::<Db>::new(conn, *statements).get().await })
     });
-    limited(STATEMENT_LIMIT, "reading the outbox's record", reading).await
+    with_timeout(STATEMENT_LIMIT, "reading the outbox's record", reading).await
 }
 
 async fn update_record<Db: InboxDatabase, T>(
@@ -93,7 +93,7 @@ async fn update_record<Db: InboxDatabase, T>(
         Ok(result)
     };
     let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
-    limited(limit, "writing the outbox's record", writing).await
+    with_timeout(limit, "writing the outbox's record", writing).await
 }
 
 fn compare(

@@ -12,7 +12,7 @@ use inbox_core::__private::ErrorClass;
 use tokio_util::sync::CancellationToken;
 
 use super::reports::{MessageCounts, ProcessReport, TablesReport};
-use crate::connection::{Checkout, limited};
+use crate::connection::{Checkout, with_timeout};
 use crate::context::Context;
 use crate::db::{
     InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions, read_expiries,
@@ -80,7 +80,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 tokio::time::sleep(self.interval).await;
                 let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
                 if let Err(error) =
-                    limited(REPORT_TIMEOUT, "the report", self.report(measures)).await
+                    with_timeout(REPORT_TIMEOUT, "the report", self.report(measures)).await
                 {
                     if matches!(&error, sqlx::Error::Io(it) if it.kind() == io::ErrorKind::TimedOut)
                     {

@@ -28,7 +28,7 @@ impl Clock {
     }
 
     /// Records the database's current time. Warns if it jumped or differs from the local clock.
-    pub(crate) fn note(&self, now: SystemTime) {
+    pub(crate) fn record(&self, now: SystemTime) {
         let readings = &mut *self.lock();
         let jump = readings.add(now, self.start.elapsed());
         let ahead = seconds(now) - seconds(SystemTime::now());

@@ -160,7 +160,7 @@ impl Counters {
         }
         match event {
             Event::Processed | Event::DeadLetter => self.failed_in_a_row.reset(),
-            Event::Failure | Event::Infrastructure => self.note_failed_run(),
+            Event::Failure | Event::Infrastructure => self.record_failed_run(),
             _ => {}
         }
         match event {
@@ -174,7 +174,7 @@ impl Counters {
         }
     }
 
-    pub(crate) fn note_failed_run(&self) {
+    pub(crate) fn record_failed_run(&self) {
         self.failed_in_a_row.increment();
     }
 

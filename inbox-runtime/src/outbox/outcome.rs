@@ -23,8 +23,11 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
     if matches!(error, PublishError::Invalid { .. })
         || (is_unroutable && message.unroutable_for >= policy.unroutable_for)
     {
-        let holds_key = policy.on_dead_letter == OnDeadLetter::Stop;
-        return PublishOutcome::Dead { failure, holds_key };
+        let blocks_key = policy.on_dead_letter == OnDeadLetter::Stop;
+        return PublishOutcome::Dead {
+            failure,
+            blocks_key,
+        };
     }
     // No jitter, so that messages that failed together are recorded and resent together.
     let after = backoff::exponential(FIRST_DELAY, MAX_DELAY, message.attempts.saturating_add(1));
@@ -52,11 +55,17 @@ pub(super) fn report<Db: InboxDatabase>(
                 cx.hook
                     .reach(FailPoint::AfterPublish, message_id.unwrap_or_default());
             }
-            (_, PublishOutcome::Dead { failure, holds_key }) => tracing::error!(
+            (
+                _,
+                PublishOutcome::Dead {
+                    failure,
+                    blocks_key,
+                },
+            ) => tracing::error!(
                 outbox_id = message.row,
                 message_id,
                 failure = failure.as_str(),
-                holds_its_key = *holds_key && message.key.is_some(),
+                blocks_key = *blocks_key && message.key.is_some(),
                 "an outbox message was dead-lettered; retry or discard it"
             ),
             (Err(error), _) => retried.push(error),

@@ -12,7 +12,9 @@ use super::send::{Attempt, REST, SendReport};
 use super::task::Task;
 use crate::backoff;
 use crate::barrier::Records;
-use crate::connection::{ConnectionGuard, RELEASE_AFTER, STATEMENT_LIMIT, limited, release_at};
+use crate::connection::{
+    ConnectionGuard, RELEASE_AFTER, STATEMENT_LIMIT, release_at, with_timeout,
+};
 use crate::context::Context;
 use crate::db::{Begin, InboxDatabase, OutboxMessage, PublishOutcome, Round, Server, Session};
 
@@ -37,10 +39,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             }
         };
         let locking = Self::lock(&mut session, &self.begin);
-        match limited(STATEMENT_LIMIT, "locking the outbox", locking).await {
+        match with_timeout(STATEMENT_LIMIT, "locking the outbox", locking).await {
             // Another relay holds the lock, and may not have seen the latest messages.
             Err(error) if Db::classify(&error) == ErrorClass::Transient => {
-                limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
+                with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
                 self.keep(session);
                 return Ok(backoff::conflict(1));
             }
@@ -68,7 +70,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         if round.is_full {
             self.schedule.poll_by(Instant::now());
             if self.relay.sender.rest_failing(&sent.tried) {
-                self.schedule.note_due(Instant::now() + REST);
+                self.schedule.record_due(Instant::now() + REST);
             }
         }
         let has_more = round.is_full || sent.tried.len() + sent.postponed.len() < taken;
@@ -84,7 +86,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let (from, skipped) = (self.cursor.position, self.relay.sender.skipped());
         let pause = self.empty_scans.time_left();
         if self.has_due && !skipped.is_empty() && !pause.is_zero() {
-            self.schedule.note_due(Instant::now() + pause);
+            self.schedule.record_due(Instant::now() + pause);
             self.has_due = false;
         }
         let (began, with_due) = (
@@ -92,9 +94,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             self.has_due && !self.relay.sender.is_saturated(),
         );
         let reading = async { session.outbox().take(from, with_due, &skipped).await };
-        let (round, messages) = limited(STATEMENT_LIMIT, "reading the outbox", reading).await?;
+        let (round, messages) =
+            with_timeout(STATEMENT_LIMIT, "reading the outbox", reading).await?;
         if with_due && !skipped.is_empty() && messages.iter().all(|message| message.is_new) {
-            self.empty_scans.note(began.elapsed());
+            self.empty_scans.record(began.elapsed());
         }
         Ok((round, messages))
     }
@@ -121,7 +124,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             }
             Ok(())
         };
-        let marking = limited(STATEMENT_LIMIT, "marking sent messages", marking);
+        let marking = with_timeout(STATEMENT_LIMIT, "marking sent messages", marking);
         let (sent, marked) = tokio::join!(self.relay.sender.send(messages), marking);
         let confirmed = sent.tried.iter().filter(|(_, result)| result.is_ok());
         self.has_sent_all = confirmed.count() == taken;
@@ -180,7 +183,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             if let PublishOutcome::Retry { after, .. } | PublishOutcome::Postponed { after } =
                 outcome
             {
-                self.schedule.note_due(now + after);
+                self.schedule.record_due(now + after);
             }
         }
         Ok(has_advanced)
@@ -206,7 +209,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             }
             Ok(has_advanced)
         };
-        limited(
+        with_timeout(
             self.cx.settings.commit_timeout + STATEMENT_LIMIT,
             "recording sent messages",
             recording,
@@ -226,7 +229,7 @@ async fn wait_until_durable<Db: InboxDatabase>(
     let mut barrier = pin!(pass_barrier(cx));
     loop {
         // A process records its standbys before it publishes, so this covers every row that the round has read.
-        let recorded = limited(
+        let recorded = with_timeout(
             STATEMENT_LIMIT,
             "reading the consumer records",
             session.relay().standbys(),
@@ -234,7 +237,7 @@ async fn wait_until_durable<Db: InboxDatabase>(
         .await?;
         cx.barrier.set_recorded(Records::All, recorded);
         let passed = tokio::time::timeout(KEEP_ALIVE, &mut barrier).await;
-        let own = limited(
+        let own = with_timeout(
             STATEMENT_LIMIT,
             "identifying the server",
             session.read_server(),
@@ -255,7 +258,7 @@ async fn wait_until_durable<Db: InboxDatabase>(
 async fn pass_barrier<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Option<Server>> {
     let mut conn = ConnectionGuard::new(cx.pool.acquire().await?);
     let flushing = Db::flush(&mut conn.conn, cx.session_config.statements());
-    let server = limited(cx.settings.commit_timeout, "COMMIT", flushing)
+    let server = with_timeout(cx.settings.commit_timeout, "COMMIT", flushing)
         .await
         .inspect_err(|_| cx.session_config.set_stalled_commit(true))?;
     conn.done();

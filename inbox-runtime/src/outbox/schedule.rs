@@ -38,25 +38,25 @@ impl Schedule {
             .map_or(self.poll_at, |due| self.poll_at.min(*due))
     }
 
-    pub(super) fn note_due(&mut self, moment: Instant) {
-        self.due.insert(moment);
+    pub(super) fn record_due(&mut self, time: Instant) {
+        self.due.insert(time);
     }
 
-    pub(super) fn poll_by(&mut self, moment: Instant) {
-        self.poll_at = self.poll_at.min(moment);
+    pub(super) fn poll_by(&mut self, time: Instant) {
+        self.poll_at = self.poll_at.min(time);
     }
 
     /// Notes an application's write. Its commit time is unknown, so polls start soon and then back off.
     ///
     /// Returns `true` if a round should start immediately, because most transactions commit right after they publish.
     /// That happens only after a quiet period, or a long transaction would cause a round for each of its messages.
-    pub(super) fn note_write(&mut self, now: Instant) -> bool {
+    pub(super) fn record_write(&mut self, now: Instant) -> bool {
         self.poll_by(now + MIN_WAIT);
         let before = self.written_at.replace(now);
         before.is_none_or(|before| now - before >= QUIET)
     }
 
-    pub(super) fn note_poll(&mut self, now: Instant) {
+    pub(super) fn record_poll(&mut self, now: Instant) {
         self.due.retain(|due| *due > now);
         let since_write = self.written_at.map_or(Duration::MAX, |at| now - at);
         self.poll_at = now + since_write.max(MIN_WAIT).min(self.poll_interval);
@@ -78,11 +78,11 @@ mod tests {
     fn polling_keeps_due_times_that_precede_the_next_regular_poll() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut schedule = Schedule::new(60 * second, start);
-        schedule.note_due(start + 5 * second);
-        schedule.note_due(start + second);
+        schedule.record_due(start + 5 * second);
+        schedule.record_due(start + second);
         let looks = (0..4).map(|_| {
             let now = schedule.poll_at();
-            schedule.note_poll(now);
+            schedule.record_poll(now);
             (now - start).as_secs()
         });
         assert_eq!(Vec::from_iter(looks), [0, 1, 5, 65]);
@@ -93,7 +93,7 @@ mod tests {
         let start = Instant::now();
         let mut schedule = Schedule::new(Duration::from_secs(1), start);
         let rounds =
-            [0, 1, 9, 18, 40].map(|at| schedule.note_write(start + Duration::from_millis(at)));
+            [0, 1, 9, 18, 40].map(|at| schedule.record_write(start + Duration::from_millis(at)));
         assert_eq!(rounds, [true, false, false, false, true]);
     }
 
@@ -101,11 +101,11 @@ mod tests {
     fn polls_after_a_write_back_off_to_the_poll_interval() {
         let start = Instant::now();
         let mut schedule = Schedule::new(Duration::from_millis(20), start);
-        schedule.note_poll(start);
-        schedule.note_write(start);
+        schedule.record_poll(start);
+        schedule.record_write(start);
         let looks = (0..10).map(|_| {
             let now = schedule.poll_at();
-            schedule.note_poll(now);
+            schedule.record_poll(now);
             (now - start).as_millis()
         });
         assert_eq!(Vec::from_iter(looks), [0, 0, 1, 2, 4, 8, 16, 32, 52, 72]);

@@ -14,7 +14,7 @@ use super::cursor::Cursor;
 use super::schedule::Schedule;
 use super::send::Sender;
 use crate::backoff;
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
 use crate::observe::{AlertKind, RelayTracker, Traces};
@@ -153,7 +153,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
                 () = self.cx.published.notified() => self.has_pending = true,
                 () = self.relay.sender.wait_for_late_results() => self.has_due = true,
                 () = tokio::time::sleep_until(self.schedule.poll_at().into()) => return,
-                Ok(()) = self.relay.writes.changed() => self.has_pending = self.schedule.note_write(Instant::now()),
+                Ok(()) = self.relay.writes.changed() => self.has_pending = self.schedule.record_write(Instant::now()),
                 () = tokio::time::sleep_until(release_at.into()), if self.session.is_some() => {}
             }
         }
@@ -198,7 +198,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
 
     async fn work(&mut self) -> sqlx::Result<Duration> {
         if self.schedule.poll_at() <= Instant::now() {
-            limited(STATEMENT_LIMIT, "polling the outbox", self.poll()).await?;
+            with_timeout(STATEMENT_LIMIT, "polling the outbox", self.poll()).await?;
         }
         if self.has_work() {
             return self.round().await;
@@ -208,7 +208,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
 
     /// When the outbox is empty, this is one statement that takes no locks and needs no session.
     async fn poll(&mut self) -> sqlx::Result<()> {
-        self.schedule.note_poll(Instant::now());
+        self.schedule.record_poll(Instant::now());
         if let Some(mut session) = self.session.take() {
             self.poll_rows(session.outbox()).await?;
             self.session = Some(session);
@@ -234,7 +234,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;
         }
         if is_full {
-            self.full_polls.note(began.elapsed());
+            self.full_polls.record(began.elapsed());
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use crate::db::AttemptCounts;
 use crate::settings::RetryPolicy;
 
 /// The default number of attempts for a permanent failure.
-pub(crate) const FEW_ATTEMPTS: u32 = 5;
+pub(crate) const DEFAULT_MAX_ATTEMPTS: u32 = 5;
 
 /// A handler's limit on attempts.
 #[derive(Debug, Clone, Copy)]
@@ -14,7 +14,7 @@ pub(crate) enum Attempts {
     /// The handler's `max_attempts`, for every kind of failure.
     AtMost(u32),
     /// The default, which outlasts an overnight outage of a dependency.
-    ForADay,
+    Default,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +33,8 @@ impl Attempts {
             // Both must agree: the clock may have jumped, and an operator may have retried the message early.
             let by_delays = failed.delay.saturating_mul(failed.attempts);
             let is_day_over = failed.since_first.min(by_delays) >= RetryPolicy::DAY;
-            return failed.attempts >= FEW_ATTEMPTS && (is_day_over || !failed.is_retryable);
+            return failed.attempts >= DEFAULT_MAX_ATTEMPTS
+                && (is_day_over || !failed.is_retryable);
         };
         failed.attempts >= max
     }
@@ -42,7 +43,7 @@ impl Attempts {
     pub(crate) const fn forbid_another(self, counted: AttemptCounts) -> bool {
         match self {
             Self::AtMost(max) => counted.all() >= max,
-            Self::ForADay => AttemptCounts::new(0, counted.starts).all() >= FEW_ATTEMPTS,
+            Self::Default => AttemptCounts::new(0, counted.starts).all() >= DEFAULT_MAX_ATTEMPTS,
         }
     }
 }
@@ -63,7 +64,7 @@ mod tests {
     #[test]
     fn the_default_retries_for_a_day() {
         let mut last = failed(1, Duration::ZERO);
-        while !Attempts::ForADay.are_exhausted(last) {
+        while !Attempts::Default.are_exhausted(last) {
             last = failed(last.attempts + 1, last.since_first + last.delay);
         }
         assert_eq!(last.since_first.as_secs() / 3600, 24);
@@ -73,7 +74,7 @@ mod tests {
     fn clock_jumps_and_early_retries_do_not_shorten_the_retry_period() {
         for (attempts, hours) in [(20, 480), (5000, 1)] {
             assert!(
-                !Attempts::ForADay.are_exhausted(failed(attempts, Duration::from_hours(hours)))
+                !Attempts::Default.are_exhausted(failed(attempts, Duration::from_hours(hours)))
             );
         }
     }

@@ -11,7 +11,7 @@ use super::outcome::Retry;
 use super::report::{infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
-use crate::connection::{STATEMENT_LIMIT, limited, release_at};
+use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::context::Context;
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
@@ -155,7 +155,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     ) -> Result<(Session<Db>, Vec<ClaimOutcome>), Retry> {
         let mut session = self.session().await?;
         let limit = self.cx.settings.claim_timeout + STATEMENT_LIMIT;
-        let results = limited(limit, "the claim", session.claim(claims)).await;
+        let results = with_timeout(limit, "the claim", session.claim(claims)).await;
         self.check_claims(session, results).await
     }
 
@@ -167,7 +167,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     ) -> Result<(Session<Db>, Vec<ClaimOutcome>), Retry> {
         let error = match results {
             Ok(results) => return Ok((session, results)),
-            Err(error) => Db::name_sequence(error),
+            Err(error) => Db::explain_sequence_error(error),
         };
         let text = FailureText::of_error(&error);
         let alerts = self.cx.monitor.alerts();
@@ -199,7 +199,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
 
     /// Rolls back. If that fails, the session is closed, which has the same effect.
     pub(crate) async fn roll_back(&mut self, mut session: Session<Db>) {
-        if limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back())
+        if with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back())
             .await
             .is_ok()
         {
@@ -219,7 +219,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         has_found: bool,
     ) -> Result<(), Retry> {
         let limit = self.cx.settings.commit_timeout;
-        if let Err(error) = limited(limit, "COMMIT", session.commit_with(has_found)).await {
+        if let Err(error) = with_timeout(limit, "COMMIT", session.commit_with(has_found)).await {
             let retry = infrastructure("COMMIT", &error);
             let is_known = Db::is_known_rollback(&error);
             return Err(if is_known {

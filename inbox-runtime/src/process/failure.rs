@@ -127,9 +127,8 @@ impl Failure {
 
     /// Returns `true` if the session must be closed. A panic may come from the driver's stale view of a table's
     /// columns.
-    pub(super) fn spoils_session(&self) -> bool {
-        matches!(self.kind, FailureKind::Bug)
-            || self.cause.is_some_and(ErrorClass::spoils_connection)
+    pub(super) fn must_close(&self) -> bool {
+        matches!(self.kind, FailureKind::Bug) || self.cause.is_some_and(ErrorClass::must_close)
     }
 
     pub(super) fn of_handler(text: impl fmt::Display) -> Self {

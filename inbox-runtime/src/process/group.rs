@@ -73,7 +73,7 @@ pub(crate) trait Lookahead: Send {
 pub(crate) struct GroupClaims<'a> {
     pub(super) begin: &'a Begin,
     claims: SmallVec<[Claim<'a>; 1]>,
-    gives_way: bool,
+    fails_on_lock: bool,
 }
 
 impl GroupClaims<'_> {
@@ -81,7 +81,7 @@ impl GroupClaims<'_> {
         Claims {
             begin: self.begin,
             claims: &self.claims,
-            gives_way: self.gives_way,
+            fails_on_lock: self.fails_on_lock,
         }
     }
 }
@@ -125,7 +125,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     GroupClaims {
         begin: &handler.begin,
         // A batch handler chooses the order of its locks, and gains too much from its size to split it.
-        gives_way: messages.len() > 1 && handler.spec.batch.is_none(),
+        fails_on_lock: messages.len() > 1 && handler.spec.batch.is_none(),
         claims: messages.into_iter().map(claim).collect(),
     }
 }
@@ -173,7 +173,7 @@ impl<'a> Member<'a> {
         }
     }
 
-    pub(super) fn note_claim(&mut self, result: ClaimOutcome) {
+    pub(super) fn record_claim(&mut self, result: ClaimOutcome) {
         self.state = match result {
             ClaimOutcome::Won {
                 counted,
@@ -342,11 +342,11 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     }
 
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].
-    pub(super) fn note_claims(&mut self, results: Vec<ClaimOutcome>) {
+    pub(super) fn record_claims(&mut self, results: Vec<ClaimOutcome>) {
         let mut members: SmallVec<[_; 4]> = self.members.iter_mut().collect();
         members.sort_unstable_by_key(|member| member.id.stored());
         for (member, result) in members.into_iter().zip(results) {
-            member.note_claim(result);
+            member.record_claim(result);
         }
     }
 
@@ -400,7 +400,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         let (handler, started_at) = (self.handler, self.started_at);
         if self.is_fresh && outcome.is_ok() {
             let sharing = &handler.sharing;
-            sharing.note_success(self.members.len(), started_at.elapsed());
+            sharing.record_success(self.members.len(), started_at.elapsed());
         }
         let finish = |member: &Member<'_>| {
             let outcome = member.outcome(outcome);
@@ -409,7 +409,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
                 handler
                     .counters
                     .meters
-                    .note_processed(started_at, published_at);
+                    .record_processed(started_at, published_at);
             }
             outcome
         };

@@ -24,7 +24,7 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     /// The options of its transactions.
     pub(crate) begin: Begin,
     /// The same with a short claim timeout, for when a caller or all other workers are waiting.
-    pub(crate) begin_impatient: Begin,
+    pub(crate) begin_short_timeout: Begin,
     pub(crate) retry: RetryPolicy,
     pub(crate) attempts: Attempts,
     pub(crate) sharing: Sharing,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use inbox_core::{HandlerSpec, MessageId, PayloadHash, Response};
 
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
-use crate::backoff::{self, LASTING_TRIES};
+use crate::backoff::{self, PERSISTENT_AFTER};
 use crate::context::Context;
 use crate::db::{ClaimMark, Content, InboxDatabase, Lease, Recipients, StoredKey, Unidentified};
 use crate::observe::{Counters, Event};
@@ -140,7 +140,7 @@ impl<'a> Message<'a> {
     pub(super) fn uncounted_try(&self) -> u32 {
         let before = self
             .waited()
-            .map_or(self.earlier_deliveries, |_| LASTING_TRIES);
+            .map_or(self.earlier_deliveries, |_| PERSISTENT_AFTER);
         before
             .saturating_add(self.history.uncounted_tries)
             .saturating_add(1)
@@ -161,7 +161,7 @@ impl<'a> Message<'a> {
             Err(Cause::Fault(Fault::Conflict)) => ("undecided", Some(Event::Conflict)),
             Err(Cause::Postponed(Fault::Conflict)) => {
                 // A handler that never gets past its conflicts must still raise an alert.
-                self.counters.note_failed_run();
+                self.counters.record_failed_run();
                 ("undecided", Some(Event::Conflict))
             }
             Err(Cause::Postponed(Fault::NotReady)) => ("postponed", None),

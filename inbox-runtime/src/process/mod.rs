@@ -21,7 +21,7 @@ mod steps;
 mod suspended;
 mod transform;
 
-pub(crate) use attempts::{Attempts, FEW_ATTEMPTS};
+pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
 pub(crate) use connection::Connection;
 pub(crate) use failure::Blocked;
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};

@@ -2,7 +2,7 @@
 
 use super::message::Message;
 use super::outcome::Retry;
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{ClaimKey, FailureText, InboxDatabase};
 use crate::observe::{AlertKind, Event};
@@ -12,7 +12,7 @@ pub(super) async fn statement<T>(
     what: &'static str,
     statements: impl Future<Output = Result<T, sqlx::Error>>,
 ) -> Result<T, Retry> {
-    let result = limited(STATEMENT_LIMIT, what, statements).await;
+    let result = with_timeout(STATEMENT_LIMIT, what, statements).await;
     result.map_err(|error| infrastructure(what, &error))
 }
 
@@ -22,7 +22,7 @@ pub(super) async fn storing<T>(
     what: &'static str,
     statement: impl Future<Output = Result<T, sqlx::Error>>,
 ) -> Result<T, Retry> {
-    let result = limited(STATEMENT_LIMIT, what, statement).await;
+    let result = with_timeout(STATEMENT_LIMIT, what, statement).await;
     result.map_err(|error| not_stored(message, what, &error))
 }
 

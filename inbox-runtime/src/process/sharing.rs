@@ -8,7 +8,7 @@ use std::time::Duration;
 const SLOW: Duration = Duration::from_millis(100);
 
 /// The size is kept in these fractions of a message. After the first conflict, each successful message adds one, and
-/// each conflict takes a quarter of the size. The two balance when about one transaction in ten gives way.
+/// each conflict takes a quarter of the size. The two balance when about one transaction in ten meets a lock.
 const FRACTIONS: usize = 32;
 
 /// These values are heuristics, so an update that is lost in a race is harmless.
@@ -35,7 +35,7 @@ impl Sharing {
         (self.size.load(Relaxed) / FRACTIONS).min(self.max)
     }
 
-    pub(crate) fn note_success(&self, messages: usize, took: Duration) {
+    pub(crate) fn record_success(&self, messages: usize, took: Duration) {
         let size = self.size.load(Relaxed);
         if took >= SLOW {
             self.size.store((messages / 2).max(1) * FRACTIONS, Relaxed);
@@ -48,7 +48,7 @@ impl Sharing {
     }
 
     /// Notes that a transaction of this many messages met a lock.
-    pub(crate) fn note_conflict(&self, messages: usize) {
+    pub(crate) fn record_conflict(&self, messages: usize) {
         self.has_conflicted.store(true, Relaxed);
         let smaller = messages * FRACTIONS * 3 / 4;
         self.size.fetch_min(smaller.max(FRACTIONS), Relaxed);
@@ -64,13 +64,13 @@ mod tests {
         let sharing = Sharing::new(16, false);
         let succeed = || {
             let size = sharing.limit();
-            sharing.note_success(size, Duration::ZERO);
+            sharing.record_success(size, Duration::ZERO);
             size
         };
         assert_eq!([(); 6].map(|()| succeed()), [1, 2, 4, 8, 16, 16]);
-        sharing.note_conflict(16);
+        sharing.record_conflict(16);
         assert_eq!([(); 4].map(|()| succeed()), [12, 12, 12, 13]);
-        sharing.note_conflict(2);
+        sharing.record_conflict(2);
         assert_eq!([(); 17].map(|()| succeed())[15..], [1, 2]);
     }
 }

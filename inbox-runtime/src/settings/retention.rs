@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::wording::{in_words, out_of_range};
+use crate::wording::{format_duration, out_of_range};
 
 pub(crate) const MIN_RETENTION: Duration = Duration::from_secs(60);
 pub(crate) const MAX_RETENTION: Duration = Duration::from_hours(36_525 * 24);
@@ -183,7 +183,7 @@ impl Retention {
             problems.push(format!(
 "a retention of {} needs more than {MAX_PARTITIONS} partitions with `Partitions::{partitions:?}`; shorten \
                  it to {}, or use longer partitions or none",
-in_words(self.processed), in_words(partitions.period() * MAX_PARTITIONS),
+format_duration(self.processed), format_duration(partitions.period() * MAX_PARTITIONS),
 ));
         }
         for (name, time, min) in [
@@ -194,7 +194,7 @@ in_words(self.processed), in_words(partitions.period() * MAX_PARTITIONS),
             if !(min..=MAX_RETENTION).contains(&time) {
                 problems.push(format!(
                     "{name}({}) must be between {min:?} and 100 years; `Retention::forever()` keeps everything",
-                    in_words(time)
+                    format_duration(time)
                 ));
             }
         }

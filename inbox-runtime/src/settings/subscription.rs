@@ -104,7 +104,7 @@ pub(crate) struct RoutingEntry {
 
 impl RoutingEntry {
     /// Returns `true` if messages get a creation time.
-    pub(crate) fn is_timed(&self) -> bool {
+    pub(crate) fn has_created_at(&self) -> bool {
         self.id_rule
             .as_ref()
             .is_some_and(|rule| rule.created_at.is_some())

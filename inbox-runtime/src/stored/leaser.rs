@@ -13,7 +13,7 @@ use inbox_core::{Disposition, Isolation};
 use super::deliver::Deliverer;
 use super::leases::Leases;
 use crate::backoff;
-use crate::connection::{STATEMENT_LIMIT, limited, release_at};
+use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
     Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Position, Session,
 };
@@ -157,7 +157,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     async fn round(&mut self) -> sqlx::Result<()> {
         self.leases.shed();
         for (row, disposition) in self.leases.take_dispositions() {
-            self.note(&row, disposition);
+            self.record(&row, disposition);
         }
         let mut session = match self.session.take() {
             Some(session) => session,
@@ -167,23 +167,24 @@ impl<Db: InboxDatabase> Leaser<Db> {
             }
         };
         // Renew first, so that a process that was stalled does not reap its own leases.
-        limited(
+        with_timeout(
             STATEMENT_LIMIT,
             "renewing leases",
             self.end_and_renew(&mut session),
         )
         .await?;
         if self.dispatcher.backlog.has_stale.take() {
-            let reaped = limited(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
+            let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
             unless_busy(reaped, &mut session).await?;
         }
         while let Some((consumer, turns)) = self.turns.pop_first() {
-            let passing = self.pass_on(&mut session, &consumer, &turns);
-            let passed = limited(STATEMENT_LIMIT, "advancing ordering keys", passing).await;
-            unless_busy(passed, &mut session).await?;
+            let advancing = self.advance_keys(&mut session, &consumer, &turns);
+            let advanced =
+                with_timeout(STATEMENT_LIMIT, "advancing ordering keys", advancing).await;
+            unless_busy(advanced, &mut session).await?;
         }
         for lane in 0..self.dispatcher.backlog.lanes.len() {
-            limited(STATEMENT_LIMIT, "leasing", self.lease(&mut session, lane)).await?;
+            with_timeout(STATEMENT_LIMIT, "leasing", self.lease(&mut session, lane)).await?;
         }
         if self.dispatcher.backlog.has_stored()
             && self.release_at.is_none_or(|at| at > Instant::now())
@@ -195,7 +196,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         Ok(())
     }
 
-    fn note(&mut self, row: &LeasedRow, disposition: Disposition) {
+    fn record(&mut self, row: &LeasedRow, disposition: Disposition) {
         let write = match disposition {
             Disposition::Nack { delay } => Some(Write::Release(delay)),
             _ if row.is_done.load(Relaxed) => None,
@@ -271,7 +272,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         Ok(())
     }
 
-    async fn pass_on(
+    async fn advance_keys(
         &mut self,
         session: &mut Session<Db>,
         consumer: &str,
@@ -285,7 +286,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             .advance_finished(consumer, turns, reached)
             .await?;
         session.commit().await?;
-        self.dispatcher.backlog.note_due(consumer);
+        self.dispatcher.backlog.record_due(consumer);
         Ok(())
     }
 
@@ -334,7 +335,7 @@ async fn unless_busy<Db: InboxDatabase>(
 ) -> sqlx::Result<()> {
     match done {
         Err(error) if Db::classify(&error) == ErrorClass::Transient => {
-            limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await
+            with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await
         }
         done => done,
     }

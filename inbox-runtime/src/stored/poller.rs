@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use inbox_core::__private::ErrorClass;
 
 use crate::backoff;
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, limited};
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::db::{FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
 use crate::dispatch::{Dispatcher, Route};
 
@@ -44,7 +44,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         let mut failures = 0_u32;
         while let Some(polled) = dispatcher
             .cx
-            .unless_stopped(limited(STATEMENT_LIMIT, "the poll", self.poll()))
+            .unless_stopped(with_timeout(STATEMENT_LIMIT, "the poll", self.poll()))
             .await
         {
             let pause = match polled {
@@ -96,11 +96,11 @@ impl<Db: InboxDatabase> Poller<Db> {
             pause = pause.min(self.full_polls.time_left());
         } else if !found.has_stale {
             // The reaper takes one batch per full poll, so those are not spaced out while it has work.
-            self.full_polls.note(began.elapsed());
+            self.full_polls.record(began.elapsed());
         }
         self.position = found.horizon;
-        dispatcher.backlog.note_horizon(found.horizon);
-        dispatcher.cx.clock.note(found.now);
+        dispatcher.backlog.record_horizon(found.horizon);
+        dispatcher.cx.clock.record(found.now);
         dispatcher.apply_controls(found.paused, found.standbys, began);
         let known = self
             .breaker_closings
@@ -115,11 +115,11 @@ impl<Db: InboxDatabase> Poller<Db> {
         for (lane, first_due) in lanes.iter().zip(found.first_due) {
             if let Some(position) = first_due {
                 lane.cursor.rewind(position);
-                dispatcher.backlog.note_due(lane.name());
+                dispatcher.backlog.record_due(lane.name());
             }
         }
         if found.has_stale {
-            dispatcher.backlog.note_stale();
+            dispatcher.backlog.record_stale();
         }
         conn.done();
         Ok(pause)

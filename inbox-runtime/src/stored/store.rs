@@ -11,8 +11,8 @@ use inbox_core::__private::ErrorClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::arrivals::{Arrival, Arrivals, Placement};
-use crate::backoff::LASTING_TRIES;
-use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, limited};
+use crate::backoff::PERSISTENT_AFTER;
+use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Position, Session, StoreOutcome, StoredKey};
 use crate::dispatch::Dispatcher;
@@ -168,7 +168,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
     if results.is_ok() {
         dispatcher
             .backlog
-            .note_due(batch[0].placement.key().consumer);
+            .record_due(batch[0].placement.key().consumer);
     }
     let finished = batch.extract_if(.., |arrival| arrival.job.status == Status::Finished);
     let finished = Vec::from_iter(finished.map(|arrival| Taken::unowned(arrival.job)));
@@ -184,7 +184,7 @@ async fn transact<Db: InboxDatabase>(
     let cx = conn.cx;
     let mut session = conn.session().await?;
     let limit = cx.settings.claim_timeout + STATEMENT_LIMIT;
-    let error = match limited(limit, STORING, insert(cx, &mut session, batch, reached)).await {
+    let error = match with_timeout(limit, STORING, insert(cx, &mut session, batch, reached)).await {
         Ok(results) => {
             let has_found = results.iter().any(|it| *it != StoreOutcome::Stored);
             return conn.commit_with(session, has_found).await.and(Ok(results));
@@ -192,7 +192,7 @@ async fn transact<Db: InboxDatabase>(
         Err(error) => error,
     };
     // The next try finds a copy, so a violation that keeps coming back has another cause.
-    let met_a_copy = batch[0].job.history.conflicts < LASTING_TRIES
+    let met_a_copy = batch[0].job.history.conflicts < PERSISTENT_AFTER
         && error
             .as_database_error()
             .is_some_and(|error| error.is_unique_violation());

@@ -285,7 +285,7 @@ on_each_database_tiered!(
             (unrouted().await, "delayed"),
             (waiting_id(url, "acme", "slow-1").await, "delayed"),
             (waiting_id(url, "acme", "far").await, "scheduled"),
-            (waiting_id(url, "acme", "ok-2").await, "behind"),
+            (waiting_id(url, "acme", "ok-2").await, "blocked"),
             (removed, "due"),
         ] {
             let shown = asked(url, &format!("waiting show {id}"), 0).await;

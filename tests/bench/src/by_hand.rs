@@ -161,7 +161,7 @@ pub(crate) async fn session(setting: &Setting) -> Result<Taken> {
                 let claims = Claims {
                     begin: &begin,
                     claims: &claims,
-                    gives_way: false,
+                    fails_on_lock: false,
                 };
                 if let [ClaimOutcome::Won { .. }] = session.claim(&claims).await?[..] {
                     let tx = session.tx();

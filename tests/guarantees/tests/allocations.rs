@@ -233,7 +233,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
             let claims = Claims {
                 begin: &begin,
                 claims: &claims,
-                gives_way: false,
+                fails_on_lock: false,
             };
             let claimed = session.claim(&claims).await.unwrap();
             assert!(matches!(claimed[..], [ClaimOutcome::Won { .. }]));
@@ -258,7 +258,7 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         let next = next.as_ref().map(|claims| Claims {
             begin: &begin,
             claims,
-            gives_way: false,
+            fails_on_lock: false,
         });
         let (outcome, won) = session.fence_and_commit(&done, next.as_ref()).await;
         assert!(matches!(outcome, CommitOutcome::Committed));

@@ -34,7 +34,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::broker::{Broker, Queue};
 use crate::citus::handlers::{self, Isolation};
 use crate::database::Engine;
-use crate::message::{Act, NEEDS_REPLAY, NEIGHBOR, PARCELS, PLACES, Task};
+use crate::message::{Action, NEEDS_REPLAY, NEIGHBOR, PARCELS, PLACES, Task};
 use crate::rollover;
 use crate::services::{Service, Services};
 use crate::tally::{self, Tally};
@@ -204,15 +204,15 @@ on_each_database!(
         if account.len() > 2 {
             tally::WIDER_ROWS.fetch_add(1, Ordering::Relaxed);
         }
-        task.act.begin().await;
+        task.action.begin().await;
         let booking: OrderPlaced = task.booking(consumer);
-        if task.act == Act::Undo {
+        if task.action == Action::Undo {
             let mut undone = tx.savepoint().await?;
             bill!(Db, booking, id, undone);
             undone.rollback().await?;
         }
         bill!(Db, booking, id, tx);
-        if task.act == Act::NeedsReplay {
+        if task.action == Action::NeedsReplay {
             let sql = "SELECT 1 FROM inbox_dead_letters WHERE message_id = $1 AND consumer_name = $2 AND replays > 0";
             let replay = sqlx::query(with_placeholders::<Db>(sql))
                 .bind(id.as_str())
@@ -222,7 +222,7 @@ on_each_database!(
                 .await?
                 .ok_or_else(|| HandlerError::reject(NEEDS_REPLAY))?;
         }
-        task.act.end(attempt)
+        task.action.end(attempt)
     }
 
     #[inbox_handler(

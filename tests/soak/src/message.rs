@@ -13,7 +13,7 @@ pub(crate) const ACCOUNTS: usize = 20;
 /// The message type that the handlers accept.
 pub(crate) const TASK: &str = "Task";
 
-/// The error of [`Act::NeedsReplay`].
+/// The error of [`Action::NeedsReplay`].
 pub(crate) const NEEDS_REPLAY: &str = "needs a replay";
 
 /// A consumer and a message name. The consumer is "" if no handler accepts the message.
@@ -86,7 +86,7 @@ const PERILS: &str = "perils";
 
 /// What a handler does in addition to writing its ledger row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     Book,
     /// Writes the row in a savepoint, rolls that back, and writes it again.
     Undo,
@@ -111,7 +111,7 @@ pub(crate) enum Act {
     Kill,
 }
 
-impl Act {
+impl Action {
     /// Runs before the ledger row is written.
     pub(crate) async fn begin(self) {
         if let Self::Slow { ms } = self {
@@ -149,7 +149,7 @@ pub(crate) struct Task {
     pub(crate) name: String,
     #[serde(flatten)]
     pub(crate) order: OrderPlaced,
-    pub(crate) act: Act,
+    pub(crate) action: Action,
 }
 
 impl Task {
@@ -205,38 +205,38 @@ impl Message {
     pub(crate) fn random(rng: &mut Rng, index: usize, number: usize, killers: bool) -> Self {
         let place = PLACES[index];
         let kills = rng.u32(..100) < 3 && place.name == PERILS && killers;
-        let (form, act) = match rng.u32(..1000) {
-            _ if kills => (Form::Good, Act::Kill),
+        let (form, action) = match rng.u32(..1000) {
+            _ if kills => (Form::Good, Action::Kill),
             // Harmless messages that share the queue with those that crash.
-            _ if place.name == PERILS => (Form::Good, Act::Book),
-            _ if place.name == PARCELS => (Form::Good, Act::Book),
+            _ if place.name == PERILS => (Form::Good, Action::Book),
+            _ if place.name == PARCELS => (Form::Good, Action::Book),
             0..40 => (
                 Form::Good,
-                Act::FailFirst {
+                Action::FailFirst {
                     attempts: rng.u32(1..=2),
                     retry_after_ms: rng.bool().then(|| rng.u64(100..2_000)),
                 },
             ),
-            40..80 => (Form::Good, Act::Sometimes { percent: 50 }),
-            80..100 => (Form::Good, Act::Fail),
-            100..115 => (Form::Good, Act::Reject),
-            115..125 => (Form::Good, Act::Panic),
-            125..185 => (Form::Good, Act::Undo),
+            40..80 => (Form::Good, Action::Sometimes { percent: 50 }),
+            80..100 => (Form::Good, Action::Fail),
+            100..115 => (Form::Good, Action::Reject),
+            115..125 => (Form::Good, Action::Panic),
+            125..185 => (Form::Good, Action::Undo),
             185..200 => (
                 Form::Good,
-                Act::Slow {
+                Action::Slow {
                     ms: rng.u64(50..500),
                 },
             ),
-            200..215 => (Form::Broken, Act::Book),
-            215..225 => (Form::NoId, Act::Book),
-            225..235 => (Form::UnknownType, Act::Book),
-            235..285 => (Form::Good, Act::NeedsReplay),
-            _ => (Form::Good, Act::Book),
+            200..215 => (Form::Broken, Action::Book),
+            215..225 => (Form::NoId, Action::Book),
+            225..235 => (Form::UnknownType, Action::Book),
+            235..285 => (Form::Good, Action::NeedsReplay),
+            _ => (Form::Good, Action::Book),
         };
-        let act = match act {
-            Act::FailFirst { .. } if place.in_batches => Act::Sometimes { percent: 50 },
-            act => act,
+        let action = match action {
+            Action::FailFirst { .. } if place.in_batches => Action::Sometimes { percent: 50 },
+            action => action,
         };
         Self {
             place: index,
@@ -247,7 +247,7 @@ impl Message {
                     account: account_name(rng.usize(..ACCOUNTS)),
                     amount: rng.i64(1..1000),
                 },
-                act,
+                action,
             },
         }
     }
@@ -271,7 +271,7 @@ impl Message {
     /// Returns the expected outcome for each consumer.
     pub(crate) fn expected(&self) -> impl Iterator<Item = (Key, Expected)> {
         let nobody: &'static [&'static str] = &[""];
-        let (consumers, expected) = match (self.form, self.task.act) {
+        let (consumers, expected) = match (self.form, self.task.action) {
             (Form::UnknownType, _) if self.place == NEIGHBOR => {
                 (self.consumers(), Expected::Processed)
             }
@@ -281,12 +281,14 @@ impl Message {
                 (self.consumers(), Expected::Dead("no_ordering_key"))
             }
             (Form::Broken, _) => (self.consumers(), Expected::Dead("undecodable")),
-            (Form::Good, Act::Fail | Act::Panic | Act::Kill) => {
+            (Form::Good, Action::Fail | Action::Panic | Action::Kill) => {
                 (self.consumers(), Expected::Dead("attempts_exhausted"))
             }
-            (Form::Good, Act::Reject) => (self.consumers(), Expected::Dead("rejected")),
-            (Form::Good, Act::NeedsReplay) => (self.consumers(), Expected::ProcessedOr("rejected")),
-            (Form::Good, Act::Sometimes { .. }) => (
+            (Form::Good, Action::Reject) => (self.consumers(), Expected::Dead("rejected")),
+            (Form::Good, Action::NeedsReplay) => {
+                (self.consumers(), Expected::ProcessedOr("rejected"))
+            }
+            (Form::Good, Action::Sometimes { .. }) => (
                 self.consumers(),
                 Expected::ProcessedOr("attempts_exhausted"),
             ),

@@ -7,7 +7,7 @@ use inbox_guarantees::Sandbox;
 use crate::counts::Happened;
 use crate::database::SoakDatabase;
 use crate::message::{
-    ACCOUNTS, Act, Expected, IN_ORDER, Key, Message, NEIGHBOR, PLACES, account, account_name,
+    ACCOUNTS, Action, Expected, IN_ORDER, Key, Message, NEIGHBOR, PLACES, account, account_name,
     consumers,
 };
 
@@ -146,7 +146,7 @@ impl Verdict {
         found: &Found,
         happened: &Happened,
     ) {
-        let what = || format!("{} ({:?}): {found:?}", named(key), message.task.act);
+        let what = || format!("{} ({:?}): {found:?}", named(key), message.task.action);
         let (may_succeed, reason) = match expected {
             Expected::Processed => (true, None),
             Expected::ProcessedOr(reason) => (true, Some(reason)),
@@ -181,7 +181,7 @@ impl Verdict {
             self.wrong
                 .push(format!("{}: claim and ledger disagree", what()));
         }
-        if message.task.act == Act::NeedsReplay {
+        if message.task.action == Action::NeedsReplay {
             self.replayed += found.amounts.len();
         }
     }

@@ -40,7 +40,7 @@ impl ErrorClass {
     /// Returns `true` if the connection must be closed, because it may have cached an old schema or lead to a server
     /// that was replaced.
     #[must_use]
-    pub const fn spoils_connection(self) -> bool {
+    pub const fn must_close(self) -> bool {
         matches!(self, Self::Outage | Self::Connection | Self::Schema)
     }
 }

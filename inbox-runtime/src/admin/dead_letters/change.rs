@@ -6,7 +6,7 @@ use super::{DeadLetters, ReplayOutcome};
 use crate::admin::AdminError;
 use crate::admin::handle::CLAIM_TIMEOUT;
 use crate::admin::transaction::commit;
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{
     Claim, ClaimKey, ClaimOutcome, Claims, ConsumerRow, DeadLetterEntry, DeadLetterReason,
     ExistingClaim, InboxDatabase, Session,
@@ -203,7 +203,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         }
         let entry = session.dead_letters().find(id).await?;
         if Db::is_behind_pooler(statements) {
-            limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
+            with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
         }
         entry.ok_or(AdminError::DeadLetterNotFound { id })
     }
@@ -221,15 +221,15 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let claims = Claims {
             begin: &self.admin.begin,
             claims: &[Claim::new(key, &empty).for_rerun(rerun)],
-            gives_way: false,
+            fails_on_lock: false,
         };
         let limit = CLAIM_TIMEOUT + STATEMENT_LIMIT;
-        let results = limited(limit, "the claim", session.claim(&claims)).await?;
+        let results = with_timeout(limit, "the claim", session.claim(&claims)).await?;
         if matches!(results.as_slice(), [ClaimOutcome::Won { .. }]) {
             return Ok(true);
         }
         let keys = [key];
-        let (existing, _) = limited(
+        let (existing, _) = with_timeout(
             STATEMENT_LIMIT,
             "reading the claim",
             session.skip(&keys, None),

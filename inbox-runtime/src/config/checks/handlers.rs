@@ -6,7 +6,7 @@ use inbox_core::{ConsumerName, HandlerSpec, Place, RetryDelays};
 
 use crate::config::values::{Candidate, Config};
 use crate::db::InboxDatabase;
-use crate::wording::{in_words, list, place};
+use crate::wording::{format_duration, list, place};
 
 // The attribute has the same limits.
 const MAX_TIMEOUT: Duration = Duration::from_hours(12);
@@ -117,8 +117,8 @@ fn handler_problems<Db: InboxDatabase>(
     if spec.timeout.is_zero() || spec.timeout > MAX_TIMEOUT {
         problems.push(format!(
             "`timeout` must be above zero and at most {}, but is {}",
-            in_words(MAX_TIMEOUT),
-            in_words(spec.timeout)
+            format_duration(MAX_TIMEOUT),
+            format_duration(spec.timeout)
         ));
     }
     if let Some(attempts) = spec.max_attempts

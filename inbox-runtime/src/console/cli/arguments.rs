@@ -70,13 +70,17 @@ pub(super) struct Options {
 
 impl Options {
     pub(super) fn tables(&self) -> Tables {
-        let tables = self.schema.iter().fold(Tables::default(), Tables::schema);
-        let tables = self
-            .prefix
-            .as_deref()
-            .into_iter()
-            .fold(tables, Tables::prefix);
-        self.processed_table.iter().fold(tables, Tables::processed)
+        let mut tables = Tables::default();
+        if let Some(schema) = &self.schema {
+            tables = tables.schema(schema);
+        }
+        if let Some(prefix) = &self.prefix {
+            tables = tables.prefix(prefix);
+        }
+        if let Some(name) = &self.processed_table {
+            tables = tables.processed(name);
+        }
+        tables
     }
 }
 
@@ -402,7 +406,10 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn build(&self) -> Filter {
-        let filter = self.tenant.iter().fold(Filter::new(), Filter::tenant);
+        let mut filter = Filter::new();
+        if let Some(tenant) = &self.tenant {
+            filter = filter.tenant(tenant);
+        }
         match &self.message_id {
             Some(id) => filter.message_ids([id]),
             None => filter,
@@ -484,30 +491,46 @@ impl WaitingFilter {
 
 impl DeadLetterFilter {
     pub(super) fn build(self) -> Filter {
-        let filter = message_filter(
+        let mut filter = message_filter(
             self.consumer,
             self.tenant,
             self.message_type,
             self.message_id,
         );
-        let filter = self.source.into_iter().fold(filter, Filter::source);
-        let filter = self.cause.into_iter().fold(filter, Filter::cause);
-        let filter = self.since.into_iter().fold(filter, Filter::since);
-        let filter = self.until.into_iter().fold(filter, Filter::until);
-        self.reason.into_iter().fold(filter, Filter::reason)
+        if let Some(source) = self.source {
+            filter = filter.source(source);
+        }
+        if let Some(cause) = self.cause {
+            filter = filter.cause(cause);
+        }
+        if let Some(since) = self.since {
+            filter = filter.since(since);
+        }
+        if let Some(until) = self.until {
+            filter = filter.until(until);
+        }
+        if let Some(reason) = self.reason {
+            filter = filter.reason(reason);
+        }
+        filter
     }
 }
 
 impl StoredFilter {
     pub(super) fn build(self) -> Filter {
-        let filter = message_filter(
+        let mut filter = message_filter(
             self.consumer,
             self.tenant,
             self.message_type,
             self.message_id,
         );
-        let filter = self.since.into_iter().fold(filter, Filter::since);
-        self.until.into_iter().fold(filter, Filter::until)
+        if let Some(since) = self.since {
+            filter = filter.since(since);
+        }
+        if let Some(until) = self.until {
+            filter = filter.until(until);
+        }
+        filter
     }
 }
 
@@ -517,9 +540,16 @@ fn message_filter(
     message_type: Option<String>,
     ids: Vec<String>,
 ) -> Filter {
-    let filter = consumer.into_iter().fold(Filter::new(), Filter::consumer);
-    let filter = tenant.into_iter().fold(filter, Filter::tenant);
-    let filter = message_type.into_iter().fold(filter, Filter::message_type);
+    let mut filter = Filter::new();
+    if let Some(consumer) = consumer {
+        filter = filter.consumer(consumer);
+    }
+    if let Some(tenant) = tenant {
+        filter = filter.tenant(tenant);
+    }
+    if let Some(message_type) = message_type {
+        filter = filter.message_type(message_type);
+    }
     if ids.is_empty() {
         filter
     } else {

@@ -36,8 +36,12 @@ pub(super) async fn run<Db: InboxDatabase>(
     options: &Options,
 ) -> CommandResult {
     let (mut output, mut tables) = (Output::new(options.json), options.tables());
-    if let CliCommand::Migrate { colocate_with, .. } = &command {
-        tables = colocate_with.iter().fold(tables, Tables::colocate_with);
+    if let CliCommand::Migrate {
+        colocate_with: Some(table),
+        ..
+    } = &command
+    {
+        tables = tables.colocate_with(table);
     }
     tables.check()?;
     let is_ok = match command {
@@ -152,7 +156,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 after,
                 limit,
             }) => {
-                let mut filter = after.into_iter().fold(filter.build(), Filter::after);
+                let mut filter = filter.build();
+                if let Some(after) = after {
+                    filter = filter.after(after);
+                }
                 if replayed {
                     filter = filter.state(DeadLetterState::Replayed);
                 }
@@ -329,7 +336,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 created_before,
             }) => Action::AcceptLostPartitions(consumer, created_before),
             CliCommand::Purge { consumer } => {
-                Action::Purge(consumer.into_iter().fold(Filter::new(), Filter::consumer))
+                let mut filter = Filter::new();
+                if let Some(consumer) = consumer {
+                    filter = filter.consumer(consumer);
+                }
+                Action::Purge(filter)
             }
             // These need no tables, and were handled earlier.
             CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {

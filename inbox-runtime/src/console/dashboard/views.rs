@@ -191,8 +191,11 @@ async fn causes<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
 }
 
 fn paged(filter: Filter, request: &PageRequest<'_>) -> Result<Filter, PageError> {
-    let after = request.params.number("after")?;
-    Ok(after.into_iter().fold(filter.limit(ROWS), Filter::after))
+    let mut filter = filter.limit(ROWS);
+    if let Some(after) = request.params.number("after")? {
+        filter = filter.after(after);
+    }
+    Ok(filter)
 }
 
 fn filter_form(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
@@ -314,7 +317,7 @@ fn run_button(request: &PageRequest<'_>, entry: &WaitingEntry) -> Markup {
     match entry.state {
         WaitingState::Delayed => button(request, "Retry now", "retry-now", Some(entry.id)),
         WaitingState::Scheduled => button(request, "Run now…", "retry-now", Some(entry.id)),
-        WaitingState::Due | WaitingState::Behind => html! {},
+        WaitingState::Due | WaitingState::Blocked => html! {},
     }
 }
 

@@ -14,7 +14,7 @@ use crate::db::claim::{
 };
 use crate::db::database::{Backend, Claiming};
 use crate::db::dialect::{list, time_literal};
-use crate::db::driver::{QueryResults, garbled, run};
+use crate::db::driver::{QueryResults, out_of_sync, run};
 
 /// How many seconds reading a claim waits for the transaction that holds it.
 const FIND_WAIT: u64 = 5;
@@ -61,7 +61,7 @@ impl Claiming for MySql {
     async fn adopt_claim(backend: &mut Backend<Self>) -> sqlx::Result<ClaimMark> {
         let conn = backend.tx.conn();
         run::<Self>(conn, set_lock_wait(&backend.state.settings.lock_wait)).await?;
-        let Xid(nonce) = backend.state.transaction.ok_or_else(garbled)?;
+        let Xid(nonce) = backend.state.transaction.ok_or_else(out_of_sync)?;
         Ok(ClaimMark {
             nonce,
             transaction: 0,
@@ -139,7 +139,7 @@ fn any_dead_letter(statements: &Statements, claims: &[Claim<'_>]) -> String {
 fn is_inserted(results: QueryResults<MySql>, count: usize) -> sqlx::Result<bool> {
     match results.checked() {
         Ok(results) if results.rows_affected() == count as u64 => Ok(true),
-        Ok(_) => Err(garbled()),
+        Ok(_) => Err(out_of_sync()),
         // A failed statement does not abort the transaction.
         Err(error) if number(&error) == Some(ER_DUP_ENTRY) => Ok(false),
         Err(error) => Err(error),

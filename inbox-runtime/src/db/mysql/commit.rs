@@ -7,7 +7,7 @@ use super::session::{State, Xid};
 use crate::db::claim::{Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest};
 use crate::db::database::{Backend, Committing, Replicating};
-use crate::db::driver::uneven_depth;
+use crate::db::driver::unbalanced_depth;
 use crate::db::stored::{FinalStatus, StoredRows};
 use crate::db::{attempts, response};
 
@@ -63,8 +63,8 @@ async fn open_transaction(backend: &mut Backend<MySql>) -> Result<Xid, CommitOut
     let conn = backend.tx.conn();
     // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
     conn.flush().await.map_err(fence_failed)?;
-    match uneven_depth::<MySql>(conn) {
-        Some(depth) => Err(CommitOutcome::Uneven(depth)),
+    match unbalanced_depth::<MySql>(conn) {
+        Some(depth) => Err(CommitOutcome::UnbalancedSavepoints(depth)),
         None => backend.state.transaction.ok_or(CommitOutcome::Gone),
     }
 }
@@ -82,6 +82,6 @@ fn fence_failed(error: sqlx::Error) -> CommitOutcome {
     match number(&error) {
         Some(ER_XAER_NOTA) => CommitOutcome::Gone,
         _ if is_aborted(&error) => CommitOutcome::Aborted,
-        _ => CommitOutcome::Unproven(error),
+        _ => CommitOutcome::FenceFailed(error),
     }
 }

@@ -14,7 +14,7 @@ use super::interrupt::Interrupt;
 use super::settings::PoolSettings;
 use crate::db::database::{Backend, Sessions};
 use crate::db::driver::{
-    QueryResults, begin_counted, check_depth, garbled, one_row, run, unwind_to,
+    QueryResults, begin_counted, check_depth, one_row, out_of_sync, run, unwind_to,
 };
 use crate::db::session::Begin;
 
@@ -72,7 +72,7 @@ impl Backend<MySql> {
         if last == Some(echo) {
             self.state.transaction = None;
         } else {
-            results.error.get_or_insert_with(garbled);
+            results.error.get_or_insert_with(out_of_sync);
         }
         results
     }
@@ -146,7 +146,7 @@ impl Sessions for MySql {
     }
 
     async fn commit(backend: &mut Backend<Self>) -> sqlx::Result<()> {
-        let xid = backend.state.transaction.ok_or_else(garbled)?;
+        let xid = backend.state.transaction.ok_or_else(out_of_sync)?;
         let results = backend.xa_commit(xid).await;
         results.error.map_or(Ok(()), Err)
     }

@@ -10,7 +10,7 @@
 //!              dead
 //! ```
 //!
-//! A failed row blocks its ordering key. It gets a `held_key`, and so do the rows that queue behind it, which keeps
+//! A failed row blocks its ordering key. It gets a `blocked_key`, and so do the rows that queue behind it, which keeps
 //! them out of the scan for pending rows. The statement that reads a row also decides whether it may be sent, so a
 //! relay with stale results can send duplicates, but never out of order. `next_attempt_at` only says when to read a
 //! key's queue again. The first row of each queue has one, unless it is dead.

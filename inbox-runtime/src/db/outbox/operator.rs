@@ -37,7 +37,7 @@ pub struct OutboxEntry {
     /// The destination, such as a topic or a queue.
     pub destination: String,
     /// The ordering key whose later messages wait for this one.
-    pub held_key: Option<String>,
+    pub blocked_key: Option<String>,
     /// When the message was written. If a delayed message has had to wait further, this is when its delay ended.
     pub created_at: SystemTime,
     /// The number of failed attempts.
@@ -48,12 +48,15 @@ pub struct OutboxEntry {
 
 impl OutboxEntry {
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
-        let (held_key, tenant) = (row.optional_text("held_key")?, row.optional_text("tenant")?);
+        let (blocked_key, tenant) = (
+            row.optional_text("blocked_key")?,
+            row.optional_text("tenant")?,
+        );
         Ok(Self {
             id: row.integer("id")?,
             message_id: row.text("message_id")?,
             destination: row.text("destination")?,
-            held_key: held_key.map(|key| without_tenant(&key, tenant.as_deref())),
+            blocked_key: blocked_key.map(|key| without_tenant(&key, tenant.as_deref())),
             tenant,
             created_at: row.time("created_at_micros")?,
             attempts: row.integer("attempts")?,
@@ -71,7 +74,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<Vec<OutboxEntry>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
         let select = Query::<Db>::new(format!(
-            "SELECT id, message_id, destination, held_key, {}, attempts, failure, tenant FROM {} WHERE {} LIMIT $2",
+            "SELECT id, message_id, destination, blocked_key, {}, attempts, failure, tenant FROM {} WHERE {} LIMIT $2",
             as_micros::<Db>("created_at"),
             self.table,
             state.oldest_first("AND id > $1"),
@@ -130,7 +133,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     pub(crate) async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
         self.lock().await?;
         let from = format!("{} WHERE id = {id} AND sent_at IS NULL", self.table);
-        let select = Query::<Db>::new(format!("SELECT held_key FROM {from}")).uncached();
+        let select = Query::<Db>::new(format!("SELECT blocked_key FROM {from}")).uncached();
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(false);
         };

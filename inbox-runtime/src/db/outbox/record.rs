@@ -28,7 +28,7 @@ pub(crate) enum PublishOutcome {
     Dead {
         failure: FailureText,
         /// Whether it blocks its ordering key.
-        holds_key: bool,
+        blocks_key: bool,
     },
 }
 
@@ -52,10 +52,13 @@ impl PublishOutcome {
                 let values = [ids, ("delay", &delay), ("is_unroutable", &is_unroutable)];
                 (sql.record_retry.fill(&values), Some(failure))
             }
-            Self::Dead { failure, holds_key } => {
+            Self::Dead {
+                failure,
+                blocks_key,
+            } => {
                 let update = sql
                     .record_dead
-                    .fill(&[ids, ("holds_key", &holds_key.to_string())]);
+                    .fill(&[ids, ("blocks_key", &blocks_key.to_string())]);
                 (update, Some(failure))
             }
         }
@@ -84,7 +87,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         let is_all = self.mark_sent(round, outcomes).await?.done == outcomes.len();
         let outcomes = if is_all { &[] } else { outcomes };
-        let mut keys = self.held_keys(outcomes).await?;
+        let mut keys = self.blocked_keys(outcomes).await?;
         keys.extend(round.queues.iter().cloned());
         let mut alike = BTreeMap::<_, Vec<_>>::new();
         for (row, outcome) in outcomes {
@@ -136,9 +139,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(Marked { wanted, done })
     }
 
-    /// Reads the current `held_key` of these rows. Another relay may have changed it before a late confirmation
+    /// Reads the current `blocked_key` of these rows. Another relay may have changed it before a late confirmation
     /// arrived.
-    async fn held_keys(
+    async fn blocked_keys(
         &mut self,
         outcomes: &[(i64, PublishOutcome)],
     ) -> sqlx::Result<BTreeSet<String>> {
@@ -146,7 +149,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             return Ok(BTreeSet::new());
         }
         let rows = has_id(outcomes.iter().map(|(row, _)| *row));
-        let select = format!("SELECT held_key FROM {} WHERE {rows}", self.table);
+        let select = format!("SELECT blocked_key FROM {} WHERE {rows}", self.table);
         let rows = Query::<Db>::new(select).uncached().all(self.conn).await?;
         rows.iter()
             .filter_map(|row| row.optional_text(0).transpose())

@@ -97,7 +97,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
         let first = |key: &str| {
             format!(
                 "SELECT * FROM (SELECT id, CASE WHEN status = 'waiting' AND next_attempt_at IS NULL THEN 1 ELSE 0 END \
-                 AS is_next FROM {table} WHERE held_key = {key} ORDER BY id LIMIT 1) AS line"
+                 AS is_next FROM {table} WHERE blocked_key = {key} ORDER BY id LIMIT 1) AS line"
             )
         };
         let mut next = Vec::new();

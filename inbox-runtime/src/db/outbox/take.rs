@@ -176,11 +176,11 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             sql.take_blocked
                 .fill(&[("small", &small), ("key", key), ("limit", &limit)])
         };
-        let mut stopped = HashSet::new();
+        let mut blocked = HashSet::new();
         for row in self.queues(&keys, select).await? {
             let message = OutboxMessage::read(&row)?;
-            if !message.is_ready || stopped.contains(&message.key) {
-                stopped.insert(message.key);
+            if !message.is_ready || blocked.contains(&message.key) {
+                blocked.insert(message.key);
             } else {
                 queued.remove(&message.row);
                 round.messages.push(message);

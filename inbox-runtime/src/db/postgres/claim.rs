@@ -7,7 +7,7 @@ use std::time::Duration;
 use sqlx::{Postgres, Row as _};
 
 use super::dialect::Statements;
-use super::durability::{note_server, push_commit};
+use super::durability::{push_commit, record_server};
 use super::literals::{bytes_of_hex, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
 use super::prepared::Prepared;
@@ -18,10 +18,10 @@ use crate::db::claim::{
 };
 use crate::db::database::{Backend, Claiming};
 use crate::db::dialect::{Hex, time_literal};
-use crate::db::driver::{Query, QueryResults, Row, check_depth, garbled, run};
+use crate::db::driver::{Query, QueryResults, Row, check_depth, out_of_sync, run};
 
-/// The lock timeout of a transaction that gives way. The server takes a second to detect a deadlock.
-const GIVE_WAY_AFTER: &str = "5ms";
+/// The lock timeout of a shared transaction. The server takes a second to detect a deadlock.
+const SHARED_LOCK_TIMEOUT: &str = "5ms";
 
 /// Sleeps briefly and returns a row if a transaction is open. Ignores prepared transactions, which may never end.
 const IS_STILL_OPEN: &str = "SELECT pg_sleep(0.02) FROM pg_locks \
@@ -48,10 +48,10 @@ impl Claiming for Postgres {
             let mut pipeline = Pipeline::new(backend);
             let adopt = pipeline.push(pipeline.statements.sql.adopt_claim.text());
             let results = pipeline.run().await?;
-            let row = results.rows_of(adopt).first().ok_or_else(garbled)?;
+            let row = results.rows_of(adopt).first().ok_or_else(out_of_sync)?;
             backend
                 .state
-                .note_claimed(transaction_of(row)?, row.integer(1)?);
+                .record_claimed(transaction_of(row)?, row.integer(1)?);
         }
         Ok(ClaimMark {
             transaction: backend.state.transaction,
@@ -87,11 +87,11 @@ impl Claiming for Postgres {
         let next = next.map(|next| push_claims(&mut pipeline, next));
         let results = pipeline.send().await;
         if results.completed() < commit {
-            return Err(results.error.unwrap_or_else(garbled));
+            return Err(results.error.unwrap_or_else(out_of_sync));
         }
         let existing = read_existing(keys, results.rows_of(existing))?;
         backend.state.is_open = next.is_some();
-        note_server(&mut backend.state, &results, commit);
+        record_server(&mut backend.state, &results, commit);
         Ok((
             existing,
             next.map(|next| next.read(&mut backend.state, results)),
@@ -134,13 +134,13 @@ pub(super) struct SentClaims<'a> {
 pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -> SentClaims<'a> {
     let (claims, mark) = (group.claims, ClaimMark::random());
     push_begin(pipeline, group.begin);
-    let lock_timeout = text(group.gives_way.then_some(GIVE_WAY_AFTER));
-    if group.gives_way {
+    let lock_timeout = text(group.fails_on_lock.then_some(SHARED_LOCK_TIMEOUT));
+    if group.fails_on_lock {
         pipeline.push(format_args!("SET LOCAL lock_timeout = {lock_timeout}"));
     }
     let distributed = pipeline.statements.distributed();
     if let Some(citus) = &pipeline.statements.citus
-        && (group.gives_way || distributed.is_some())
+        && (group.fails_on_lock || distributed.is_some())
     {
         pipeline.push(citus.sql.spread_lock_timeout.text());
     }
@@ -188,12 +188,12 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
 fn push_insert(
     pipeline: &mut Pipeline<'_>,
     claims: &[Claim<'_>],
-    is_timed: bool,
+    has_created_at: bool,
     nonce: i64,
 ) -> usize {
     let consumer = text(claims.first().map(|claim| claim.key.consumer));
     if let [claim] = claims
-        && !is_timed
+        && !has_created_at
     {
         let id = text(claim.key.message_id.encoded());
         let kind = text(claim.message_type.as_deref());
@@ -213,7 +213,7 @@ fn push_insert(
     let correlations = texts(claims.iter().map(|claim| claim.correlation_id.as_deref()));
     let hashes = plain_array(claims.iter().map(|it| Hex(it.payload_hash.as_bytes())));
     let values = format_args!("{ids},{consumer},{kinds},{correlations},{hashes},'{nonce}'");
-    if is_timed {
+    if has_created_at {
         let times = times(claims.iter().map(|claim| claim.key.created_at));
         // Without a forced generic plan, the server plans this statement again for every small group.
         pipeline.execute_on_claims(Prepared::ClaimTimed, format_args!("{values},{times}"))
@@ -240,9 +240,9 @@ impl SentClaims<'_> {
                 state.interrupt.as_ref().map_or(Ok(0), |_| row.integer(2))?
             }
             [] if self.claimed.is_none() => 0,
-            _ => return Err(garbled()),
+            _ => return Err(out_of_sync()),
         };
-        state.note_claimed(self.mark.transaction, process);
+        state.record_claimed(self.mark.transaction, process);
         state.has_read_history = self.history.is_some();
 
         let won = ClaimOutcome::without_history(self.mark, has_dead_letter);
@@ -281,7 +281,7 @@ impl SentClaims<'_> {
             .claims
             .binary_search_by_key(&id, |it| it.key.message_id.encoded());
         let outcome = position.ok().and_then(|at| outcomes.get_mut(at));
-        outcome.ok_or_else(garbled)
+        outcome.ok_or_else(out_of_sync)
     }
 }
 
@@ -300,7 +300,7 @@ pub(super) fn select_existing(statements: &Statements, keys: &[ClaimKey<'_>]) ->
         Some(citus) => Some(citus.find_claims(&statements.tables, keys)),
         None => keys
             .iter()
-            .any(ClaimKey::is_timed)
+            .any(ClaimKey::has_created_at)
             .then(|| select_timed(statements, keys)),
     }
 }

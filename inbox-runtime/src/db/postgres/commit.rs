@@ -5,7 +5,7 @@ use sqlx::{Connection as _, Postgres};
 
 use super::claim::push_claims;
 use super::dialect::Statements;
-use super::durability::{note_server, push_commit};
+use super::durability::{push_commit, record_server};
 use super::errors::{
     DIVISION_BY_ZERO, IN_FAILED_TRANSACTION, LOCK_NOT_AVAILABLE, QUERY_CANCELED,
     READ_ONLY_TRANSACTION, SERIALIZATION_FAILURE, UNKNOWN_STATEMENT, is_known_rollback, sqlstate,
@@ -17,7 +17,7 @@ use crate::db::claim::{Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest};
 use crate::db::database::{Backend, Committing};
 use crate::db::dialect::{Hex, time_literal};
-use crate::db::driver::uneven_depth;
+use crate::db::driver::unbalanced_depth;
 use crate::db::response::encode;
 
 impl Committing for Postgres {
@@ -27,8 +27,8 @@ impl Committing for Postgres {
         next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         backend.state.sent_commit = false;
-        if let Some(depth) = uneven_depth::<Self>(backend.tx.conn()) {
-            return (CommitOutcome::Uneven(depth), None);
+        if let Some(depth) = unbalanced_depth::<Self>(backend.tx.conn()) {
+            return (CommitOutcome::UnbalancedSavepoints(depth), None);
         }
         // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
         if let Err(error) = backend.tx.conn().flush().await {
@@ -52,11 +52,11 @@ impl Committing for Postgres {
             .first()
             .and_then(|row| transaction_of(row).ok());
         if results.completed() >= fence && fenced != Some(transaction) {
-            return (CommitOutcome::Garbled, None);
+            return (CommitOutcome::OutOfSync, None);
         }
         if results.completed() >= commit {
             state.is_open = next.is_some();
-            note_server(state, &results, commit);
+            record_server(state, &results, commit);
             // AND CHAIN passes on a handler's READ ONLY. The caller then claims `next` in a new transaction.
             if results.error.as_ref().and_then(sqlstate) == Some(READ_ONLY_TRANSACTION) {
                 return (CommitOutcome::Committed, None);
@@ -69,11 +69,11 @@ impl Committing for Postgres {
         let citus = statements.citus.as_ref();
         let failed = results.completed() + 1;
         let outcome = match results.error {
-            None => CommitOutcome::Garbled,
+            None => CommitOutcome::OutOfSync,
             Some(error) if failed <= fence => fence_failed(statements, error),
             Some(error) if failed < commit => bookkeeping_failed(error),
             Some(error)
-                if citus.is_some_and(|citus| citus.note_failed_commit(done.keys, &error)) =>
+                if citus.is_some_and(|citus| citus.record_failed_commit(done.keys, &error)) =>
             {
                 CommitOutcome::Unknown(error)
             }
@@ -120,7 +120,7 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
             Prepared::Response,
             format_args!("{id},{consumer},'{response}'"),
         );
-        if key.is_timed() {
+        if key.has_created_at() {
             pipeline.push(statements.sql.partitioned_response.fill(&[
                 ("id", &id.to_string()),
                 ("consumer", &consumer.to_string()),
@@ -148,7 +148,7 @@ fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {
         Some(DIVISION_BY_ZERO) => CommitOutcome::Gone,
         // A pooler reassigns the session when the transaction ends.
         Some(UNKNOWN_STATEMENT) if statements.behind_pooler => CommitOutcome::Gone,
-        Some(_) => CommitOutcome::Unproven(error),
+        Some(_) => CommitOutcome::FenceFailed(error),
     }
 }
 
@@ -158,7 +158,7 @@ fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
         None => CommitOutcome::Unknown(error),
         Some(DIVISION_BY_ZERO) => CommitOutcome::LeaseLost,
         // The claim could be written, so it was the handler that set READ ONLY or a statement timeout.
-        Some(READ_ONLY_TRANSACTION | QUERY_CANCELED) => CommitOutcome::Unproven(error),
+        Some(READ_ONLY_TRANSACTION | QUERY_CANCELED) => CommitOutcome::FenceFailed(error),
         Some(SERIALIZATION_FAILURE | LOCK_NOT_AVAILABLE) => CommitOutcome::Refused(error),
         Some(_) => CommitOutcome::Failed(error),
     }

@@ -12,7 +12,7 @@ use super::literals::text;
 use super::pipeline::{Pipeline, State};
 use crate::db::database::{Backend, Replicating};
 use crate::db::dialect::list;
-use crate::db::driver::{Query, QueryResults, Row, all_rows, garbled, one_row};
+use crate::db::driver::{Query, QueryResults, Row, all_rows, one_row, out_of_sync};
 use crate::db::durability::{Replication, Server};
 use crate::db::inspect::{Finding, InspectOptions};
 
@@ -81,7 +81,7 @@ impl Replicating for Postgres {
                 standbys.push((row.text(2)?, row.integer(3)?));
             }
         }
-        let first = rows.first().ok_or_else(garbled)?;
+        let first = rows.first().ok_or_else(out_of_sync)?;
         Ok(Replication {
             server: Server(first.integer(0)?),
             flushed: first.integer(1)?,
@@ -115,7 +115,7 @@ pub(super) fn push_commit(pipeline: &mut Pipeline<'_>) -> usize {
 }
 
 /// Notes the server on which the statement from [`push_commit`] succeeded.
-pub(super) fn note_server(state: &mut State, results: &QueryResults<Postgres>, commit: usize) {
+pub(super) fn record_server(state: &mut State, results: &QueryResults<Postgres>, commit: usize) {
     if state.identifies_server {
         let read = |row: &Row<Postgres>| row.integer::<i64>(0).ok();
         let server = results.rows_of(commit - 1).first().and_then(read);
@@ -134,7 +134,7 @@ pub(super) async fn commit(
     let commit = push_commit(&mut pipeline);
     let results = pipeline.send().await.checked()?;
     backend.state.is_open = false;
-    note_server(&mut backend.state, &results, commit);
+    record_server(&mut backend.state, &results, commit);
     Ok(())
 }
 

@@ -29,7 +29,7 @@ use crate::db::partitions::{Coverage, Partition, missing, period_start};
 use crate::db::periods::Periods;
 use crate::db::retention::Expiry;
 use crate::db::tables::TableNames;
-use crate::db::time::{moment, seconds};
+use crate::db::time::{from_micros, seconds};
 
 /// The lock timeout exceeds the second after which autovacuum gives up its lock.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '3s'; \
@@ -537,7 +537,11 @@ fn prefix(names: &TableNames, consumer: &str) -> String {
 
 /// Parses the end of a partition's name: its start and its end, in seconds since 1970.
 fn parse_period(text: &str) -> Option<Range<SystemTime>> {
-    let time = |seconds: &str| Some(moment(seconds.parse::<i64>().ok()?.checked_mul(1_000_000)?));
+    let time = |seconds: &str| {
+        Some(from_micros(
+            seconds.parse::<i64>().ok()?.checked_mul(1_000_000)?,
+        ))
+    };
     let (start, end) = text.split_once('_')?;
     Some(time(start)?..time(end)?)
 }

@@ -8,7 +8,7 @@ use super::dialect::{INDEX_PLANS, Statements};
 use super::interrupt::{Interrupt, Target};
 use super::prepared::Prepared;
 use crate::db::database::Backend;
-use crate::db::driver::{QueryResults, Row, garbled};
+use crate::db::driver::{QueryResults, Row, out_of_sync};
 use crate::db::durability::Server;
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl State {
         }
     }
 
-    pub(super) fn note_claimed(&mut self, transaction: i64, process: i64) {
+    pub(super) fn record_claimed(&mut self, transaction: i64, process: i64) {
         self.transaction = transaction;
         let target = Target {
             transaction,
@@ -203,7 +203,7 @@ impl<'s> Pipeline<'s> {
         let length = self.length;
         let results = self.send().await.checked()?;
         if results.completed() != length {
-            return Err(garbled());
+            return Err(out_of_sync());
         }
         Ok(results)
     }
@@ -217,5 +217,5 @@ pub(super) fn str_at(row: &Row<Postgres>, column: usize) -> sqlx::Result<&str> {
 /// Reads a transaction id from the first column of a pipeline's row, or 0 for NULL. The driver lacks the type `xid8`.
 pub(super) fn transaction_of(row: &Row<Postgres>) -> sqlx::Result<i64> {
     let id: Option<&str> = row.0.try_get_unchecked(0)?;
-    id.map_or(Ok(0), |id| id.parse().map_err(|_| garbled()))
+    id.map_or(Ok(0), |id| id.parse().map_err(|_| out_of_sync()))
 }

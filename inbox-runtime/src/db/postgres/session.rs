@@ -18,7 +18,7 @@ use super::pipeline::{Pipeline, State, str_at};
 use super::prepared::Prepared;
 use crate::db::database::{Backend, Replicating as _, Sessions};
 use crate::db::dialect::Dialect as _;
-use crate::db::driver::{begin_counted, check_depth, garbled, unwind_to};
+use crate::db::driver::{begin_counted, check_depth, out_of_sync, unwind_to};
 use crate::db::lock::locking;
 use crate::db::session::Begin;
 
@@ -121,7 +121,7 @@ impl Sessions for Postgres {
         ));
         match pipeline.run().await?.rows_of(check) {
             [row] if matches!(str_at(row, 0), Ok("rolled back")) => backend.state.is_open = false,
-            _ => return Err(garbled()),
+            _ => return Err(out_of_sync()),
         }
         Ok(())
     }

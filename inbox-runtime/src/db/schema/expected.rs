@@ -189,7 +189,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
             ("payload", PAYLOAD, Always),
             ("created_at", Time, WithNow),
             ("status", Text(10), Always),
-            ("held_key", Id(MAX_ID_BYTES), Sometimes),
+            ("blocked_key", Id(MAX_ID_BYTES), Sometimes),
             ("next_attempt_at", Time, Sometimes),
             ("attempts", Integer(4), ByDefault("0")),
             ("failure", NOTE, Sometimes),

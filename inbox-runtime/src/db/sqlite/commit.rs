@@ -9,7 +9,7 @@ use super::session::State;
 use crate::db::claim::{Claims, NextClaimed};
 use crate::db::commit::{CommitOutcome, CommitRequest};
 use crate::db::database::{Backend, Committing, Replicating, Sessions as _};
-use crate::db::driver::uneven_depth;
+use crate::db::driver::unbalanced_depth;
 use crate::db::stored::{FinalStatus, StoredRows};
 use crate::db::{attempts, response};
 
@@ -67,20 +67,22 @@ impl Committing for Sqlite {
 async fn fence(backend: &mut Backend<Sqlite>) -> Result<(), CommitOutcome> {
     let conn = backend.tx.conn();
     // The rollback of a dropped savepoint may still be in flight.
-    if uneven_depth::<Sqlite>(conn).is_some() {
-        conn.ping().await.map_err(CommitOutcome::Unproven)?;
+    if unbalanced_depth::<Sqlite>(conn).is_some() {
+        conn.ping().await.map_err(CommitOutcome::FenceFailed)?;
     }
     if backend.state.is_rolled_back() {
         return Err(CommitOutcome::Gone);
     }
-    uneven_depth::<Sqlite>(conn).map_or(Ok(()), |depth| Err(CommitOutcome::Uneven(depth)))
+    unbalanced_depth::<Sqlite>(conn).map_or(Ok(()), |depth| {
+        Err(CommitOutcome::UnbalancedSavepoints(depth))
+    })
 }
 
 /// Classifies the failure of a statement between the fence and COMMIT.
 fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
     match result_code(&error) {
         // The claim could be written, so it was the handler that set `query_only`.
-        Some(READONLY) => CommitOutcome::Unproven(error),
+        Some(READONLY) => CommitOutcome::FenceFailed(error),
         _ => CommitOutcome::Failed(error),
     }
 }

@@ -73,10 +73,10 @@ impl Dialect for Sqlite {
         )
     }
 
-    fn is_reached(column: &str, moment: &str) -> String {
+    fn is_reached(column: &str, time: &str) -> String {
         // A value that is not a valid time counts as reached.
         format!(
-            "{column} <= {moment} AND (julianday({column}, 'auto') > julianday({moment})) IS NOT TRUE"
+            "{column} <= {time} AND (julianday({column}, 'auto') > julianday({time})) IS NOT TRUE"
         )
     }
 

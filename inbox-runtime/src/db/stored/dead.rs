@@ -131,7 +131,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .integer(0)
             .text(entry.message_type.as_deref())
             .time(key.created_at);
-        let is_queued = park.execute(self.conn).await.map_err(Db::name_sequence)? > 0;
+        let is_queued = park
+            .execute(self.conn)
+            .await
+            .map_err(Db::explain_sequence_error)?
+            > 0;
         if let Some((id, ordering_key)) = dequeued {
             self.update("status = 'waiting'", &format!("id = {id}"))
                 .await?;

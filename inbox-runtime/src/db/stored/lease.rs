@@ -16,7 +16,7 @@ use crate::db::driver::{Row, run};
 use crate::db::lock::lock;
 use crate::db::position::Position;
 use crate::db::session::Begin;
-use crate::db::time::moment;
+use crate::db::time::from_micros;
 
 /// The assignments that clear a lease.
 const RELEASED: &str =
@@ -82,7 +82,9 @@ pub(crate) enum FinalStatus {
     /// It is a dead letter.
     Dead,
     /// It is a dead letter, and blocks its ordering key.
-    Stopped,
+    ///
+    /// It is stored as `stopped`, because the status of a head must sort from `pending` up to `waiting`.
+    Blocking,
 }
 
 /// A message leased to one process.
@@ -136,7 +138,7 @@ impl LeasedMessage {
             age: row.optional_integer(6)?.map(time),
             lost_leases: row.integer(7)?,
             rerun: row.optional_text(10)?,
-            created_at: row.optional_integer(11)?.map(moment),
+            created_at: row.optional_integer(11)?.map(from_micros),
             waited: row.optional_integer(8)?.map(time),
             position: Position::new(row.integer(9)?, row.integer(0)?),
         })
@@ -195,7 +197,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let status = match final_status {
             FinalStatus::Done => "done",
             FinalStatus::Dead => "dead",
-            FinalStatus::Stopped => "stopped",
+            FinalStatus::Blocking => "stopped",
         };
         let template = &Db::sql(self.statements).end_lease;
         let updates = Vec::from_iter(leases.iter().map(|lease| {

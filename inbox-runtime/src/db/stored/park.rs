@@ -33,7 +33,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .time(message.key.created_at)
             .execute(self.conn)
             .await
-            .map_err(Db::name_sequence)?;
+            .map_err(Db::explain_sequence_error)?;
         Ok(())
     }
 

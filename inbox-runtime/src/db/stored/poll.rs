@@ -11,7 +11,7 @@ use crate::db::driver::one_row;
 use crate::db::owner::Owner;
 use crate::db::position::{Position, due_time};
 use crate::db::standbys::{RecordedStandbys, Standbys};
-use crate::db::time::moment;
+use crate::db::time::from_micros;
 
 /// The condition for leases and reminders. MySQL's index begins with the status.
 const IS_CLAIMED: &str = "status IN ('processing', 'done', 'dead') AND claimed_at IS NOT NULL";
@@ -89,7 +89,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let mut breaker_closings = BTreeSet::new();
         for (Subscriptions { consumer, .. }, column) in consumers.iter().zip((2..).step_by(5)) {
             if let Some(time) = row.optional_integer(column + 3)? {
-                breaker_closings.insert((consumer.clone(), moment(time)));
+                breaker_closings.insert((consumer.clone(), from_micros(time)));
             }
             if let Some(required) = Standbys::read(&row, column + 4)? {
                 standbys.insert(Owner::Consumer(consumer.clone()), required);
@@ -97,12 +97,12 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             let is_paused = row.flag(column + 2)?;
             let due = row.optional_integer(column)?.filter(|_| !is_paused);
             first_due.push(due.map(Position::at));
-            times.extend(row.optional_integer(column + 1)?.map(moment));
+            times.extend(row.optional_integer(column + 1)?.map(from_micros));
             if is_paused {
                 paused.insert(consumer.clone());
             }
         }
-        let now = moment(row.integer(0)?);
+        let now = from_micros(row.integer(0)?);
         Ok(Poll {
             now,
             horizon: Position::horizon(row.integer(0)?),

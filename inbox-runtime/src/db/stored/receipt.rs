@@ -44,7 +44,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .filter(|(_, known)| **known == StoreOutcome::Stored);
         let new: Vec<_> = new.map(|(received, _)| *received).collect();
         if !new.is_empty()
-            && Db::insert(self, &new).await.map_err(Db::name_sequence)? != new.len() as u64
+            && Db::insert(self, &new)
+                .await
+                .map_err(Db::explain_sequence_error)?
+                != new.len() as u64
         {
             return Err(sqlx::Error::Protocol(
                 "a message was not stored; check the table for a trigger".to_owned(),
@@ -77,7 +80,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 claims.insert(key.message_id.encoded().to_owned(), payload_hash);
             }
         }
-        let timed = keys.into_iter().find(ClaimKey::is_timed);
+        let timed = keys.into_iter().find(ClaimKey::has_created_at);
         let watermark = watermark::<Db>(self.conn, self.statements, timed).await?;
         let known = |received: &NewMessage<'_>| {
             let WaitingMessage { key, content, .. } = received.message;

@@ -310,7 +310,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     async fn insert_copy(&mut self, insert: Query<'_, Db>) -> sqlx::Result<()> {
         let inserted = insert.uncached().execute(self.conn).await;
-        check_written(inserted.map_err(Db::name_sequence)?)
+        check_written(inserted.map_err(Db::explain_sequence_error)?)
     }
 }
 

@@ -71,14 +71,14 @@ pub enum WaitingState {
     /// Its `not_before` time has not come.
     Scheduled,
     /// Another message with the same ordering key must finish first.
-    Behind,
+    Blocked,
 }
 
 impl WaitingState {
     /// Returns the SQL expression whose value [`parse`](Self::parse) reads.
     pub(in crate::db) fn expression<Db: Dialect>() -> String {
         format!(
-            "CASE WHEN status = 'waiting' THEN 'behind' WHEN next_attempt_at <= {now} THEN 'due' \
+            "CASE WHEN status = 'waiting' THEN 'blocked' WHEN next_attempt_at <= {now} THEN 'due' \
              WHEN not_before > {now} THEN 'scheduled' ELSE 'delayed' END",
             now = Db::CURRENT_TIME,
         )
@@ -86,7 +86,7 @@ impl WaitingState {
 
     pub(in crate::db) fn parse(name: &str) -> Self {
         match name {
-            "behind" => Self::Behind,
+            "blocked" => Self::Blocked,
             "scheduled" => Self::Scheduled,
             "delayed" => Self::Delayed,
             _ => Self::Due,

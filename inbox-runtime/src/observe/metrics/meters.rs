@@ -55,7 +55,7 @@ impl Meters {
         self.events[event as usize].increment(1);
     }
 
-    pub(crate) fn note_processed(&self, begun: Instant, published_at: Option<SystemTime>) {
+    pub(crate) fn record_processed(&self, begun: Instant, published_at: Option<SystemTime>) {
         if HAS_METRICS {
             self.duration.record(begun.elapsed());
             if let Some(published_at) = published_at {
@@ -65,7 +65,7 @@ impl Meters {
         }
     }
 
-    pub(crate) fn note_duplicate(&self, age: Duration, retention: Duration) {
+    pub(crate) fn record_duplicate(&self, age: Duration, retention: Duration) {
         self.duplicate_age.record(age.div_duration_f64(retention));
     }
 }

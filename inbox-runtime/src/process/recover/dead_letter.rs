@@ -433,7 +433,7 @@ async fn write<Db: InboxDatabase>(
 fn ending(message: &Message<'_>, reason: DeadLetterReason) -> FinalStatus {
     // After a collision, a message with this id was processed.
     if message.blocks_ordering_key && reason != DeadLetterReason::Collision {
-        FinalStatus::Stopped
+        FinalStatus::Blocking
     } else {
         FinalStatus::Dead
     }
@@ -453,7 +453,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
         attempts = letter.attempts,
         blocks_ordering_key = message
             .stored_row()
-            .map(|_| ending(message, letter.reason) == FinalStatus::Stopped),
+            .map(|_| ending(message, letter.reason) == FinalStatus::Blocking),
         "the message was dead-lettered"
     );
     Finished::DeadLetter(letter.reason)

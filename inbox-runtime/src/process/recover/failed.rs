@@ -51,7 +51,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
 /// Finds the failing message of a group by running a batch again in halves, and other messages one by one.
 fn split<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Retry {
     if failure.cause == Some(ErrorClass::Transient) {
-        group.handler.sharing.note_conflict(group.members.len());
+        group.handler.sharing.record_conflict(group.members.len());
     }
     match group.handler.spec.batch {
         Some(_) => Retry::new(Cause::Regroup(group.members.len().div_ceil(2))),

@@ -115,7 +115,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 {
                     CommitOutcome::Committed => {
                         if has_published {
-                            cx.note_published();
+                            cx.record_published();
                         }
                         conn.keep_committed(session, None);
                         return Ok(true);
@@ -131,7 +131,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 session.close().await;
                 return Err(Retry::ABORTED);
             }
-            Err(Unhandled::Failed(failure)) if !failure.spoils_session() => {
+            Err(Unhandled::Failed(failure)) if !failure.must_close() => {
                 conn.roll_back(session).await;
                 return self.record_failure(cx, failure).await.and(Ok(false));
             }

@@ -3,7 +3,7 @@
 //! A transaction's claims are committed atomically, so checking one of them is enough.
 
 use super::dead_letter;
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Group;
@@ -30,7 +30,9 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     let limit = STATEMENT_LIMIT.min(conn.cx.settings.claim_timeout);
     let key = member.key(group.handler);
     let reading = session.find_claim(key, mark);
-    let found = limited(limit, READING, reading).await.or(Err(unknown))?;
+    let found = with_timeout(limit, READING, reading)
+        .await
+        .or(Err(unknown))?;
     conn.keep(session);
     match found {
         FoundClaim::Ours => {

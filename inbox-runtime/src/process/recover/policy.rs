@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::__private::ErrorClass;
 
-use crate::backoff::LASTING_TRIES;
+use crate::backoff::PERSISTENT_AFTER;
 use crate::db::DeadLetterReason;
 use crate::process::failure::{Class, FailureKind, classify};
 use crate::process::outcome::Fault;
@@ -53,7 +53,7 @@ pub(super) fn decide(facts: Facts) -> Action {
             Action::Postpone(fault)
         }
     };
-    let is_new = facts.uncounted_try < LASTING_TRIES;
+    let is_new = facts.uncounted_try < PERSISTENT_AFTER;
     let class = classify(facts.kind, facts.cause);
     let retry_after = match class {
         Class::Retryable(delay) => delay,
@@ -96,7 +96,7 @@ mod tests {
         let count = |retry_after, is_permanent| Action::CountAttempt { retry_after, is_permanent };
         let fail_probe = |retry_after| Action::FailProbe { retry_after };
         let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, uncounted_try: 1, is_probe: false };
-        let lasting = |kind, cause| Facts { has_conflict_runs_left: false, uncounted_try: LASTING_TRIES, ..first(kind, cause) };
+        let lasting = |kind, cause| Facts { has_conflict_runs_left: false, uncounted_try: PERSISTENT_AFTER, ..first(kind, cause) };
         let probe = |kind, cause| Facts { is_probe: true, ..first(kind, cause) };
         let table = [
             (first(error, None),                        count(None, false)),

@@ -30,7 +30,7 @@ pub(super) async fn reclaim_with<Db: InboxDatabase>(
     let won = try_claim(conn, begin, member.key(handler), &member.message).await?;
     // A copy was processed meanwhile: the next pass skips this one as a duplicate.
     let (session, result) = won.ok_or(Retry::ALONE)?;
-    member.note_claim(result);
+    member.record_claim(result);
     Ok(session)
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
     let claims = Claims {
         begin,
         claims: &[Claim::new(key, message.content).for_rerun(message.rerun)],
-        gives_way: false,
+        fails_on_lock: false,
     };
     let (mut session, mut results) = conn.begin(&claims).await?;
     if let Some(

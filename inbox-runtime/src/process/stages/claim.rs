@@ -83,13 +83,13 @@ pub(super) async fn insert_claims<Db: InboxDatabase>(
         None => {
             let mut claims = group.claims(conn.cx);
             if group.first_message().options.has_short_claim_timeout || start == Start::Suspect {
-                claims.begin = &group.handler.begin_impatient;
+                claims.begin = &group.handler.begin_short_timeout;
             }
             conn.begin(&claims.as_claims()).await
         }
     };
     let (session, results) = claimed.map_err(|retry| split_unclaimed(group, retry))?;
-    group.note_claims(results);
+    group.record_claims(results);
     Ok(session)
 }
 
@@ -149,7 +149,7 @@ fn split_unclaimed<Db: InboxDatabase>(group: &Group<'_, Db>, retry: Retry) -> Re
         return retry;
     }
     if retry == Retry::IN_PROGRESS_ELSEWHERE {
-        group.handler.sharing.note_conflict(group.members.len());
+        group.handler.sharing.record_conflict(group.members.len());
     }
     Retry::ALONE
 }

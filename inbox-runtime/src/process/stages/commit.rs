@@ -34,7 +34,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
             group.reach(conn.cx, FailPoint::AfterCommit);
             leases::record_done(group);
             if has_published {
-                conn.cx.note_published();
+                conn.cx.record_published();
             }
             conn.keep_committed(session, next_claims);
             Ok(Finished::Processed)
@@ -44,7 +44,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
         (outcome, _) => {
             let failure = fence.failure::<Db>(&outcome);
             // After any other outcome, the session's state is unknown, so it is closed.
-            if matches!(outcome, CommitOutcome::Refused(_)) && !failure.spoils_session() {
+            if matches!(outcome, CommitOutcome::Refused(_)) && !failure.must_close() {
                 conn.roll_back(session).await;
             }
             Err(Abort::Failed(failure))
@@ -58,6 +58,6 @@ pub(in crate::process) fn outcome_of_timeout<Db: InboxDatabase>(
     if session.may_have_committed() {
         CommitOutcome::Unknown(timed_out("COMMIT"))
     } else {
-        CommitOutcome::Unproven(timed_out("a statement that the handler abandoned"))
+        CommitOutcome::FenceFailed(timed_out("a statement that the handler abandoned"))
     }
 }

@@ -89,16 +89,16 @@ impl<'a> Fence<'a> {
                     .as_deref()
                     .unwrap_or("the error is not known")
             )),
-            CommitOutcome::Uneven(depth) => Failure::bug(format!(
+            CommitOutcome::UnbalancedSavepoints(depth) => Failure::bug(format!(
                 "the handler left the driver at transaction depth {depth} instead of 1: a savepoint was neither \
                  released nor rolled back (a nested SeaORM transaction was dropped, or `mem::forget` was used), or \
                  the transaction was ended"
             )),
-            CommitOutcome::Garbled => Failure::bug(
+            CommitOutcome::OutOfSync => Failure::bug(
                 "the handler left a statement half-read (such as a COPY), so the connection is out of sync; read it \
                  to the end",
             ),
-            CommitOutcome::Unproven(error) => {
+            CommitOutcome::FenceFailed(error) => {
                 caused_by("the transaction could not be checked before COMMIT", error)
             }
             CommitOutcome::Refused(error) => caused_by("COMMIT was refused", error),

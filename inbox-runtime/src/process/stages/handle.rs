@@ -9,7 +9,7 @@ use inbox_core::{Incoming, Response};
 use tracing::{Instrument as _, Span};
 
 use super::response;
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 use crate::observe::{FailPoint, record_error};
@@ -164,8 +164,8 @@ pub(super) async fn abort<Db: InboxDatabase>(
             Abort::Blocked(Blocked::Undecodable(failure.text), Box::new(session))
         }
         // Roll back before closing, so that the locks are released before the retry.
-        Unhandled::Failed(failure) if failure.spoils_session() => {
-            let _ = limited(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+        Unhandled::Failed(failure) if failure.must_close() => {
+            let _ = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
             Abort::Failed(failure)
         }
         Unhandled::Failed(failure) => {

@@ -1,7 +1,7 @@
 //! Skips duplicates, after verifying that the claim exists and comparing its payload hash.
 
 use super::response;
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{ClaimKey, ExistingClaim, InboxDatabase, Session};
 use crate::process::connection::Connection;
@@ -28,7 +28,7 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     let skipped = {
         let (keys, claims) = (duplicates(group), next.as_ref().map(GroupClaims::as_claims));
         let limit = STATEMENT_LIMIT + conn.claim_time(claims.as_ref());
-        limited(limit, READING, session.skip(&keys, claims.as_ref())).await
+        with_timeout(limit, READING, session.skip(&keys, claims.as_ref())).await
     };
     let (existing, results) = skipped.map_err(|error| infrastructure(READING, &error))?;
     conn.keep_committed(session, results);
@@ -84,7 +84,7 @@ fn compare<Db: InboxDatabase>(
             continue;
         };
         let meters = &group.handler.counters.meters;
-        meters.note_duplicate(age, cx.settings.retention.processed);
+        meters.record_duplicate(age, cx.settings.retention.processed);
         if !member
             .message
             .payload_hash()

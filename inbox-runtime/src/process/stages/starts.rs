@@ -3,7 +3,7 @@
 //! A message is a suspect if an earlier start never ended, or if this is its last attempt. A suspect runs exclusively,
 //! so that no other message is blamed if the process dies again. A redelivery is always alone in its group.
 
-use crate::connection::{STATEMENT_LIMIT, limited};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::group::Group;
@@ -72,7 +72,7 @@ async fn write<Db: InboxDatabase>(
     let mut session = conn.session().await?;
     let what = "counting the start";
     let counting = session.record_start(&conn.cx.begin, member.key(handler), below);
-    let counted = limited(STATEMENT_LIMIT, what, counting)
+    let counted = with_timeout(STATEMENT_LIMIT, what, counting)
         .await
         .map_err(|error| {
             // The start may have been recorded anyway, and must be ended so that it is not mistaken for a crash.

@@ -232,12 +232,12 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
                 .take_while(|message| message.is_loaded)
                 .count();
             messages.truncate(loaded);
-            let fates = Vec::from_iter(
+            let outcomes = Vec::from_iter(
                 messages
                     .iter()
                     .map(|message| (message.row, PublishOutcome::Sent)),
             );
-            or_panic(session.outbox().record(&round, &fates).await);
+            or_panic(session.outbox().record(&round, &outcomes).await);
             published.extend(messages.into_iter().map(|message| Published {
                 destination: message.destination,
                 envelope: or_panic(message.envelope),

@@ -201,13 +201,13 @@ impl<Db: InboxDatabase> Process<Db> {
             let faults = Vec::from_iter(faults.map(ToString::to_string));
             assert!(faults.is_empty(), "{}", faults.join("\n"));
             if found.has_stale {
-                backlog.note_stale();
+                backlog.record_stale();
             }
             if found.next_due == Some(Duration::ZERO) {
                 backlog
                     .lanes
                     .iter()
-                    .for_each(|lane| backlog.note_due(lane.name()));
+                    .for_each(|lane| backlog.record_due(lane.name()));
             } else if is_delivered && !found.has_leases {
                 return found.next_due;
             }

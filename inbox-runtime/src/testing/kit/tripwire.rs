@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::observe::FailPoint;
 
-type Act = Box<dyn FnOnce() + Send>;
+type Action = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 pub(super) struct Tripwire(Mutex<State>);
@@ -13,7 +13,7 @@ pub(super) struct Tripwire(Mutex<State>);
 struct State {
     reached: Vec<FailPoint>,
     /// The action, and the number of fail points to skip before it.
-    armed: Option<(usize, Act)>,
+    armed: Option<(usize, Action)>,
 }
 
 impl Tripwire {
@@ -22,11 +22,11 @@ impl Tripwire {
         std::mem::take(&mut self.lock().reached)
     }
 
-    /// Skips `points` fail points, and runs `act` on the process's thread at the next one.
-    pub(super) fn arm(&self, points: usize, act: impl FnOnce() + Send + 'static) {
+    /// Skips `points` fail points, and runs `action` on the process's thread at the next one.
+    pub(super) fn arm(&self, points: usize, action: impl FnOnce() + Send + 'static) {
         *self.lock() = State {
             reached: Vec::new(),
-            armed: Some((points, Box::new(act))),
+            armed: Some((points, Box::new(action))),
         };
     }
 
@@ -36,8 +36,8 @@ impl Tripwire {
         state.reached.push(point);
         let due = state.armed.take_if(|(points, _)| *points == passed);
         drop(state);
-        if let Some((_, act)) = due {
-            act();
+        if let Some((_, action)) = due {
+            action();
         }
     }
 

@@ -25,7 +25,7 @@ const EXPIRE: &str = "UPDATE inbox_consumers SET processed_retention_secs = 13 *
 
 /// Reports when the claim has returned.
 #[inbox_handler(consumer = "bench", created_at = "header:created-at")]
-async fn note_claim(
+async fn record_claim(
     _order: OrderPlaced,
     _tx: &mut Tx<Postgres>,
     State(claimed_at): State<watch::Sender<Instant>>,
@@ -92,7 +92,7 @@ async fn round(server: &mut Database, table: &Table) -> Result<Round> {
         let (mut line, source) = Line::new();
         let (notify, claimed_at) = watch::channel(Instant::now());
         let inbox = consumer::builder(&pool, Layout::Partitioned, source)
-            .register(note_claim::handler())
+            .register(record_claim::handler())
             .state(notify)
             .concurrency(1)
             .build()

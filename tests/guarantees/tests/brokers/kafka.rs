@@ -127,7 +127,7 @@ async fn null_and_undecodable_records_are_dead_lettered_and_not_redelivered() {
 
 /// Gives each message its own transaction in every dispatch mode, so that a blocked message holds up no others.
 ///
-/// Records with a key would otherwise share transactions, which give way to a lock and enter the handler again.
+/// Records with a key would otherwise share transactions, which roll back at a lock and enter the handler again.
 fn one_by_one(
     sandbox: &Sandbox<Postgres>,
     runs: &Runs,

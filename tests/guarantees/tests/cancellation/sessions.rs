@@ -147,7 +147,7 @@ impl<Db: Answering> Bench<Db> {
         Claims {
             begin: &self.begin,
             claims,
-            gives_way: false,
+            fails_on_lock: false,
         }
     }
 }

@@ -192,7 +192,7 @@ on_each_database_tiered!(
         inbox.publish(&KEYS, 60);
         inbox.sandbox.until_acked().await;
         inbox.every_effect_is_there_once(&KEYS, 60).await;
-        // On PostgreSQL, any short lock wait makes a transaction give way, so a handler may run again.
+        // On PostgreSQL, any short lock wait makes a transaction roll back, so a handler may run again.
         if let Some(deadlocks) = Db::DEADLOCKS {
             // The server's statistics lag, and it takes a second to detect a deadlock.
             assert_eq!(inbox.sandbox.number(deadlocks).await, 0);

@@ -446,7 +446,7 @@ mod on_postgres {
 
     /// The pool has no lock timeout, so a group that waited would commit none of its messages.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_group_that_meets_a_lock_gives_way_even_if_its_handler_catches_the_error() {
+    async fn a_group_that_meets_a_lock_rolls_back_even_if_its_handler_catches_the_error() {
         const LOCK: &str = "SELECT pg_advisory_xact_lock(1)";
         let caught = vec![run("SAVEPOINT s"), swallow(LOCK), run("ROLLBACK TO s")];
         for steps in [vec![run(LOCK)], caught] {

@@ -67,7 +67,7 @@ pub(crate) enum Row {
         is_due: bool,
     },
     /// Another message is the head of its ordering key.
-    Behind {
+    Blocked {
         is_due: bool,
     },
     /// Between steps, only a process that has crashed holds a lease.
@@ -368,7 +368,7 @@ impl Service {
             AdvanceTime => {
                 self.today += 1;
                 for row in self.rows() {
-                    if let Row::Pending { is_due } | Row::Behind { is_due } = row {
+                    if let Row::Pending { is_due } | Row::Blocked { is_due } = row {
                         *is_due = true;
                     }
                 }
@@ -425,7 +425,7 @@ impl Service {
         match behavior {
             _ if is_late => self.state(number).letter = Some(Letter::Late),
             _ if is_stored => {
-                self.state(number).row = Some(Row::Behind { is_due: true });
+                self.state(number).row = Some(Row::Blocked { is_due: true });
                 self.order.push(number);
             }
             Behavior::Fail | Behavior::Postpone if state.is_unfinished() => {}
@@ -552,7 +552,7 @@ impl Service {
         }
         for number in self.with_key(key_of(changed)) {
             if let Some(Row::Pending { is_due }) = self.state(number).row {
-                self.state(number).row = Some(Row::Behind { is_due });
+                self.state(number).row = Some(Row::Blocked { is_due });
             }
         }
     }
@@ -561,9 +561,9 @@ impl Service {
         for numbers in [self.with_key(0), self.with_key(1)] {
             if numbers
                 .iter()
-                .all(|&it| matches!(self.state(it).row, Some(Row::Behind { .. })))
+                .all(|&it| matches!(self.state(it).row, Some(Row::Blocked { .. })))
                 && let Some(&oldest) = numbers.first()
-                && let Some(Row::Behind { is_due }) = self.state(oldest).row
+                && let Some(Row::Blocked { is_due }) = self.state(oldest).row
             {
                 self.state(oldest).row = Some(Row::Pending { is_due });
             }

@@ -219,7 +219,7 @@ impl<Db: TestDatabase> System<Db> {
                     })
                 }
                 ["waiting", time] => {
-                    state.row = Some(Row::Behind {
+                    state.row = Some(Row::Blocked {
                         is_due: time == "due",
                     })
                 }

@@ -39,7 +39,7 @@ on_each_database_tiered!(
         let [a, b] = &dead[..] else {
             panic!("{dead:?}")
         };
-        assert_eq!((a.held_key.as_deref(), a.attempts), (Some("a"), 1));
+        assert_eq!((a.blocked_key.as_deref(), a.attempts), (Some("a"), 1));
         assert!(
             a.failure
                 .as_ref()

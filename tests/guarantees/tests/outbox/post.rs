@@ -187,14 +187,14 @@ impl Publisher for Post {
         destination: &str,
         envelopes: &[Envelope],
     ) -> Vec<Result<(), PublishError>> {
-        let is_spoiled = {
+        let must_fail = {
             let notes = self.0.lock().unwrap();
             let faults = envelopes.iter().map(|one| notes.rule.as_ref()?(&name(one)));
             envelopes.len() > 1 && faults.flatten().any(|fault| fault == Fault::Invalid)
         };
         let mut answers = Vec::new();
         for envelope in envelopes.iter().rev() {
-            answers.push(match is_spoiled {
+            answers.push(match must_fail {
                 true => Err(Fault::Invalid.at(destination)),
                 false => self.publish(destination, envelope).await,
             });

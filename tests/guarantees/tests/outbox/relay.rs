@@ -77,7 +77,7 @@ on_each_database_tiered!(
                 producer
                     .until_rows(
                         0,
-                        "status <> 'sent' OR held_key IS NOT NULL OR next_attempt_at IS NOT NULL",
+                        "status <> 'sent' OR blocked_key IS NOT NULL OR next_attempt_at IS NOT NULL",
                     )
                     .await;
                 running.stop().await;
@@ -243,7 +243,7 @@ on_each_database_tiered!(
             .await;
         let days = 20 * 24 * 3600;
         for (id, (changes, after)) in (first..).zip([
-            ("status = 'waiting', held_key = ordering_key", 1),
+            ("status = 'waiting', blocked_key = ordering_key", 1),
             ("status = 'delayed'", 1),
             ("status = 'delayed'", 3600),
         ]) {
@@ -431,7 +431,7 @@ async fn a_key_continues_when_a_second_relay_on_sqlite_queued_an_already_sent_me
     producer.post.until_tried("a-1", 1).await;
     let mut tx = producer.sandbox.pool.begin().await.unwrap();
     write(&mut tx, "a-2").await;
-    sqlx::query("UPDATE inbox_outbox SET status = 'waiting', held_key = 'a'")
+    sqlx::query("UPDATE inbox_outbox SET status = 'waiting', blocked_key = 'a'")
         .execute(&mut *tx)
         .await
         .unwrap();

@@ -69,7 +69,7 @@ on_each_database!(
         }
         tx.commit().await.unwrap();
         producer.until_rows(3, "status = 'sent'").await;
-        producer.until_rows(2, "held_key IS NOT NULL").await;
+        producer.until_rows(2, "blocked_key IS NOT NULL").await;
         producer.post.expect(&["credited", "fee", "globex"]).await;
 
         let admin = producer.sandbox.admin().await;
@@ -81,7 +81,7 @@ on_each_database!(
             .entries
             .remove(0);
         assert_eq!(
-            (dead.tenant.as_deref(), dead.held_key.as_deref()),
+            (dead.tenant.as_deref(), dead.blocked_key.as_deref()),
             (Some("acme"), Some("1001"))
         );
         let erase = async |tenant| {

@@ -36,14 +36,14 @@ on_each_database!(
     async fn a_handler_outlives_its_lease_and_the_brokers_window_also_during_a_shutdown() {
         let fleet = Fleet::<Db>::new().await;
         let hold = fleet.clerk.hold(|_| true);
-        let impatient = fleet
+        let short_deadline = fleet
             .sandbox
             .broker
             .queue("orders")
             .with_capabilities(Capabilities::new().settle_window(HOUR / 30));
         let running = fleet
             .builder(STORED)
-            .source("orders", impatient)
+            .source("orders", short_deadline)
             .lease(LEASE)
             .shutdown_timeout(HOUR)
             .start()

@@ -39,7 +39,7 @@ async fn process_in_a_row(levels: &[Isolation], last: &'static str) {
                 idle_timeout: Duration::from_secs(60),
             },
             claims: &[Claim::new(keys[number], &message).looking_up(HistoryLookup::AnyDeadLetter)],
-            gives_way: false,
+            fails_on_lock: false,
         };
         let claimed = match number.checked_sub(1).map(done) {
             None => session.claim(&claims).await,

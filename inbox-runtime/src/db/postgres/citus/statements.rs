@@ -45,7 +45,7 @@ impl Citus {
     }
 
     /// Returns `true` if the cluster may have committed these claims although COMMIT returned `error`.
-    pub(in crate::db) fn note_failed_commit(
+    pub(in crate::db) fn record_failed_commit(
         &self,
         keys: &[ClaimKey<'_>],
         error: &sqlx::Error,
@@ -97,7 +97,7 @@ impl Citus {
             &tables.processed,
             format!("message_id = ANY ({})", ids(keys)),
         );
-        if !keys.iter().any(ClaimKey::is_timed) {
+        if !keys.iter().any(ClaimKey::has_created_at) {
             return unpartitioned;
         }
         let pairs = list(keys, |key| {

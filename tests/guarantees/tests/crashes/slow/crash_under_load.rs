@@ -37,7 +37,7 @@ async fn killed_at_random_moments<Db: TestDatabase>() -> (Sandbox<Db>, Said) {
     let mut random = fastrand::Rng::with_seed(42);
     let mut all_said = Said::new();
     for round in 0..ROUNDS {
-        // With a single account, most shared transactions would give way to its lock.
+        // With a single account, most shared transactions would fail on its lock.
         let accounts = Vec::from_iter((0..MESSAGES).map(|n| format!("('m-{round}-{n}', 0)")));
         let insert = format!(
             "INSERT INTO accounts (id, balance) VALUES {}",

@@ -48,7 +48,7 @@ async fn lazy_server() -> (OwnServer, Sandbox<Postgres>) {
 }
 
 /// Returns a pool that fails quickly while the server is down.
-fn impatient_pool(sandbox: &Sandbox<Postgres>) -> PgPool {
+fn short_timeout_pool(sandbox: &Sandbox<Postgres>) -> PgPool {
     let options: PgConnectOptions = sandbox.url.parse().unwrap();
     PgPoolOptions::new()
         .max_connections(4)
@@ -70,7 +70,7 @@ async fn after_a_crash_a_copy_that_reuses_a_lost_transaction_id_is_a_duplicate()
     // Blocks the second attempt of each message until its copy is processed.
     let (go_on, held) = mpsc::channel::<()>();
     let (held, claims) = (Mutex::new(held), Mutex::new(HashMap::new()));
-    let running = Inbox::builder(impatient_pool(&sandbox))
+    let running = Inbox::builder(short_timeout_pool(&sandbox))
         .report_interval(None)
         .source("orders", sandbox.broker.queue("orders"))
         .serve(charge::handler())
