@@ -163,7 +163,7 @@ CREATE TABLE IF NOT EXISTS inbox_outbox (
     payload          LONGBLOB NOT NULL,
     created_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     status           VARCHAR(16) NOT NULL,
-    blocked_key         VARBINARY(255),
+    blocked_key      VARBINARY(255),
     next_attempt_at  DATETIME(6),
     attempts         INT NOT NULL DEFAULT 0,
     failure          TEXT,

@@ -190,7 +190,7 @@ CREATE TABLE inbox_outbox (
     payload          bytea NOT NULL,
     created_at       timestamptz NOT NULL DEFAULT statement_timestamp(),
     status           text COLLATE "C" NOT NULL,
-    blocked_key         text COLLATE "C",
+    blocked_key      text COLLATE "C",
     next_attempt_at  timestamptz,
     attempts         integer NOT NULL DEFAULT 0,
     failure          text,

@@ -165,7 +165,7 @@ CREATE TABLE inbox_outbox (
     payload          BLOB NOT NULL,
     created_at       TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     status           TEXT NOT NULL,
-    blocked_key         TEXT,
+    blocked_key      TEXT,
     next_attempt_at  TEXT,
     attempts         INTEGER NOT NULL DEFAULT 0,
     failure          TEXT,

@@ -13,19 +13,19 @@ use inbox_core::__private::WorkerTx;
 use inbox_core::{Database, Isolation, Tables};
 use sqlx::Pool;
 
-use super::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed};
-use super::commit::{CommitOutcome, CommitRequest};
-use super::dialect::{Dialect, list};
-use super::driver::{Query, one_row};
-use super::durability::{Replication, Server};
-use super::inspect::{Finding, InspectOptions, Inspection};
-use super::lock::lock;
-use super::migrate::MigrationError;
-use super::partitions::{Coverage, Partition};
-use super::retention::{Expiry, PurgeBatch, Purged};
-use super::session::Begin;
-use super::stored::{LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows};
-use super::time::from_micros;
+use super::driver::begin::Begin;
+use super::driver::dialect::{Dialect, list};
+use super::driver::lock::lock;
+use super::driver::query::{Query, one_row};
+use super::driver::time::from_micros;
+use super::operations::retention::{Expiry, PurgeBatch, Purged};
+use super::startup::inspect::{Finding, InspectOptions, Inspection};
+use super::startup::migrate::MigrationError;
+use super::tables::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed};
+use super::tables::partitions::{Coverage, Partition};
+use super::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows};
+use super::worker::commit::{CommitOutcome, CommitRequest};
+use super::worker::durability::{Replication, Server};
 
 /// A database that can hold an inbox: `sqlx::Postgres`, `sqlx::MySql` or `sqlx::Sqlite`.
 ///

@@ -3,10 +3,7 @@
 //! A running inbox gets them with each poll. `process` also works without one, and then reads them itself.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
-
-use tokio::sync::watch;
 
 use super::dispatcher::Dispatcher;
 use super::route::Route;
@@ -14,20 +11,6 @@ use crate::barrier::Records;
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
 use crate::observe::{AlertKind, Subject};
 use crate::process::{Connection, Retry};
-
-#[derive(Default)]
-pub(super) struct Controls {
-    /// The consumers that an operator has paused.
-    paused: watch::Sender<BTreeSet<String>>,
-    /// When the query for the current values began.
-    read_at: Mutex<Option<Instant>>,
-}
-
-impl Controls {
-    fn read_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.read_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 impl<Db: InboxDatabase> Dispatcher<Db> {
     /// Applies the result of a query that began at `read_at`, unless a later one has overtaken it.

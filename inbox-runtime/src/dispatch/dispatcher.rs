@@ -1,14 +1,16 @@
 //! The state that sources and workers share.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use inbox_core::{ConsumerName, MessageId};
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::backlog::Backlog;
-use super::controls::Controls;
 use super::job::Job;
 use super::queue::{Delayed, InFlight, Queue};
 use crate::context::Context;
@@ -71,5 +73,20 @@ fn submit<Db: InboxDatabase>(
         queue.push(job);
     } else if let Err(after_the_shutdown) = to_store.send(job) {
         queue.push(after_the_shutdown.0);
+    }
+}
+
+/// The values that `controls.rs` takes from the consumers' records.
+#[derive(Default)]
+pub(super) struct Controls {
+    /// The consumers that an operator has paused.
+    pub(super) paused: watch::Sender<BTreeSet<String>>,
+    /// When the query for the current values began.
+    read_at: Mutex<Option<Instant>>,
+}
+
+impl Controls {
+    pub(super) fn read_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.read_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,7 @@
 //! Types for publishing through the outbox and for configuring its relay. See the [guide](crate::guide::outbox).
 
-// The relay takes messages from the outbox, sends them, and records the outcomes. `db/outbox` keeps them in order.
+// The relay takes messages from the outbox, sends them, and records the outcomes.
+// `db/tables/outbox` keeps them in order.
 mod cursor;
 mod outcome;
 mod round;

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
 
-use inbox_core::{BoxError, Envelope, Tables};
+use inbox_core::{BoxError, Envelope};
 use indicatif::{ProgressBar, ProgressStyle};
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection as _, Pool};

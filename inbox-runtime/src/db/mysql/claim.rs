@@ -8,13 +8,13 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::{Statements, binary};
 use super::errors::{ER_DUP_ENTRY, number};
 use super::session::Xid;
-use crate::db::claim::{
+use crate::db::database::{Backend, Claiming};
+use crate::db::driver::dialect::{list, time_literal};
+use crate::db::driver::query::{QueryResults, out_of_sync, run};
+use crate::db::tables::claim::{
     Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup, read_history,
     watermark,
 };
-use crate::db::database::{Backend, Claiming};
-use crate::db::dialect::{list, time_literal};
-use crate::db::driver::{QueryResults, out_of_sync, run};
 
 /// How many seconds reading a claim waits for the transaction that holds it.
 const FIND_WAIT: u64 = 5;

@@ -4,12 +4,13 @@ use sqlx::{Connection as _, MySql};
 
 use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
-use crate::db::claim::{Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, CommitRequest};
 use crate::db::database::{Backend, Committing, Replicating};
-use crate::db::driver::unbalanced_depth;
-use crate::db::stored::{FinalStatus, StoredRows};
-use crate::db::{attempts, response};
+use crate::db::driver::query::unbalanced_depth;
+use crate::db::tables::attempts;
+use crate::db::tables::claim::{Claims, NextClaimed};
+use crate::db::tables::stored::{FinalStatus, StoredRows};
+use crate::db::worker::commit::{CommitOutcome, CommitRequest};
+use crate::db::worker::response;
 
 impl Replicating for MySql {}
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use sqlx::MySql;
 
-use crate::db::dialect::{Dialect, Hex, list};
-use crate::db::sql::{RowwiseSql, SharedSql, sql_files, templates};
-use crate::db::tables::TableNames;
+use crate::db::driver::dialect::{Dialect, Hex, list};
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::templates::{RowwiseSql, SharedSql, sql_files, templates};
 
 /// The statements on the delivery path.
 pub(super) const SQL_FILES: &str = sql_files!("mysql");

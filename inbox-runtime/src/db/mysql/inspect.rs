@@ -13,12 +13,12 @@ use super::errors::number;
 use super::schema::denied;
 use super::session::{Xid, set_options};
 use super::settings::PoolSettings;
-use crate::db::driver::{all_rows, one_row, run};
-use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
-use crate::db::schema::check_tables;
-use crate::db::session::Begin;
-use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
-use crate::db::tables::TableNames;
+use crate::db::driver::begin::Begin;
+use crate::db::driver::query::{all_rows, one_row, run};
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::templates::{RowwiseSql, SharedSql, SqlFiles};
+use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
+use crate::db::startup::schema::check_tables;
 
 /// Below this `max_allowed_packet`, a message is likely to be too large to store as a dead letter.
 const SMALL_PACKET: u64 = 16 * 1024 * 1024;

@@ -2,8 +2,8 @@
 
 use sqlx::{ConnectOptions as _, Connection as _, MySql, MySqlPool};
 
-use crate::db::driver::{Query, run};
-use crate::db::session::INTERRUPT_TIMEOUT;
+use crate::db::driver::begin::INTERRUPT_TIMEOUT;
+use crate::db::driver::query::{Query, run};
 
 /// Identifies a session to kill. Its id is not enough, because a restarted server reuses ids.
 #[derive(Debug, Clone)]

@@ -8,9 +8,9 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::lock_name;
 use super::inspect::resolve_database;
-use crate::db::driver::{Query, run};
-use crate::db::migrate::{Files, MigrationError, apply, pending};
-use crate::db::schema::Catalog as _;
+use crate::db::driver::query::{Query, run};
+use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
+use crate::db::startup::schema::Catalog as _;
 
 pub(super) const FILES: Files = [include_str!("../../../migrations/mysql/0001_inbox.sql")];
 

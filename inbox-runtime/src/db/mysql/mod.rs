@@ -28,8 +28,8 @@ use inbox_core::Tables;
 use sqlx::{MySql, MySqlConnection};
 
 use crate::db::database::{InboxDatabase, Storage};
-use crate::db::inspect::{InspectOptions, Inspection};
-use crate::db::migrate::MigrationError;
+use crate::db::startup::inspect::{InspectOptions, Inspection};
+use crate::db::startup::migrate::MigrationError;
 
 impl InboxDatabase for MySql {}
 

@@ -4,14 +4,14 @@ use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, lock_name, seconds};
 use crate::db::database::{Partitioning, Purging};
-use crate::db::dialect::list;
-use crate::db::driver::{Query, Row, changed, one_row, run};
-use crate::db::retention::{
+use crate::db::driver::dialect::list;
+use crate::db::driver::query::{Query, Row, changed, one_row, run};
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::time::microseconds;
+use crate::db::operations::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, finish_batch, is_in_scope,
     is_needed,
 };
-use crate::db::tables::TableNames;
-use crate::db::time::microseconds;
 
 /// The number of keys in one DELETE.
 const BATCH_SIZE: usize = 1_000;

@@ -9,8 +9,8 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::literal;
 use super::errors::number;
-use crate::db::driver::{Query, run};
-use crate::db::schema::{Catalog, Column, Content, Index, Table};
+use crate::db::driver::query::{Query, run};
+use crate::db::startup::schema::{Catalog, Column, Content, Index, Table};
 
 const ER_TABLEACCESS_DENIED: u16 = 1142;
 

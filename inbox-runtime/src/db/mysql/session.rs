@@ -13,10 +13,10 @@ use super::errors::number;
 use super::interrupt::Interrupt;
 use super::settings::PoolSettings;
 use crate::db::database::{Backend, Sessions};
-use crate::db::driver::{
+use crate::db::driver::begin::Begin;
+use crate::db::driver::query::{
     QueryResults, begin_counted, check_depth, one_row, out_of_sync, run, unwind_to,
 };
-use crate::db::session::Begin;
 
 #[derive(Debug)]
 pub(crate) struct State {

@@ -3,8 +3,8 @@
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Flavor, literal};
-use crate::db::dialect::list;
-use crate::db::driver::one_row;
+use crate::db::driver::dialect::list;
+use crate::db::driver::query::one_row;
 
 /// The settings that the inbox changes, and those on which its claims and stored text depend.
 #[derive(Debug)]

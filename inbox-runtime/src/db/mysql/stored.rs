@@ -6,10 +6,10 @@ use sqlx::MySql;
 
 use super::dialect::binary;
 use crate::db::database::{Backend, Storing};
-use crate::db::driver::all_rows;
-use crate::db::stored::order::select_head;
-use crate::db::stored::rowwise::{insert_rowwise, lease_rowwise};
-use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
+use crate::db::driver::query::all_rows;
+use crate::db::tables::stored::order::select_head;
+use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
+use crate::db::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for MySql {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {

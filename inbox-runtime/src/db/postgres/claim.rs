@@ -12,13 +12,13 @@ use super::literals::{bytes_of_hex, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
 use super::prepared::Prepared;
 use super::session::{begin_to_read, between_transactions, push_begin};
-use crate::db::claim::{
+use crate::db::database::{Backend, Claiming};
+use crate::db::driver::dialect::{Hex, time_literal};
+use crate::db::driver::query::{Query, QueryResults, Row, check_depth, out_of_sync, run};
+use crate::db::tables::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
     NextClaimed, StoredAs, read_watermark, select,
 };
-use crate::db::database::{Backend, Claiming};
-use crate::db::dialect::{Hex, time_literal};
-use crate::db::driver::{Query, QueryResults, Row, check_depth, out_of_sync, run};
 
 /// The lock timeout of a shared transaction. The server takes a second to detect a deadlock.
 const SHARED_LOCK_TIMEOUT: &str = "5ms";

@@ -13,12 +13,12 @@ use super::errors::{
 use super::literals::{plain_array, text, texts};
 use super::pipeline::{Pipeline, State, transaction_of};
 use super::prepared::Prepared;
-use crate::db::claim::{Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, CommitRequest};
 use crate::db::database::{Backend, Committing};
-use crate::db::dialect::{Hex, time_literal};
-use crate::db::driver::unbalanced_depth;
-use crate::db::response::encode;
+use crate::db::driver::dialect::{Hex, time_literal};
+use crate::db::driver::query::unbalanced_depth;
+use crate::db::tables::claim::{Claims, NextClaimed};
+use crate::db::worker::commit::{CommitOutcome, CommitRequest};
+use crate::db::worker::response::encode;
 
 impl Committing for Postgres {
     async fn fence_and_commit(

@@ -11,10 +11,10 @@ use super::dialect::Statements;
 use super::literals::text;
 use super::pipeline::{Pipeline, State};
 use crate::db::database::{Backend, Replicating};
-use crate::db::dialect::list;
-use crate::db::driver::{Query, QueryResults, Row, all_rows, one_row, out_of_sync};
-use crate::db::durability::{Replication, Server};
-use crate::db::inspect::{Finding, InspectOptions};
+use crate::db::driver::dialect::list;
+use crate::db::driver::query::{Query, QueryResults, Row, all_rows, one_row, out_of_sync};
+use crate::db::startup::inspect::{Finding, InspectOptions};
+use crate::db::worker::durability::{Replication, Server};
 
 /// The levels of `synchronous_commit`, from the weakest to the strongest.
 const LEVELS: [&str; 5] = ["off", "local", "remote_write", "on", "remote_apply"];

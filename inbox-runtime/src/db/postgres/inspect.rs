@@ -14,12 +14,12 @@ use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
 use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements, timeouts};
 use super::literals::text;
 use super::{durability, partitions, pooler};
-use crate::db::driver::run;
-use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
-use crate::db::schema::check_tables;
-use crate::db::session::IDLE_MARGIN;
-use crate::db::sql::{SharedSql, SqlFiles};
-use crate::db::tables::TableNames;
+use crate::db::driver::begin::IDLE_MARGIN;
+use crate::db::driver::query::run;
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::templates::{SharedSql, SqlFiles};
+use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
+use crate::db::startup::schema::check_tables;
 
 /// A worker's settings. The second makes the server cancel a running statement when its connection closes, and is
 /// missing on PostgreSQL 13 and Windows.

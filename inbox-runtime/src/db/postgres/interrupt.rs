@@ -3,8 +3,8 @@
 use futures_util::future::BoxFuture;
 use sqlx::{ConnectOptions as _, Connection as _, PgPool, Postgres};
 
-use crate::db::driver::run;
-use crate::db::session::INTERRUPT_TIMEOUT;
+use crate::db::driver::begin::INTERRUPT_TIMEOUT;
+use crate::db::driver::query::run;
 
 #[derive(Debug)]
 pub(super) struct Interrupt {

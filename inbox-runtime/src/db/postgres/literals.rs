@@ -6,8 +6,8 @@
 use std::fmt::{self, Display, Formatter, Write as _};
 use std::time::SystemTime;
 
-use crate::db::dialect::list;
-use crate::db::time::microseconds;
+use crate::db::driver::dialect::list;
+use crate::db::driver::time::microseconds;
 
 const fn is_plain(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && !matches!(byte, b'\'' | b'"' | b'\\')

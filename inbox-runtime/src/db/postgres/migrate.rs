@@ -8,8 +8,8 @@ use super::citus::layout::Layout;
 use super::citus::objects::{COLOCATE, TWO_PHASE, script};
 use super::inspect::resolve_schema;
 use super::session::BEGIN_TO_READ;
-use crate::db::driver::{Query, run};
-use crate::db::migrate::{Files, MigrationError, apply, pending};
+use crate::db::driver::query::{Query, run};
+use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 
 pub(super) const FILES: Files = [include_str!("../../../migrations/postgres/0001_inbox.sql")];
 

@@ -35,8 +35,8 @@ use sqlx::{PgConnection, PgPool, Postgres};
 
 use self::citus::objects;
 use crate::db::database::{InboxDatabase, Storage};
-use crate::db::inspect::{Finding, InspectOptions, Inspection};
-use crate::db::migrate::MigrationError;
+use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
+use crate::db::startup::migrate::MigrationError;
 
 impl InboxDatabase for Postgres {}
 

@@ -20,16 +20,16 @@ use sqlx::{Connection as _, PgConnection, Postgres};
 use super::dialect::Statements;
 use super::errors::{DEADLOCK_DETECTED, sqlstate};
 use super::literals::{text, texts};
-use crate::db::consumers::{ConsumerRow, ConsumerRows};
 use crate::db::database::Partitioning;
-use crate::db::dialect::{Hex, time_literal};
-use crate::db::driver::{all_rows, one_row, run};
-use crate::db::inspect::Finding;
-use crate::db::partitions::{Coverage, Partition, missing, period_start};
-use crate::db::periods::Periods;
-use crate::db::retention::Expiry;
-use crate::db::tables::TableNames;
-use crate::db::time::{from_micros, seconds};
+use crate::db::driver::dialect::{Hex, time_literal};
+use crate::db::driver::query::{all_rows, one_row, run};
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::time::{from_micros, seconds};
+use crate::db::operations::retention::Expiry;
+use crate::db::startup::inspect::Finding;
+use crate::db::tables::consumers::{ConsumerRow, ConsumerRows};
+use crate::db::tables::partitions::{Coverage, Partition, missing, period_start};
+use crate::db::values::periods::Periods;
 
 /// The lock timeout exceeds the second after which autovacuum gives up its lock.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '3s'; \

@@ -8,8 +8,8 @@ use super::dialect::{INDEX_PLANS, Statements};
 use super::interrupt::{Interrupt, Target};
 use super::prepared::Prepared;
 use crate::db::database::Backend;
-use crate::db::driver::{QueryResults, Row, out_of_sync};
-use crate::db::durability::Server;
+use crate::db::driver::query::{QueryResults, Row, out_of_sync};
+use crate::db::worker::durability::Server;
 
 #[derive(Debug)]
 pub(crate) struct State {

@@ -2,9 +2,9 @@
 
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
-use crate::db::driver::{one_row, run};
-use crate::db::guard::ConnectionGuard;
-use crate::db::inspect::Finding;
+use crate::db::driver::guard::ConnectionGuard;
+use crate::db::driver::query::{one_row, run};
+use crate::db::startup::inspect::Finding;
 
 /// The maximum number of transactions to run while waiting to get the same session twice.
 const TRIES: usize = 10;

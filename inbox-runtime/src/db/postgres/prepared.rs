@@ -1,7 +1,7 @@
 //! The statements that a session prepares with PREPARE. Their SQL is in `sql/postgres`.
 
 use super::dialect::PostgresSql;
-use crate::db::sql::Template;
+use crate::db::driver::templates::Template;
 
 /// A statement that a session prepares when it first needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

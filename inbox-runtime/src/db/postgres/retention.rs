@@ -5,12 +5,12 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres};
 
 use super::dialect::{Statements, milliseconds};
 use crate::db::database::Purging;
-use crate::db::driver::{Query, one_row};
-use crate::db::retention::{
+use crate::db::driver::query::{Query, one_row};
+use crate::db::driver::time::microseconds;
+use crate::db::operations::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, finish_batch, is_in_scope,
     is_needed,
 };
-use crate::db::time::microseconds;
 
 impl Purging for Postgres {
     async fn purge(

@@ -2,8 +2,8 @@
 
 use sqlx::{PgConnection, Postgres};
 
-use crate::db::driver::Query;
-use crate::db::schema::{Catalog, Column, Content, Index, Table};
+use crate::db::driver::query::Query;
+use crate::db::startup::schema::{Catalog, Column, Content, Index, Table};
 
 /// Only plain tables are accepted. The other checks do not inspect partitions or child tables, and a unique key does
 /// not cover the rows of child tables.

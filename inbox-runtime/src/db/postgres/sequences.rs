@@ -8,9 +8,9 @@ use super::dialect::Statements;
 use super::errors::{UNIQUE_VIOLATION, sequence_is_behind, sqlstate};
 use super::literals::text;
 use super::session::BEGIN_TO_READ;
-use crate::db::dialect::list;
-use crate::db::driver::all_rows;
-use crate::db::inspect::Finding;
+use crate::db::driver::dialect::list;
+use crate::db::driver::query::all_rows;
+use crate::db::startup::inspect::Finding;
 
 pub(super) async fn check(
     conn: &mut PgConnection,

@@ -17,10 +17,10 @@ use super::literals::text;
 use super::pipeline::{Pipeline, State, str_at};
 use super::prepared::Prepared;
 use crate::db::database::{Backend, Replicating as _, Sessions};
-use crate::db::dialect::Dialect as _;
-use crate::db::driver::{begin_counted, check_depth, out_of_sync, unwind_to};
-use crate::db::lock::locking;
-use crate::db::session::Begin;
+use crate::db::driver::begin::Begin;
+use crate::db::driver::dialect::Dialect as _;
+use crate::db::driver::lock::locking;
+use crate::db::driver::query::{begin_counted, check_depth, out_of_sync, unwind_to};
 
 /// Begins a transaction in which each statement sees all committed data, regardless of the database's default.
 pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";

@@ -10,15 +10,15 @@ use super::dialect::Statements;
 use super::literals::{text, texts};
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
-use crate::db::claim::{ClaimKey, ExistingClaim};
 use crate::db::database::{Backend, Storing};
-use crate::db::driver::{Query, all_rows, run};
-use crate::db::stored::lease::Nonce;
-use crate::db::stored::order::select_head;
-use crate::db::stored::{
+use crate::db::driver::query::{Query, all_rows, run};
+use crate::db::driver::time::microseconds;
+use crate::db::tables::claim::{ClaimKey, ExistingClaim};
+use crate::db::tables::stored::lease::Nonce;
+use crate::db::tables::stored::order::select_head;
+use crate::db::tables::stored::{
     LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
 };
-use crate::db::time::microseconds;
 
 impl Storing for Postgres {
     fn find_copies<'a>(

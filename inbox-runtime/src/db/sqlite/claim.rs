@@ -6,12 +6,12 @@ use std::time::Duration;
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
-use crate::db::claim::{
+use crate::db::database::{Backend, Claiming, Sessions as _};
+use crate::db::driver::query::{Query, Row, one_row};
+use crate::db::driver::templates::Template;
+use crate::db::tables::claim::{
     Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, read_history, watermark,
 };
-use crate::db::database::{Backend, Claiming, Sessions as _};
-use crate::db::driver::{Query, Row, one_row};
-use crate::db::sql::Template;
 
 /// The values of one claim. The last is the current time, or the creation time if that is later.
 const ROW: &str = "(?,?,?,?,?,?,strftime('%Y-%m-%dT%H:%M:%fZ', max(unixepoch('subsec'), ifnull(?, 0) / 1e6), 'unixepoch'))";

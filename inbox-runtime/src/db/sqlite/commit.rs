@@ -6,12 +6,13 @@ use sqlx::{Connection as _, Sqlite};
 
 use super::errors::{ERROR, READONLY, is_known_rollback, result_code};
 use super::session::State;
-use crate::db::claim::{Claims, NextClaimed};
-use crate::db::commit::{CommitOutcome, CommitRequest};
 use crate::db::database::{Backend, Committing, Replicating, Sessions as _};
-use crate::db::driver::unbalanced_depth;
-use crate::db::stored::{FinalStatus, StoredRows};
-use crate::db::{attempts, response};
+use crate::db::driver::query::unbalanced_depth;
+use crate::db::tables::attempts;
+use crate::db::tables::claim::{Claims, NextClaimed};
+use crate::db::tables::stored::{FinalStatus, StoredRows};
+use crate::db::worker::commit::{CommitOutcome, CommitRequest};
+use crate::db::worker::response;
 
 impl Replicating for Sqlite {}
 

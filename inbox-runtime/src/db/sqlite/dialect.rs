@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use sqlx::Sqlite;
 
-use crate::db::dialect::Dialect;
-use crate::db::sql::{RowwiseSql, SharedSql, sql_files, templates};
-use crate::db::tables::TableNames;
+use crate::db::driver::dialect::Dialect;
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::templates::{RowwiseSql, SharedSql, sql_files, templates};
 
 /// The statements on the delivery path.
 pub(super) const SQL_FILES: &str = sql_files!("sqlite");

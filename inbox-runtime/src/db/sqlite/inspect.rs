@@ -6,10 +6,10 @@ use inbox_core::Tables;
 use sqlx::{Sqlite, SqliteConnection};
 
 use super::dialect::{SQL_FILES, SqliteSql, Statements};
-use crate::db::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
-use crate::db::schema::check_tables;
-use crate::db::sql::{RowwiseSql, SharedSql, SqlFiles};
-use crate::db::tables::TableNames;
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::templates::{RowwiseSql, SharedSql, SqlFiles};
+use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
+use crate::db::startup::schema::check_tables;
 
 const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
 

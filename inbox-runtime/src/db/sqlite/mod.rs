@@ -14,8 +14,8 @@ use inbox_core::{Isolation, Tables};
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use crate::db::database::{InboxDatabase, Storage};
-use crate::db::inspect::{InspectOptions, Inspection};
-use crate::db::migrate::{Files, MigrationError, apply, pending};
+use crate::db::startup::inspect::{InspectOptions, Inspection};
+use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 
 const FILES: Files = [include_str!("../../../migrations/sqlite/0001_inbox.sql")];
 

@@ -5,13 +5,13 @@ use sqlx::{Connection as _, Sqlite, SqliteConnection};
 use super::dialect::Statements;
 use super::session::replace_busy_timeout;
 use crate::db::database::{Partitioning, Purging};
-use crate::db::driver::Query;
-use crate::db::retention::{
+use crate::db::driver::query::Query;
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::time::microseconds;
+use crate::db::operations::retention::{
     LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, finish_batch, is_in_scope,
     is_needed,
 };
-use crate::db::tables::TableNames;
-use crate::db::time::microseconds;
 
 impl Partitioning for Sqlite {}
 

@@ -3,8 +3,8 @@
 use inbox_core::__private::Backend as _;
 use sqlx::{Sqlite, SqliteConnection};
 
-use crate::db::driver::{Query, one_row};
-use crate::db::schema::{Catalog, Column, Content, Index, Table};
+use crate::db::driver::query::{Query, one_row};
+use crate::db::startup::schema::{Catalog, Column, Content, Index, Table};
 
 const TABLE: &str = "
     SELECT CASE WHEN type = 'view' THEN 'a view' WHEN rootpage = 0 THEN 'virtual' END AS kind,

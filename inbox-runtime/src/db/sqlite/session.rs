@@ -11,8 +11,8 @@ use sqlx_core::transaction::TransactionManager as _;
 
 use super::dialect::Statements;
 use crate::db::database::{Backend, Sessions};
-use crate::db::driver::{begin_counted, one_row, run, unwind_to};
-use crate::db::session::Begin;
+use crate::db::driver::begin::Begin;
+use crate::db::driver::query::{begin_counted, one_row, run, unwind_to};
 
 /// The number of virtual machine instructions between checks for an interrupt, which is a few microseconds.
 const PROGRESS_STEP: i32 = 1000;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use sqlx::Sqlite;
 
 use crate::db::database::{Backend, Storing};
-use crate::db::driver::Query;
-use crate::db::stored::order::select_head;
-use crate::db::stored::rowwise::{insert_rowwise, lease_rowwise};
-use crate::db::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
+use crate::db::driver::query::Query;
+use crate::db::tables::stored::order::select_head;
+use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
+use crate::db::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for Sqlite {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {

@@ -4,9 +4,9 @@ use inbox_core::{TableKind, Tables};
 use sqlx::{PgConnection, Postgres};
 
 use super::objects::{name, written_tables};
-use crate::db::driver::{all_rows, one_row, run};
-use crate::db::inspect::Finding;
+use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::postgres::literals::text;
+use crate::db::startup::inspect::Finding;
 
 /// The state of an inbox's tables, and of the session, in a database with Citus.
 pub(in crate::db) struct Layout {

@@ -4,9 +4,9 @@ use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
 use sqlx::Postgres;
 
-use crate::db::dialect::list;
+use crate::db::driver::dialect::list;
+use crate::db::driver::templates::Template;
 use crate::db::postgres::literals::text;
-use crate::db::sql::Template;
 
 pub(in crate::db) const TWO_PHASE: &str =
     include_str!("../../../../migrations/citus/two_phase.sql");

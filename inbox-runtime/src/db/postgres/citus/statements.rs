@@ -5,12 +5,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use sqlx::Postgres;
 
-use crate::db::claim::{Claim, ClaimKey};
-use crate::db::dialect::{list, time_literal};
+use crate::db::driver::dialect::{list, time_literal};
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::templates::{SqlFiles, templates};
 use crate::db::postgres::errors::sqlstate;
 use crate::db::postgres::literals::{text, texts};
-use crate::db::sql::{SqlFiles, templates};
-use crate::db::tables::TableNames;
+use crate::db::tables::claim::{Claim, ClaimKey};
 
 pub(in crate::db) const CLUSTER_SQL: &str = include_str!("../../../../sql/citus/cluster.sql");
 pub(in crate::db) const DISTRIBUTED_SQL: &str = include_str!("../../../../sql/citus/claim.sql");

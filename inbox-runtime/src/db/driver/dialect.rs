@@ -1,0 +1,150 @@
+//! The differences in SQL syntax between the databases.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use super::query::Driver;
+use super::table_names::TableNames;
+use super::templates::SharedSql;
+use super::time::microseconds;
+
+/// A database's syntax for the SQL that all databases share.
+pub(crate) trait Dialect: Driver + inbox_core::Database {
+    /// The table names, settings and statements that were resolved at startup.
+    type Statements: fmt::Debug + Send + Sync + 'static;
+
+    /// The time at which the statement started, in UTC. It is never the start of the transaction.
+    const CURRENT_TIME: &str;
+
+    /// An expression for the `message_id` column without its tenant.
+    const PLAIN_ID: &str;
+
+    /// An expression for the tenant in the `message_id` column, which is NULL if there is none.
+    const TENANT_OF_ID: &str;
+
+    /// The clause that makes an id column sort by its bytes.
+    const BYTE_ORDER: &str = "";
+
+    /// The statements that force index scans for the rest of a transaction, regardless of statistics.
+    const BY_INDEX: &[&str] = &[];
+
+    /// The clause that locks the rows of a SELECT.
+    const FOR_UPDATE: &str = "FOR UPDATE";
+
+    /// Like `FOR_UPDATE`, but skips locked rows.
+    const SKIP_LOCKED: &str = "FOR UPDATE SKIP LOCKED";
+
+    /// Whether an UPDATE can select from its own table.
+    const UPDATES_FROM_ITSELF: bool = true;
+
+    /// Whether an INSERT can have RETURNING.
+    const HAS_RETURNING: bool = true;
+
+    /// Whether the database has the table of partitioned claims.
+    const HAS_PARTITIONS: bool = false;
+
+    fn table_names(statements: &Self::Statements) -> &TableNames;
+
+    /// Returns the statements on the delivery path that every database has.
+    fn sql(statements: &Self::Statements) -> &SharedSql;
+
+    /// Returns `true` if a pooler may give each transaction a different server session.
+    fn is_behind_pooler(_statements: &Self::Statements) -> bool {
+        false
+    }
+
+    /// Returns a literal to compare with a text column.
+    fn text_literal(text: &str) -> String;
+
+    /// Returns an expression for the current time plus `microseconds`.
+    fn now_plus(microseconds: &str) -> String;
+
+    /// Returns an expression for the time that is `microseconds` after 1970.
+    fn from_epoch(microseconds: &str) -> String;
+
+    /// Returns an expression that converts `time` to microseconds since 1970.
+    fn epoch_microseconds(time: &str) -> String;
+
+    /// Returns a SELECT of the estimated `row_count` and `bytes`, with indexes, of the table `$2` in the schema `$1`.
+    fn size_of(statements: &Self::Statements, table: &str) -> String;
+
+    /// Returns the statements that drop whatever the migration has created besides the tables.
+    #[must_use]
+    fn drop_other_objects(_tables: &inbox_core::Tables) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns the condition that the time in `column` is not after `time`.
+    #[must_use]
+    fn is_reached(column: &str, time: &str) -> String {
+        format!("{column} <= {time}")
+    }
+
+    /// Returns the upsert clause that applies `changes` to the row with the same `key`, if that row meets `condition`.
+    ///
+    /// A change is a column and its value, where `excluded.COLUMN` is the value from the INSERT. MySQL applies changes
+    /// in order, so a column that `condition` reads must come last.
+    #[must_use]
+    fn on_conflict(_table: &str, key: &str, changes: &[(&str, &str)], condition: &str) -> String {
+        let changes = list(changes, |(column, value)| format!("{column} = {value}"));
+        format!("ON CONFLICT ({key}) DO UPDATE SET {changes} WHERE {condition}")
+    }
+}
+
+pub(in crate::db) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {
+    format!("id IN ({})", id_list(ids))
+}
+
+pub(in crate::db) fn id_list(ids: impl IntoIterator<Item = i64>) -> String {
+    list(ids, |id| id.to_string())
+}
+
+/// Joins items with commas. SQL has no empty lists, so an empty one becomes `NULL`, which matches nothing.
+pub(in crate::db) fn list<T>(
+    items: impl IntoIterator<Item = T>,
+    write: impl FnMut(T) -> String,
+) -> String {
+    let items: Vec<_> = items.into_iter().map(write).collect();
+    if items.is_empty() {
+        "NULL".to_owned()
+    } else {
+        items.join(", ")
+    }
+}
+
+/// Displays bytes as hex digits.
+pub(in crate::db) struct Hex<'a>(pub(in crate::db) &'a [u8]);
+
+impl fmt::Display for Hex<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = self.0.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        digits
+            .filter_map(|digit| char::from_digit(digit.into(), 16))
+            .try_for_each(|digit| fmt::Write::write_char(f, digit))
+    }
+}
+
+/// Returns a subquery that counts up to `limit` rows. `rows` is the SQL that follows FROM.
+pub(in crate::db) fn count_up_to(limit: u64, rows: &str) -> String {
+    format!("(SELECT count(*) FROM (SELECT 1 AS one FROM {rows} LIMIT {limit}) AS counted)")
+}
+
+/// Selects a time column as `{column}_micros`. Under its own name, it would take the column's place in ORDER BY, which
+/// could then use no index.
+pub(in crate::db) fn as_micros<Db: Dialect>(column: &str) -> String {
+    format!("{} AS {column}_micros", Db::epoch_microseconds(column))
+}
+
+/// Returns an expression for the microseconds since `time`.
+pub(in crate::db) fn age<Db: Dialect>(time: &str) -> String {
+    let [now, then] = [Db::CURRENT_TIME, time].map(Db::epoch_microseconds);
+    format!("({now}) - ({then})")
+}
+
+/// Returns a constant expression for a time, or NULL.
+pub(in crate::db) fn time_literal<Db: Dialect>(time: impl Into<Option<SystemTime>>) -> String {
+    match time.into() {
+        Some(time) => Db::from_epoch(&microseconds(time).to_string()),
+        None => "NULL".to_owned(),
+    }
+}

@@ -1,0 +1,10 @@
+//! Builds, sends and reads SQL in the same way on every database.
+
+pub(super) mod begin;
+pub(super) mod dialect;
+pub(super) mod guard;
+pub(super) mod lock;
+pub(super) mod query;
+pub(super) mod table_names;
+pub(super) mod templates;
+pub(super) mod time;

@@ -1,0 +1,475 @@
+//! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
+
+use std::marker::PhantomData;
+use std::time::{Duration, SystemTime};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use smallvec::SmallVec;
+use sqlx::{Column as _, Database, Either};
+use sqlx_core::transaction::TransactionManager;
+
+use super::time::{from_micros, microseconds};
+
+/// A driver's stream of rows and statement results.
+type Replies<'c, Db> =
+    BoxStream<'c, sqlx::Result<Either<<Db as Database>::QueryResult, <Db as Database>::Row>>>;
+
+/// Operations that sqlx offers for a generic database only with a long list of bounds.
+pub(crate) trait Driver: Database {
+    /// Sends one or more statements as plain text.
+    fn send_text(conn: &mut Self::Connection, text: String) -> Replies<'_, Self>;
+
+    /// Sends one statement with parameters.
+    fn send_query<'c>(conn: &'c mut Self::Connection, query: Query<'_, Self>) -> Replies<'c, Self>;
+
+    fn rows_affected(result: &Self::QueryResult) -> u64;
+
+    /// Reads a text or binary column.
+    fn column_bytes(row: &Self::Row, column: usize) -> sqlx::Result<Option<Vec<u8>>>;
+
+    /// Reads a 32-bit or 64-bit integer column.
+    fn column_integer(row: &Self::Row, column: usize) -> sqlx::Result<Option<i64>>;
+}
+
+/// Implements [`Driver`]. `$adapt` rewrites a [`Query`] for a server that needs another syntax. `$is_string`
+/// says which column types the driver cannot read as bytes.
+macro_rules! driver {
+    ($db:ty, $adapt:expr, $is_string:expr) => {
+        impl Driver for $db {
+            fn send_text(conn: &mut Self::Connection, text: String) -> Replies<'_, Self> {
+                sqlx::Executor::fetch_many(conn, sqlx::raw_sql(sqlx::AssertSqlSafe(text)))
+            }
+
+            fn send_query<'c>(
+                conn: &'c mut Self::Connection,
+                query: Query<'_, Self>,
+            ) -> Replies<'c, Self> {
+                let query = $adapt(query);
+                let mut bound = sqlx::query(sqlx::AssertSqlSafe(query.text));
+                for value in query.values {
+                    bound = match value {
+                        Value::Id(text) | Value::Text(text) => bound.bind(text),
+                        Value::Bytes(bytes) => bound.bind(bytes),
+                        Value::Integer(number) => bound.bind(number),
+                    };
+                }
+                sqlx::Executor::fetch_many(conn, bound.persistent(query.is_cached))
+            }
+
+            fn rows_affected(result: &Self::QueryResult) -> u64 {
+                result.rows_affected()
+            }
+
+            fn column_bytes(row: &Self::Row, column: usize) -> sqlx::Result<Option<Vec<u8>>> {
+                let value = sqlx::Row::try_get_raw(row, column)?;
+                if $is_string(&sqlx::ValueRef::type_info(&value)) {
+                    let text: Option<String> = sqlx::Row::try_get_unchecked(row, column)?;
+                    return Ok(text.map(String::into_bytes));
+                }
+                sqlx::Row::try_get_unchecked(row, column)
+            }
+
+            fn column_integer(row: &Self::Row, column: usize) -> sqlx::Result<Option<i64>> {
+                let value = sqlx::Row::try_get_raw(row, column)?;
+                if <i64 as sqlx::Type<Self>>::compatible(&sqlx::ValueRef::type_info(&value)) {
+                    return sqlx::Row::try_get(row, column);
+                }
+                let narrow: Option<i32> = sqlx::Row::try_get(row, column)?;
+                Ok(narrow.map(i64::from))
+            }
+        }
+    };
+}
+
+#[cfg(feature = "postgres")]
+driver!(
+    sqlx::Postgres,
+    std::convert::identity,
+    <str as sqlx::Type<sqlx::Postgres>>::compatible
+);
+#[cfg(feature = "sqlite")]
+driver!(sqlx::Sqlite, std::convert::identity, |_| false);
+#[cfg(feature = "mysql")]
+driver!(sqlx::MySql, Query::for_mysql, |_| false);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Value<'a> {
+    Id(Option<&'a str>),
+    Text(Option<&'a str>),
+    Bytes(Option<&'a [u8]>),
+    Integer(Option<i64>),
+}
+
+/// A statement and the values of its parameters `$1`, `$2`, ...
+///
+/// Only validated names and numbers may be interpolated. The driver caches the prepared statement by its text.
+pub(crate) struct Query<'a, Db> {
+    text: String,
+    values: Vec<Value<'a>>,
+    is_cached: bool,
+    db: PhantomData<fn() -> Db>,
+}
+
+impl<'a, Db: Driver> Query<'a, Db> {
+    pub(in crate::db) fn new(text: impl Into<String>) -> Self {
+        Self {
+            text: text.into(),
+            values: Vec::new(),
+            is_cached: true,
+            db: PhantomData,
+        }
+    }
+
+    /// Binds a message id or a consumer name, which are compared as bytes.
+    pub(in crate::db) fn id(self, id: impl Into<Option<&'a str>>) -> Self {
+        self.bind(Value::Id(id.into()))
+    }
+
+    pub(in crate::db) fn text(self, text: impl Into<Option<&'a str>>) -> Self {
+        self.bind(Value::Text(text.into()))
+    }
+
+    pub(in crate::db) fn bytes(self, bytes: &'a [u8]) -> Self {
+        self.bind(Value::Bytes(Some(bytes)))
+    }
+
+    /// Binds a number, saturating at `i64::MAX`.
+    pub(in crate::db) fn integer(self, number: impl TryInto<i64>) -> Self {
+        self.bind(Value::Integer(Some(number.try_into().unwrap_or(i64::MAX))))
+    }
+
+    /// Binds a time as microseconds since 1970.
+    pub(in crate::db) fn time(self, time: Option<SystemTime>) -> Self {
+        self.bind(Value::Integer(
+            time.and_then(|time| microseconds(time).try_into().ok()),
+        ))
+    }
+
+    /// Binds a duration as whole seconds, saturating at `i64::MAX`.
+    pub(in crate::db) fn seconds(self, time: Option<Duration>) -> Self {
+        self.bind(Value::Integer(
+            time.map(|time| time.as_secs().try_into().unwrap_or(i64::MAX)),
+        ))
+    }
+
+    fn bind(mut self, value: Value<'a>) -> Self {
+        self.values.push(value);
+        self
+    }
+
+    /// Keeps the statement out of the driver's cache.
+    pub(in crate::db) const fn uncached(mut self) -> Self {
+        self.is_cached = false;
+        self
+    }
+
+    /// Runs the statement and returns the number of affected rows.
+    pub(in crate::db) async fn execute(self, conn: &mut Db::Connection) -> sqlx::Result<u64> {
+        let results = QueryResults::<Db>::read(Db::send_query(conn, self)).await;
+        Ok(results.checked()?.rows_affected())
+    }
+
+    pub(in crate::db) async fn all(self, conn: &mut Db::Connection) -> sqlx::Result<Vec<Row<Db>>> {
+        QueryResults::read(Db::send_query(conn, self))
+            .await
+            .into_rows()
+    }
+
+    pub(in crate::db) async fn optional(
+        self,
+        conn: &mut Db::Connection,
+    ) -> sqlx::Result<Option<Row<Db>>> {
+        Ok(self.all(conn).await?.pop())
+    }
+
+    pub(in crate::db) async fn one(self, conn: &mut Db::Connection) -> sqlx::Result<Row<Db>> {
+        self.optional(conn).await?.ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Replaces numbered parameters with `?`, and binds ids as bytes.
+    fn for_mysql(self) -> Self {
+        let mut text = String::with_capacity(self.text.len());
+        let mut values = Vec::with_capacity(self.values.len());
+        let mut is_quoted = false;
+        let mut characters = self.text.chars().peekable();
+        while let Some(character) = characters.next() {
+            is_quoted ^= character == '`';
+            if character != '$' || is_quoted {
+                text.push(character);
+                continue;
+            }
+            let mut number = 0;
+            while let Some(digit) = characters.next_if(char::is_ascii_digit) {
+                number = number * 10 + (digit as usize - '0' as usize);
+            }
+            text.push('?');
+            values.extend(
+                self.values
+                    .get(number.wrapping_sub(1))
+                    .map(|value| match *value {
+                        Value::Id(id) => Value::Bytes(id.map(str::as_bytes)),
+                        other => other,
+                    }),
+            );
+        }
+        Self {
+            text,
+            values,
+            ..self
+        }
+    }
+}
+
+/// The name or the position of a column in a result.
+///
+/// Use names, unless the result has only one column, or is read on the path of a delivery.
+pub(in crate::db) trait ColumnIndex {
+    fn position(self, row: &impl sqlx::Row) -> sqlx::Result<usize>;
+}
+
+impl ColumnIndex for usize {
+    fn position(self, _row: &impl sqlx::Row) -> sqlx::Result<usize> {
+        Ok(self)
+    }
+}
+
+impl ColumnIndex for &str {
+    fn position(self, row: &impl sqlx::Row) -> sqlx::Result<usize> {
+        // SQLite and MySQL may spell a name as its table does, instead of as the query does.
+        row.columns()
+            .iter()
+            .position(|column| column.name().eq_ignore_ascii_case(self))
+            .ok_or_else(|| sqlx::Error::ColumnNotFound(self.to_owned()))
+    }
+}
+
+/// A result row. NULL reads as empty or zero, except through the `optional_` methods.
+pub(in crate::db) struct Row<Db: Driver>(pub(in crate::db) Db::Row);
+
+impl<Db: Driver> Row<Db> {
+    pub(in crate::db) fn optional_bytes(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<Vec<u8>>> {
+        Db::column_bytes(&self.0, column.position(&self.0)?)
+    }
+
+    pub(in crate::db) fn bytes(&self, column: impl ColumnIndex) -> sqlx::Result<Vec<u8>> {
+        Ok(self.optional_bytes(column)?.unwrap_or_default())
+    }
+
+    pub(in crate::db) fn optional_text(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<String>> {
+        let bytes = self.optional_bytes(column)?;
+        Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    pub(in crate::db) fn text(&self, column: impl ColumnIndex) -> sqlx::Result<String> {
+        Ok(self.optional_text(column)?.unwrap_or_default())
+    }
+
+    pub(in crate::db) fn optional_integer(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<i64>> {
+        Db::column_integer(&self.0, column.position(&self.0)?)
+    }
+
+    /// Reads a number. Returns zero if it does not fit into `T`, such as a negative count.
+    pub(in crate::db) fn integer<T: TryFrom<i64> + Default>(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<T> {
+        let number = self.optional_integer(column)?.unwrap_or_default();
+        Ok(T::try_from(number).unwrap_or_default())
+    }
+
+    pub(in crate::db) fn flag(&self, column: impl ColumnIndex) -> sqlx::Result<bool> {
+        Ok(self.integer::<i64>(column)? != 0)
+    }
+
+    /// Reads a number of microseconds since 1970.
+    pub(in crate::db) fn optional_time(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<SystemTime>> {
+        Ok(self.optional_integer(column)?.map(from_micros))
+    }
+
+    pub(in crate::db) fn time(&self, column: impl ColumnIndex) -> sqlx::Result<SystemTime> {
+        self.integer(column).map(from_micros)
+    }
+
+    /// Reads a number of seconds. A negative one reads as `None`.
+    pub(in crate::db) fn optional_seconds(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<Duration>> {
+        let seconds = self.optional_integer(column)?;
+        Ok(seconds
+            .and_then(|seconds| seconds.try_into().ok())
+            .map(Duration::from_secs))
+    }
+}
+
+/// The results of several statements that were sent together. The server stops at the first error.
+pub(in crate::db) struct QueryResults<Db: Driver> {
+    pub(in crate::db) rows: Vec<Row<Db>>,
+    /// For each statement that succeeded: the end of its rows in `rows`, and the number of rows that it affected.
+    statements: SmallVec<[(usize, u64); 8]>,
+    pub(in crate::db) error: Option<sqlx::Error>,
+}
+
+impl<Db: Driver> QueryResults<Db> {
+    /// Sends the statements and reads all results.
+    pub(in crate::db) async fn to(conn: &mut Db::Connection, text: impl Into<String>) -> Self {
+        Self::read(Db::send_text(conn, text.into())).await
+    }
+
+    async fn read(mut replies: Replies<'_, Db>) -> Self {
+        let mut results = Self {
+            rows: Vec::new(),
+            statements: SmallVec::new(),
+            error: None,
+        };
+        while let Some(reply) = replies.next().await {
+            match reply {
+                Ok(Either::Left(result)) => {
+                    let statement = (results.rows.len(), Db::rows_affected(&result));
+                    results.statements.push(statement);
+                }
+                Ok(Either::Right(row)) => results.rows.push(Row(row)),
+                Err(error) => {
+                    results.error = Some(error);
+                    break;
+                }
+            }
+        }
+        results
+    }
+
+    /// Returns the number of statements that succeeded, which identifies the one that failed.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(in crate::db) fn completed(&self) -> usize {
+        self.statements.len()
+    }
+
+    pub(in crate::db) fn rows_affected(&self) -> u64 {
+        self.statements.iter().map(|(_, affected)| affected).sum()
+    }
+
+    /// Fails if a statement failed.
+    pub(in crate::db) fn checked(mut self) -> sqlx::Result<Self> {
+        self.error.take().map_or(Ok(self), Err)
+    }
+
+    pub(in crate::db) fn into_rows(self) -> sqlx::Result<Vec<Row<Db>>> {
+        Ok(self.checked()?.rows)
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl QueryResults<sqlx::Postgres> {
+    /// Returns the rows of the statement at this position, starting at 1. A statement that did not succeed has none.
+    pub(in crate::db) fn rows_of(&self, position: usize) -> &[Row<sqlx::Postgres>] {
+        let end = |position: usize| Some(self.statements.get(position.checked_sub(1)?)?.0);
+        let start = end(position.saturating_sub(1)).unwrap_or(0);
+        let rows = end(position).and_then(|end| self.rows.get(start..end));
+        rows.unwrap_or_default()
+    }
+}
+
+/// Runs SQL without parameters, and returns its rows.
+pub(in crate::db) async fn all_rows<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<Vec<Row<Db>>> {
+    QueryResults::to(conn, text).await.into_rows()
+}
+
+/// Runs SQL without parameters.
+pub(in crate::db) async fn run<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<()> {
+    all_rows::<Db>(conn, text).await.map(drop)
+}
+
+/// Runs SQL without parameters, and returns the number of affected rows.
+pub(in crate::db) async fn changed<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: String,
+) -> sqlx::Result<usize> {
+    let results = QueryResults::<Db>::to(conn, text).await;
+    let rows = usize::try_from(results.rows_affected()).unwrap_or(usize::MAX);
+    results.error.map_or(Ok(rows), Err)
+}
+
+/// Runs SQL without parameters, and returns its only row.
+pub(in crate::db) async fn one_row<Db: Driver>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<Row<Db>> {
+    let mut rows = all_rows(conn, text).await?;
+    rows.pop().ok_or(sqlx::Error::RowNotFound)
+}
+
+/// Begins a transaction that the driver knows about, so that a handler's `begin()` creates a savepoint.
+pub(in crate::db) async fn begin_counted<Db: Database>(
+    conn: &mut Db::Connection,
+    text: impl Into<String>,
+) -> sqlx::Result<()> {
+    let text = sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text.into()));
+    Db::TransactionManager::begin(conn, Some(text)).await
+}
+
+/// Rolls back to the driver's transaction depth `depth`. A depth of 1 keeps the outer transaction open.
+pub(in crate::db) async fn unwind_to<Db: Database>(
+    conn: &mut Db::Connection,
+    depth: usize,
+) -> sqlx::Result<()> {
+    while Db::TransactionManager::get_transaction_depth(conn) > depth {
+        Db::TransactionManager::rollback(conn).await?;
+    }
+    Ok(())
+}
+
+/// Returns the driver's depth unless it is 1. A savepoint that was left open raises it, and a failed one lowers it.
+pub(in crate::db) fn unbalanced_depth<Db: Database>(conn: &Db::Connection) -> Option<usize> {
+    let depth = Db::TransactionManager::get_transaction_depth(conn);
+    (depth != 1).then_some(depth)
+}
+
+/// Fails unless the depth is 1, because the driver would confuse savepoints and transactions.
+pub(crate) fn check_depth<Db: Database>(conn: &Db::Connection) -> sqlx::Result<()> {
+    match unbalanced_depth::<Db>(conn) {
+        None => Ok(()),
+        Some(depth) => Err(sqlx::Error::Protocol(format!(
+            "the driver is at transaction depth {depth} instead of 1"
+        ))),
+    }
+}
+
+/// Returns the error for a driver that is out of sync with the server. The session must be closed.
+pub(in crate::db) fn out_of_sync() -> sqlx::Error {
+    sqlx::Error::Protocol(
+        "received the response to another statement, which a handler left half-read".to_owned(),
+    )
+}
+
+#[cfg(all(test, feature = "mysql"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mysql_gets_a_value_for_each_use_of_a_parameter_and_names_stay() {
+        let query = Query::<sqlx::MySql>::new("SELECT $2, $1, $2 FROM `a$1`");
+        let query = query.id("m").integer(7).for_mysql();
+        assert_eq!(query.text, "SELECT ?, ?, ? FROM `a$1`");
+        let (id, seven) = (Value::Bytes(Some(b"m")), Value::Integer(Some(7)));
+        assert_eq!(query.values, [seven, id, seven]);
+    }
+}

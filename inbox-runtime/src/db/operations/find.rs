@@ -1,0 +1,372 @@
+//! Collects the rows of a message from all tables. Claims are read separately, because they may be on other nodes.
+
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+use inbox_core::__private::StoredId;
+
+use crate::db::driver::dialect::Dialect;
+use crate::db::driver::query::{Row, run};
+use crate::db::driver::table_names::TableNames;
+use crate::db::tables::dead_letters::IS_OPEN_LETTER;
+use crate::db::tables::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants};
+use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
+use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, WaitingState};
+use crate::db::values::tenant::without_tenant;
+
+/// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{MessageRecord, RecordKind};
+/// # fn example(records: Vec<MessageRecord>) {
+/// let is_processed = records.iter().any(|record| record.kind == RecordKind::Processed);
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MessageRecord {
+    /// What happened to the message.
+    pub kind: RecordKind,
+    /// When it happened, or when a waiting message is due.
+    pub time: SystemTime,
+    /// The message id. Only a dead letter can lack one.
+    pub message_id: Option<String>,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
+    /// The consumer, or `None` for a published message and for one that was not routed.
+    pub consumer: Option<String>,
+    /// The row id that actions on a stored message, a dead letter or an outbox message take.
+    pub id: Option<i64>,
+    /// The message type.
+    pub message_type: Option<String>,
+    /// The correlation id of a processed message.
+    pub correlation_id: Option<String>,
+    /// A dead letter's reason, a step's name, or a published message's destination.
+    pub detail: Option<String>,
+    /// The id of a published message.
+    pub published_id: Option<String>,
+    /// The error from the last attempt.
+    pub failure: Option<String>,
+    /// Whether the payload, step result or saved response was [erased](crate::Admin::erase).
+    pub is_erased: bool,
+}
+
+/// The meaning of a [`MessageRecord`].
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{MessageRecord, RecordKind};
+/// # fn example(record: MessageRecord) {
+/// if let RecordKind::Waiting(reason) = record.kind {
+///     println!("waiting: {reason:?}");
+/// }
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecordKind {
+    /// The consumer has committed its claim.
+    Processed,
+    /// The message was processed in stored mode, and its row is kept for replays.
+    Stored,
+    /// The message is waiting in the database.
+    Waiting(WaitingState),
+    /// A worker has leased the message.
+    Running,
+    /// An attempt failed or never finished, and none has succeeded since.
+    Attempted,
+    /// The message is an open dead letter.
+    DeadLettered,
+    /// The message was dead-lettered and blocks its ordering key.
+    Blocking,
+    /// The message's dead letter was replayed.
+    Replayed,
+    /// The message's dead letter was discarded.
+    Discarded,
+    /// An external call has started, and has no result yet.
+    StepStarted,
+    /// An external call has returned its result.
+    StepCompleted,
+    /// The handler published a message that is still in the outbox.
+    Unsent,
+    /// The handler published a message, and the broker has confirmed it.
+    Sent,
+}
+
+/// The SQL expressions that turn the rows of one table into records.
+#[derive(Clone, Copy)]
+struct Select<'a> {
+    from: &'a str,
+    condition: &'a str,
+    kind: &'a str,
+    time: &'a str,
+    /// One expression or a list. A filter matches any of them, and the first that is not NULL is shown.
+    tenant: &'a str,
+    consumer: &'a str,
+    id: &'a str,
+    message_type: &'a str,
+    correlation_id: &'a str,
+    detail: &'a str,
+    published_id: &'a str,
+    failure: &'a str,
+    has_content: &'a str,
+}
+
+impl<'a> Select<'a> {
+    const fn new<Db: Dialect>(from: &'a str, kind: &'a str, time: &'a str) -> Self {
+        Self {
+            from,
+            condition: "TRUE",
+            kind,
+            time,
+            tenant: Db::TENANT_OF_ID,
+            consumer: "consumer_name",
+            id: "NULL",
+            message_type: "NULL",
+            correlation_id: "NULL",
+            detail: "NULL",
+            published_id: "NULL",
+            failure: "NULL",
+            has_content: "TRUE",
+        }
+    }
+}
+
+/// A search on one connection. It takes no locks.
+pub(crate) struct Search<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    tables: &'c TableNames,
+    filter: &'c Filter,
+    records: Vec<MessageRecord>,
+}
+
+impl<'c, Db: Dialect> Search<'c, Db> {
+    pub(crate) fn new(
+        conn: &'c mut Db::Connection,
+        statements: &'c Db::Statements,
+        filter: &'c Filter,
+    ) -> Self {
+        Self {
+            conn,
+            tables: Db::table_names(statements),
+            filter,
+            records: Vec::new(),
+        }
+    }
+
+    /// Reads the tables in the order in which a message passes through them, so that it is found while it moves on.
+    pub(crate) async fn all(mut self) -> sqlx::Result<Vec<MessageRecord>> {
+        self.attempts_and_steps().await?;
+        self.messages("status <> 'dead'").await?;
+        self.dead_letters("TRUE").await?;
+        if Db::HAS_PARTITIONS {
+            // Until a partition is indexed by id, reading its primary key takes half as long as reading its rows.
+            run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
+            self.claims(&self.tables.partitioned).await?;
+        }
+        self.claims(&self.tables.processed).await?;
+        self.outbox("TRUE").await?;
+        Ok(self.records)
+    }
+
+    /// Returns the rows that still need their payload.
+    pub(crate) async fn unfinished(mut self) -> sqlx::Result<Vec<MessageRecord>> {
+        self.messages("status NOT IN ('done', 'dead')").await?;
+        self.dead_letters(IS_OPEN_LETTER).await?;
+        self.outbox("status <> 'sent'").await?;
+        Ok(self.records)
+    }
+
+    async fn attempts_and_steps(&mut self) -> sqlx::Result<()> {
+        let attempts = Select {
+            condition: "attempts + starts > 0",
+            failure: "last_failure",
+            ..Select::new::<Db>(&self.tables.attempts, "'attempted'", "last_failed_at")
+        };
+        let kind = "CASE WHEN result IS NULL THEN 'started' ELSE 'completed' END";
+        let steps = Select {
+            detail: "step",
+            has_content: "length(result) > 0",
+            ..Select::new::<Db>(&self.tables.steps, kind, "written_at")
+        };
+        self.add(attempts).await?;
+        self.add(steps).await
+    }
+
+    async fn messages(&mut self, condition: &str) -> sqlx::Result<()> {
+        let (messages, letters) = (&self.tables.messages, &self.tables.dead_letters);
+        let why = WaitingState::expression::<Db>();
+        let kind = format!("CASE WHEN status IN ('pending', 'waiting') THEN {why} ELSE status END");
+        let time = "CASE WHEN status = 'processing' THEN claimed_at ELSE next_attempt_at END";
+        let stored = Select {
+            condition,
+            id: "id",
+            message_type: "message_type",
+            has_content: HAS_PAYLOAD,
+            ..Select::new::<Db>(messages, &kind, time)
+        };
+        self.add(stored).await?;
+
+        // A replayed dead letter without a claim key waits in rows without an id.
+        let from = &format!(
+            "(SELECT letter.message_id, letter.tenant, queued.consumer_name, letter.message_type, queued.id, \
+                 queued.headers, status, claimed_at, next_attempt_at, not_before \
+             FROM {letters} AS letter JOIN {messages} AS queued ON {IS_REPLAY_OF_LETTER}) AS unidentified"
+        );
+        self.add(Select {
+            from,
+            tenant: "tenant",
+            ..stored
+        })
+        .await
+    }
+
+    async fn dead_letters(&mut self, condition: &str) -> sqlx::Result<()> {
+        let kind = "CASE WHEN discarded_at IS NOT NULL THEN 'discarded' \
+            WHEN replayed_at IS NULL THEN 'open' ELSE 'replayed' END";
+        let time = "COALESCE(discarded_at, replayed_at, last_failed_at)";
+        let select = Select {
+            condition,
+            tenant: "tenant",
+            id: "id",
+            message_type: "message_type",
+            detail: "reason",
+            failure: "failure",
+            has_content: HAS_PAYLOAD,
+            ..Select::new::<Db>(&self.tables.dead_letters, kind, time)
+        };
+        self.add(select).await
+    }
+
+    async fn claims(&mut self, table: &str) -> sqlx::Result<()> {
+        let select = Select {
+            message_type: "message_type",
+            correlation_id: "correlation_id",
+            has_content: "length(response) > 0",
+            ..Select::new::<Db>(table, "'processed'", "received_at")
+        };
+        self.add(select).await
+    }
+
+    async fn outbox(&mut self, condition: &str) -> sqlx::Result<()> {
+        let from = outbox_by_cause(self.tables);
+        let kind = "CASE WHEN status = 'sent' THEN 'sent' ELSE 'unsent' END";
+        let select = Select {
+            condition,
+            tenant: &outbox_tenants::<Db>(),
+            consumer: "NULL",
+            id: "id",
+            detail: "destination",
+            published_id: "published_id",
+            failure: "failure",
+            has_content: HAS_PAYLOAD,
+            ..Select::new::<Db>(&from, kind, "COALESCE(sent_at, created_at)")
+        };
+        self.add(select).await
+    }
+
+    async fn add(&mut self, select: Select<'_>) -> sqlx::Result<()> {
+        let tenant = format!("COALESCE({}, NULL)", select.tenant);
+        let time = Db::epoch_microseconds(select.time);
+        let is_erased = format!("CASE WHEN NOT ({}) THEN 1 ELSE 0 END", select.has_content);
+        let columns = [
+            ("kind", select.kind),
+            ("time_micros", &time),
+            ("tenant", &tenant),
+            ("consumer_name", select.consumer),
+            ("id", select.id),
+            ("message_type", select.message_type),
+            ("correlation_id", select.correlation_id),
+            ("detail", select.detail),
+            ("published_id", select.published_id),
+            ("failure", select.failure),
+            ("is_erased", &is_erased),
+        ]
+        .map(|(name, value)| format!("{value} AS {name}"))
+        .join(", ");
+        let (from, condition, limit) = (select.from, select.condition, self.filter.page_size());
+        let query = self.filter.query::<Db>(select.tenant, |matches| {
+            format!(
+                "SELECT message_id, {columns} FROM {from} WHERE {condition}{matches} LIMIT {limit}"
+            )
+        });
+        for row in query.all(self.conn).await? {
+            self.records.push(record(&row)?);
+        }
+        Ok(())
+    }
+}
+
+/// Returns those of `ids` under which the filter's consumer and tenant have received a message.
+pub(crate) async fn existing_ids<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    filter: &Filter,
+    ids: &[String],
+) -> sqlx::Result<BTreeSet<String>> {
+    let (names, mut existing) = (Db::table_names(statements), BTreeSet::new());
+    let mut tables = vec![
+        &names.attempts,
+        &names.steps,
+        &names.messages,
+        &names.dead_letters,
+    ];
+    tables.extend(Db::HAS_PARTITIONS.then_some(&names.partitioned));
+    tables.push(&names.processed);
+    for ids in ids.chunks(MAX_ID_RANGES) {
+        let filter = Filter {
+            consumer: filter.consumer.clone(),
+            tenant: filter.tenant.clone(),
+            ..Filter::new().message_ids(ids)
+        };
+        for table in &tables {
+            let query = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
+                format!("SELECT message_id FROM {table} WHERE TRUE{matches}")
+            });
+            for row in query.all(conn).await? {
+                existing.insert(StoredId::from_encoded(&row.text(0)?).id().to_owned());
+            }
+        }
+    }
+    Ok(existing)
+}
+
+fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
+    let (stored_id, tenant) = (
+        row.optional_text("message_id")?,
+        row.optional_text("tenant")?,
+    );
+    Ok(MessageRecord {
+        kind: match &*row.text("kind")? {
+            "processed" => RecordKind::Processed,
+            "done" => RecordKind::Stored,
+            "processing" => RecordKind::Running,
+            "attempted" => RecordKind::Attempted,
+            "open" => RecordKind::DeadLettered,
+            "stopped" => RecordKind::Blocking,
+            "replayed" => RecordKind::Replayed,
+            "discarded" => RecordKind::Discarded,
+            "started" => RecordKind::StepStarted,
+            "completed" => RecordKind::StepCompleted,
+            "unsent" => RecordKind::Unsent,
+            "sent" => RecordKind::Sent,
+            why => RecordKind::Waiting(WaitingState::parse(why)),
+        },
+        time: row.time("time_micros")?,
+        message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
+        tenant,
+        consumer: row.optional_text("consumer_name")?,
+        id: row.optional_integer("id")?,
+        message_type: row.optional_text("message_type")?,
+        correlation_id: row.optional_text("correlation_id")?,
+        detail: row.optional_text("detail")?,
+        published_id: row.optional_text("published_id")?,
+        failure: row
+            .optional_text("failure")?
+            .filter(|text| !text.is_empty()),
+        is_erased: row.flag("is_erased")?,
+    })
+}

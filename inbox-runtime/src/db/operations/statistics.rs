@@ -1,0 +1,301 @@
+//! Measures the backlog and the size of the tables. Counts are bounded, and nothing is locked.
+
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use inbox_core::TableKind;
+
+use super::retention::{Expiry, PurgeTarget, is_needed};
+use crate::db::database::Partitioning;
+use crate::db::driver::dialect::{Dialect, age, count_up_to, time_literal};
+use crate::db::driver::query::{Query, one_row};
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::time::microseconds;
+use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
+use crate::db::tables::dead_letters::IS_OPEN_LETTER;
+use crate::db::tables::outbox::{OutboxRows, OutboxSize};
+
+const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
+
+/// The number of rows to search for the oldest waiting message.
+const SAMPLE: u64 = 10_000;
+
+/// The number of messages that are not finished. Each count stops at [`OutboxSize::MAX_COUNT`].
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let unfinished = admin.status().await?.unfinished;
+/// println!("{} dead letters, {} waiting", unfinished.dead_letters, unfinished.waiting);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Unfinished {
+    /// Open dead letters.
+    pub dead_letters: u64,
+    /// Messages that are waiting for an attempt, a scheduled time or an earlier message with their ordering key.
+    pub waiting: u64,
+    /// How long the oldest waiting message has been overdue or failing.
+    pub oldest_waiting: Duration,
+    /// Ordering keys that are blocked by a dead letter.
+    pub blocked_keys: u64,
+    /// Unsent outbox messages.
+    pub outbox: OutboxSize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TableSize {
+    /// The table's name, without its schema.
+    pub(crate) name: String,
+    /// The exact count up to [`OutboxSize::MAX_COUNT`], and the database's estimate above that.
+    pub(crate) rows: u64,
+    /// The size including indexes.
+    pub(crate) bytes: u64,
+    /// The longest retention of any owner's rows.
+    pub(crate) retention: Option<Duration>,
+    /// The longest time for which any owner's oldest row has been expired.
+    pub(crate) purge_lag: Option<Duration>,
+    /// The age of the oldest row that the purge may delete once it expires.
+    pub(crate) oldest: Option<Duration>,
+}
+
+/// The statistics queries on one connection.
+pub(crate) struct StatisticsRows<'c, Db: Dialect> {
+    conn: &'c mut Db::Connection,
+    statements: &'c Db::Statements,
+    tables: &'c TableNames,
+}
+
+impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let tables = Db::table_names(statements);
+        Self {
+            conn,
+            statements,
+            tables,
+        }
+    }
+
+    pub(crate) async fn unfinished(&mut self) -> sqlx::Result<Unfinished> {
+        let TableNames {
+            messages,
+            attempts,
+            dead_letters,
+            ..
+        } = self.tables;
+        let [open, pending, waiting, blocking] = [
+            format!("{dead_letters} WHERE {IS_OPEN_LETTER}"),
+            format!("{messages} WHERE status = 'pending'"),
+            self.in_key_index("waiting"),
+            self.in_key_index("stopped"),
+        ]
+        .map(|rows| count_up_to(MAX_COUNT, &rows));
+        let select = format!(
+            "SELECT {open} AS dead_letters, {pending} AS pending, {waiting} AS waiting, {blocking} AS blocked_keys, \
+             (SELECT {age} FROM ( \
+                 SELECT COALESCE(not_before, received_at, \
+                     (SELECT first_failed_at FROM {attempts} AS failed \
+                      WHERE failed.message_id = waiting.message_id AND failed.consumer_name = waiting.consumer_name), \
+                     stored_at) AS since \
+                 FROM {messages} AS waiting WHERE status = 'pending' LIMIT {SAMPLE}) AS sample) AS oldest_age",
+            age = age::<Db>("min(since)"),
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
+        Ok(Unfinished {
+            dead_letters: row.integer("dead_letters")?,
+            waiting: MAX_COUNT.min(row.integer::<u64>("pending")? + row.integer::<u64>("waiting")?),
+            blocked_keys: row.integer("blocked_keys")?,
+            oldest_waiting: Duration::from_micros(row.integer("oldest_age")?),
+            outbox: OutboxRows::<Db>::new(self.conn, self.statements)
+                .size()
+                .await?,
+        })
+    }
+
+    /// Returns when the oldest open dead letter was written.
+    pub(crate) async fn oldest_dead_letter(&mut self) -> sqlx::Result<Option<SystemTime>> {
+        let rows = format!("{} WHERE {IS_OPEN_LETTER}", self.tables.dead_letters);
+        self.earliest("last_failed_at", &rows).await
+    }
+
+    /// Returns since when an ordering key has been blocked.
+    pub(crate) async fn oldest_blocked_key(&mut self) -> sqlx::Result<Option<SystemTime>> {
+        // `next_attempt_at` is set together with the status.
+        let rows = self.in_key_index("stopped");
+        self.earliest("next_attempt_at", &rows).await
+    }
+
+    async fn earliest(&mut self, column: &str, rows: &str) -> sqlx::Result<Option<SystemTime>> {
+        let select = format!(
+            "SELECT {} AS earliest FROM (SELECT {column} AS since FROM {rows} LIMIT {MAX_COUNT}) AS sample",
+            Db::epoch_microseconds("min(since)")
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
+        row.optional_time("earliest")
+    }
+
+    /// Repeats the condition of the partial index on ordering keys, so that the index is used.
+    fn in_key_index(&self, status: &str) -> String {
+        format!(
+            "{} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'",
+            self.tables.messages
+        )
+    }
+
+    /// Measures the tables that grow.
+    pub(crate) async fn sizes(&mut self, expiries: &[Expiry]) -> sqlx::Result<Vec<TableSize>> {
+        let (tables, mut sizes) = (self.tables, Vec::new());
+        for (kind, expiring) in [
+            (TableKind::Processed, Some(PurgeTarget::Claims)),
+            (TableKind::Messages, Some(PurgeTarget::Stored)),
+            (TableKind::Outbox, Some(PurgeTarget::Sent)),
+            (TableKind::Steps, Some(PurgeTarget::Steps)),
+            (TableKind::Attempts, Some(PurgeTarget::Attempts)),
+            (TableKind::DeadLetters, None),
+        ] {
+            let (table, name) = (
+                &Db::quoted_table(&tables.plain, kind),
+                tables.plain.name(kind),
+            );
+            let count = format!("SELECT {}", count_up_to(MAX_COUNT, table));
+            let found = one_row::<Db>(self.conn, count).await?;
+            let size = Query::<Db>::new(Db::size_of(self.statements, table))
+                .text(tables.plain.schema_name())
+                .text(name);
+            let size = size.uncached().one(self.conn).await?;
+            let mut measured = TableSize {
+                name: name.to_owned(),
+                rows: match found.integer(0)? {
+                    MAX_COUNT => MAX_COUNT.max(size.integer("row_count")?),
+                    counted => counted,
+                },
+                bytes: size.integer("bytes")?,
+                retention: None,
+                purge_lag: None,
+                oldest: None,
+            };
+            for expiry in expiries {
+                if Some(expiry.rows) == expiring {
+                    let oldest = self.oldest(expiry).await?;
+                    let lag = oldest
+                        .unwrap_or_default()
+                        .saturating_sub(expiry.retention + expiry.margin);
+                    measured.retention = measured.retention.max(Some(expiry.retention));
+                    measured.purge_lag = measured.purge_lag.max(Some(lag));
+                    measured.oldest = measured.oldest.max(oldest);
+                }
+            }
+            sizes.push(measured);
+        }
+        if expiries.iter().any(|expiry| expiry.has_partitions) {
+            sizes.insert(1, self.partitioned_size(expiries).await?);
+        }
+        Ok(sizes)
+    }
+
+    /// Adds up the partitions. Their purge lag shows if nobody drops them.
+    async fn partitioned_size(&mut self, expiries: &[Expiry]) -> sqlx::Result<TableSize> {
+        let partitions = Db::partitions(self.conn, self.statements).await?;
+        let since = |time: SystemTime| time.elapsed().unwrap_or_default();
+        let partitioned = expiries.iter().filter(|expiry| expiry.has_partitions);
+        Ok(TableSize {
+            name: self.tables.plain.name(TableKind::Partitioned).to_owned(),
+            rows: partitions.iter().map(|it| it.rows).sum(),
+            bytes: partitions.iter().map(|it| it.bytes).sum(),
+            retention: partitioned.map(|expiry| expiry.retention).max(),
+            purge_lag: partitions
+                .iter()
+                .filter_map(|it| it.expires_at)
+                .min()
+                .map(since),
+            oldest: partitions
+                .iter()
+                .filter(|it| it.rows > 0)
+                .map(|it| since(it.start))
+                .max(),
+        })
+    }
+
+    /// Returns the age of an owner's oldest row that is not needed. Finds nothing if the oldest 1,000 all are.
+    async fn oldest(&mut self, expiry: &Expiry) -> sqlx::Result<Option<Duration>> {
+        let (table, time) = expiry.rows.table_and_time(self.tables);
+        let select = Query::<Db>::new(format!(
+            "SELECT {age} FROM (SELECT {key}, {time} AS since FROM {table} WHERE {is_owned} AND {time} <= {now} \
+             ORDER BY {time} LIMIT 1000) AS old WHERE NOT {is_needed}",
+            age = age::<Db>("min(since)"),
+            key = expiry.rows.key().join(", "),
+            is_owned = expiry.rows.belongs_to("$1"),
+            now = Db::CURRENT_TIME,
+            is_needed = is_needed(expiry.rows, self.tables),
+        ));
+        let row = select
+            .id(expiry.owner.consumer())
+            .uncached()
+            .one(self.conn)
+            .await?;
+        let age = row.optional_integer(0)?;
+        Ok(age.map(|age| Duration::from_micros(age.max(0).unsigned_abs())))
+    }
+
+    /// Counts an owner's rows that are older than `cutoff`, up to `limit`.
+    pub(crate) async fn expired(
+        &mut self,
+        expiry: &Expiry,
+        cutoff: SystemTime,
+        limit: u64,
+    ) -> sqlx::Result<u64> {
+        let (table, time) = expiry.rows.table_and_time(self.tables);
+        let ahead = format!(
+            "({} - ({}))",
+            microseconds(cutoff).saturating_sub(expiry.margin.as_micros()),
+            Db::epoch_microseconds(Db::CURRENT_TIME)
+        );
+        let rows = format!(
+            "{table} WHERE {} AND {time} < {}",
+            expiry.rows.belongs_to("$1"),
+            Db::now_plus(&ahead)
+        );
+        let select = Query::<Db>::new(format!("SELECT {}", count_up_to(limit, &rows)));
+        let select = select.id(expiry.owner.consumer()).uncached();
+        select.one(self.conn).await?.integer(0)
+    }
+
+    /// Returns `true` if no table has a message that was sent at `time`, although its consumer has an older claim.
+    ///
+    /// That claim shows that the consumer already existed, and that the purge has not reached `time`.
+    pub(crate) async fn is_missed(
+        &mut self,
+        key: ClaimKey<'_>,
+        time: SystemTime,
+    ) -> sqlx::Result<bool> {
+        let TableNames {
+            messages,
+            dead_letters,
+            processed,
+            ..
+        } = self.tables;
+        for table in [messages, dead_letters] {
+            let select = key.query::<Db>(format!("SELECT 1 FROM {table} WHERE {BY_KEY} LIMIT 1"));
+            if select.uncached().optional(self.conn).await?.is_some() {
+                return Ok(false);
+            }
+        }
+        let older = Query::<Db>::new(format!(
+            "SELECT 1 FROM {processed} WHERE consumer_name = $1 AND received_at < {} ORDER BY received_at LIMIT 1",
+            time_literal::<Db>(time),
+        ));
+        let older = older.id(key.consumer).uncached();
+        Ok(!self.is_processed(key).await? && older.optional(self.conn).await?.is_some())
+    }
+
+    /// Returns `true` if the message has a claim.
+    pub(crate) async fn is_processed(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        let row = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
+        Ok(row.is_some())
+    }
+}

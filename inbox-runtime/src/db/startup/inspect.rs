@@ -1,0 +1,85 @@
+//! The inputs and results of the database inspection at startup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::db::driver::dialect::Dialect;
+
+/// The bytes that a statement may need in addition to the payload.
+pub(in crate::db) const STATEMENT_OVERHEAD: u64 = 1024 * 1024;
+
+/// The runtime settings that the inspection checks the database against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct InspectOptions {
+    /// How long a claim may wait for another process that is handling the same message.
+    pub(crate) claim_timeout: Duration,
+    /// The longest timeout of any handler.
+    pub(crate) max_handler: Duration,
+    /// Whether a pooler may give each transaction a different server session.
+    pub(crate) behind_pooler: bool,
+    /// Whether a commit counts only when standbys have it.
+    pub(crate) waits_for_standbys: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Inspection<Db: Dialect> {
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) statements: Arc<Db::Statements>,
+    /// The largest payload that can be stored, in bytes, and the name of the limit.
+    pub(crate) max_payload: (u64, &'static str),
+}
+
+/// A warning or problem to report at startup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Finding {
+    pub(crate) severity: Severity,
+    /// The name of the setting or table, its value, and the remedy.
+    pub(crate) text: String,
+}
+
+impl Finding {
+    /// The message for a transaction pooler that was detected but not configured.
+    pub(crate) const SHARED_SESSIONS: &str = "the pool's connections share server sessions, so they go through a \
+     pooler in transaction mode. Connect directly, use session mode, or add `.behind_transaction_pooler()`, whose \
+     documentation lists the required pooler settings (for an `Admin`, use `open_behind_transaction_pooler`)";
+
+    /// Reports something that weakens the guarantee, but may be the operator's choice.
+    pub(crate) fn warning(text: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Warning,
+            text: text.into(),
+        }
+    }
+
+    /// Warns about objects whose writes do not commit together with the claim, if there are any.
+    pub(in crate::db) fn commits_elsewhere(kind: &str, names: &[String]) -> Option<Self> {
+        const MAX_NAMES: usize = 20;
+        let mut listed = names[..names.len().min(MAX_NAMES)].join(", ");
+        if names.len() > MAX_NAMES {
+            listed += &format!(" and {} more", names.len() - MAX_NAMES);
+        }
+        (!names.is_empty()).then(|| {
+            Self::warning(format!(
+                "the pool can write to {kind} ({listed}): a handler's writes to them do not commit together with \
+                 its claim, so they can be repeated or lost; keep handlers from writing to them, or make those \
+                 writes idempotent"
+            ))
+        })
+    }
+
+    /// Reports something that makes the guarantee impossible.
+    pub(crate) fn problem(text: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Problem,
+            text: text.into(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Severity {
+    /// The finding is logged, and the inbox starts.
+    Warning,
+    /// The inbox does not start.
+    Problem,
+}

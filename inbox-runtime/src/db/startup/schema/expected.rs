@@ -1,0 +1,287 @@
+//! The shape that the statements require of each table. The migrations are one way to create it.
+
+use Content::{Bytes, Id, Integer, Text, Time};
+use Filled::{Always, ByDefault, Sometimes, WithNow, WithSerial};
+
+use inbox_core::{ConsumerName, MAX_ID_BYTES, TableKind, Tables};
+
+use crate::db::values::failure_text::FailureText;
+
+/// The values that a column must store unchanged. Sizes are in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Text that must be compared exactly.
+    Id(usize),
+    Text(usize),
+    Bytes(usize),
+    Integer(usize),
+    /// A point in time that does not depend on the time zone.
+    Time,
+}
+
+/// How a new row gets its value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Filled {
+    Always,
+    /// The column is NULL unless the inbox writes it.
+    Sometimes,
+    /// The column must have this literal as its default.
+    ByDefault(&'static str),
+    WithNow,
+    WithSerial,
+}
+
+pub(super) type ExpectedColumn = (&'static str, Content, Filled);
+
+pub(super) struct ExpectedTable<'a> {
+    pub(super) name: &'a str,
+    pub(super) columns: Vec<ExpectedColumn>,
+    /// The unique keys.
+    pub(super) keys: &'static [&'static [&'static str]],
+    /// The column by which the purge finds a consumer's rows.
+    pub(super) expires_by: Option<&'static str>,
+    /// The privileges that a running inbox needs. Operator actions need more.
+    pub(super) privileges: &'static [&'static str],
+}
+
+const MESSAGE_ID: Content = Id(MAX_ID_BYTES);
+const CONSUMER: Content = Id(ConsumerName::MAX_BYTES);
+const NAME: Content = Text(255);
+const NOTE: Content = Text(FailureText::MAX_BYTES);
+const HEADERS: Content = Text(1 << 30);
+const PAYLOAD: Content = Bytes(1 << 30);
+const IDENTITY: &[&str] = &["message_id", "consumer_name"];
+
+pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
+    let claims = ExpectedTable {
+        name: tables.name(TableKind::Processed),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("received_at", Time, WithNow),
+            ("message_type", NOTE, Sometimes),
+            ("correlation_id", NOTE, Sometimes),
+            ("payload_hash", Bytes(8), Always),
+            ("claim_nonce", Integer(8), Always),
+            ("response", PAYLOAD, Sometimes),
+            ("rerun", NOTE, Sometimes),
+        ],
+        keys: &[IDENTITY],
+        expires_by: Some("received_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let dead_letters = ExpectedTable {
+        name: tables.name(TableKind::DeadLetters),
+        columns: vec![
+            ("id", Integer(4), WithSerial),
+            ("entry_key", Bytes(32), Always),
+            ("source", NAME, Always),
+            ("recipients", NOTE, Sometimes),
+            ("consumer_name", CONSUMER, Sometimes),
+            ("message_id", Id(FailureText::MAX_BYTES), Sometimes),
+            ("tenant", Id(MAX_ID_BYTES), Sometimes),
+            ("message_type", NOTE, Sometimes),
+            ("handler", NAME, Sometimes),
+            ("reason", Text(32), Always),
+            ("failure", NOTE, Always),
+            ("cause", Id(12), Sometimes),
+            ("attempts", Integer(4), Always),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("first_failed_at", Time, Always),
+            ("last_failed_at", Time, WithNow),
+            ("discarded_at", Time, Sometimes),
+            ("payload_hash", Bytes(8), Sometimes),
+            ("replayed_at", Time, Sometimes),
+            ("replayed_by", NAME, Sometimes),
+            ("replays", Integer(4), ByDefault("0")),
+            ("hook_ran_at", Time, Sometimes),
+            ("created_at", Time, Sometimes),
+            ("rerun", NOTE, Sometimes),
+        ],
+        keys: &[&["id"], &["entry_key"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let attempts = ExpectedTable {
+        name: tables.name(TableKind::Attempts),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("attempts", Integer(4), Always),
+            ("first_failed_at", Time, WithNow),
+            ("last_failed_at", Time, WithNow),
+            ("last_failure", NOTE, Always),
+            ("starts", Integer(4), ByDefault("0")),
+        ],
+        keys: &[IDENTITY],
+        expires_by: Some("last_failed_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let messages = ExpectedTable {
+        name: tables.name(TableKind::Messages),
+        columns: vec![
+            ("id", Integer(4), WithSerial),
+            ("consumer_name", CONSUMER, Always),
+            ("message_id", MESSAGE_ID, Sometimes),
+            ("source", NAME, Always),
+            ("origin", Text(10), Sometimes),
+            ("origin_id", Integer(8), Sometimes),
+            ("recipients", NOTE, Sometimes),
+            ("declined_by", NOTE, Sometimes),
+            ("status", Text(10), ByDefault("'pending'")),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("stored_at", Time, WithNow),
+            ("next_attempt_at", Time, Always),
+            ("claimed_at", Time, Sometimes),
+            ("claimed_by", Text(32), Sometimes),
+            ("claim_token", Text(32), Sometimes),
+            ("ordering_key", Id(MAX_ID_BYTES), Sometimes),
+            ("message_type", NOTE, Sometimes),
+            ("received_at", Time, Sometimes),
+            ("not_before", Time, Sometimes),
+            ("done_at", Time, Sometimes),
+            ("delayed_since", Time, Sometimes),
+            ("lost_leases", Integer(4), ByDefault("0")),
+            ("created_at", Time, Sometimes),
+            ("rerun", NOTE, Sometimes),
+        ],
+        keys: &[&["id"], IDENTITY],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let locks = ExpectedTable {
+        name: tables.name(TableKind::Locks),
+        columns: vec![("name", Id(255), Always)],
+        keys: &[&["name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let audit = ExpectedTable {
+        name: tables.name(TableKind::Audit),
+        columns: vec![
+            ("audit_id", Id(255), Always),
+            ("actor", NAME, Always),
+            ("action", NOTE, Always),
+            ("result", NOTE, Sometimes),
+            ("started_at", Time, Always),
+            ("finished_at", Time, Sometimes),
+            ("replay_reason", NOTE, Sometimes),
+            ("replay_filter", Text(1 << 30), Sometimes),
+            ("replay_messages", Integer(8), Sometimes),
+            ("replay_position", Integer(8), Sometimes),
+        ],
+        keys: &[&["audit_id"]],
+        expires_by: None,
+        privileges: &[],
+    };
+    let outbox = ExpectedTable {
+        name: tables.name(TableKind::Outbox),
+        columns: vec![
+            ("id", Integer(8), WithSerial),
+            ("message_id", MESSAGE_ID, Always),
+            ("tenant", Id(MAX_ID_BYTES), Sometimes),
+            ("caused_by", Id(2 * MAX_ID_BYTES), Sometimes),
+            ("destination", NOTE, Always),
+            ("ordering_key", Id(MAX_ID_BYTES), Sometimes),
+            ("headers", HEADERS, Always),
+            ("payload", PAYLOAD, Always),
+            ("created_at", Time, WithNow),
+            ("status", Text(10), Always),
+            ("blocked_key", Id(MAX_ID_BYTES), Sometimes),
+            ("next_attempt_at", Time, Sometimes),
+            ("attempts", Integer(4), ByDefault("0")),
+            ("failure", NOTE, Sometimes),
+            ("unroutable_since", Time, Sometimes),
+            ("sent_at", Time, Sometimes),
+        ],
+        keys: &[&["id"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let steps = ExpectedTable {
+        name: tables.name(TableKind::Steps),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("step", Id(MAX_ID_BYTES), Always),
+            ("result", PAYLOAD, Sometimes),
+            ("payload_hash", Bytes(8), Sometimes),
+            ("leased_by", Text(32), Always),
+            ("leased_until", Time, Always),
+            ("written_at", Time, Always),
+        ],
+        keys: &[&["message_id", "consumer_name", "step"]],
+        expires_by: Some("written_at"),
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let reports = ExpectedTable {
+        name: tables.name(TableKind::Reports),
+        columns: vec![
+            ("kind", Id(32), Always),
+            ("name", Id(255), Always),
+            ("report", HEADERS, Always),
+            ("written_at", Time, Always),
+            ("expires_at", Time, Always),
+        ],
+        keys: &[&["kind", "name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let consumers = ExpectedTable {
+        name: tables.name(TableKind::Consumers),
+        columns: vec![
+            ("consumer_name", CONSUMER, Always),
+            ("id_rules", Text(1 << 30), Always),
+            ("processed_retention_secs", Integer(8), Sometimes),
+            ("stored_retention_secs", Integer(8), Sometimes),
+            ("retention_reset_at", Time, Sometimes),
+            ("watermark", Time, Sometimes),
+            ("partitioned_from", Time, Sometimes),
+            ("partition_secs", Integer(8), Sometimes),
+            ("partition_ranges", NOTE, Sometimes),
+            ("standbys", NOTE, Sometimes),
+            ("breaker_closed_at", Time, Sometimes),
+            ("paused_at", Time, Sometimes),
+            ("paused_by", NAME, Sometimes),
+        ],
+        keys: &[&["consumer_name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let relay = ExpectedTable {
+        name: tables.name(TableKind::Relay),
+        columns: vec![
+            ("id", Integer(4), Always),
+            ("brokers", NOTE, Sometimes),
+            ("sent_retention_secs", Integer(8), Sometimes),
+            ("retention_reset_at", Time, Sometimes),
+            ("standbys", NOTE, Sometimes),
+        ],
+        keys: &[&["id"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let namespace = ExpectedTable {
+        name: tables.name(TableKind::Namespace),
+        columns: vec![("id", Integer(4), Always), ("namespace", NAME, Always)],
+        keys: &[&["id"]],
+        expires_by: None,
+        privileges: &["SELECT"],
+    };
+    [
+        claims,
+        dead_letters,
+        attempts,
+        messages,
+        locks,
+        audit,
+        outbox,
+        steps,
+        reports,
+        consumers,
+        relay,
+        namespace,
+    ]
+}

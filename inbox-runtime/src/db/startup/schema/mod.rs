@@ -1,0 +1,9 @@
+//! Checks that the actual tables can uphold the guarantee, whether or not the migrations created them.
+
+mod actual;
+mod compare;
+mod expected;
+
+pub(in crate::db) use actual::{Catalog, Column, Index, Table};
+pub(in crate::db) use compare::check_tables;
+pub(in crate::db) use expected::Content;

@@ -1,0 +1,403 @@
+//! The claim: the row whose insert decides whether a message is new or a duplicate.
+
+use std::borrow::Cow;
+use std::time::{Duration, SystemTime};
+
+use inbox_core::__private::StoredId;
+use inbox_core::PayloadHash;
+
+use crate::db::driver::begin::Begin;
+use crate::db::driver::dialect::{Dialect, time_literal};
+use crate::db::driver::query::{Driver, Query, Row};
+use crate::db::driver::table_names::TableNames;
+use crate::db::driver::time::from_micros;
+use crate::db::values::content::Content;
+use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
+use crate::db::values::failure_text::storable;
+
+/// The columns that identify a message in each table.
+pub(in crate::db) const KEY_COLUMNS: &str = "message_id, consumer_name";
+
+/// The condition for the key that [`ClaimKey::query`] binds.
+pub(in crate::db) const BY_KEY: &str = "message_id = $1 AND consumer_name = $2";
+
+/// The condition for a stored or parked message that is not finished.
+pub(in crate::db) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')";
+
+/// The outcomes of claims made right after another transaction ended. An error here does not affect that transaction.
+pub(crate) type NextClaimed = Option<sqlx::Result<Vec<ClaimOutcome>>>;
+
+/// Reads a column of a claim, if the claim exists.
+pub(in crate::db) async fn select<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    key: ClaimKey<'_>,
+    column: &str,
+) -> sqlx::Result<Option<Row<Db>>> {
+    for (table, by_key) in key.locations::<Db>(tables) {
+        // Not cached, because a plan made for a small table would become slow as it grows.
+        let select = key.query::<Db>(format!("SELECT {column} FROM {table} WHERE {by_key}"));
+        if let Some(row) = select.uncached().optional(conn).await? {
+            return Ok(Some(row));
+        }
+    }
+    Ok(None)
+}
+
+/// Reads the watermark for a key with a creation time, if there is one. Call it after inserting or looking up claims.
+pub(in crate::db) async fn watermark<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    timed: Option<ClaimKey<'_>>,
+) -> sqlx::Result<Option<SystemTime>> {
+    let Some(key) = timed else {
+        return Ok(None);
+    };
+    let select = Query::<Db>::new(Db::sql(statements).watermark.text());
+    read_watermark(&select.id(key.consumer).all(conn).await?)
+}
+
+/// Reads the result of the `watermark` statement.
+pub(in crate::db) fn read_watermark<Db: Driver>(
+    rows: &[Row<Db>],
+) -> sqlx::Result<Option<SystemTime>> {
+    let time = rows
+        .first()
+        .map(|row| row.optional_integer(0))
+        .transpose()?;
+    Ok(time.flatten().map(from_micros))
+}
+
+/// Deletes the open transaction's claim, or fails. A leftover claim would make an unprocessed message a duplicate.
+pub(crate) async fn withdraw<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    key: ClaimKey<'_>,
+) -> sqlx::Result<()> {
+    for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
+        let mut delete = key.query::<Db>(format!("DELETE FROM {table} WHERE {by_key}"));
+        // The text for a partition differs for each message.
+        if Db::HAS_PARTITIONS && key.has_created_at() {
+            delete = delete.uncached();
+        }
+        if delete.execute(conn).await? > 0 {
+            return Ok(());
+        }
+    }
+    let text = "the claim could not be deleted; check the table for a trigger";
+    Err(sqlx::Error::Protocol(text.to_owned()))
+}
+
+/// Reads a won claim from a row that starts with the columns attempts, starts, is dead and is parked.
+pub(in crate::db) fn read_history<Db: Driver>(
+    row: &Row<Db>,
+    mark: ClaimMark,
+) -> sqlx::Result<ClaimOutcome> {
+    let dead = row.flag(2)?.then_some(StoredAs::Dead);
+    let parked = row.flag(3)?.then_some(StoredAs::Parked);
+    Ok(ClaimOutcome::Won {
+        counted: AttemptCounts::new(row.integer(0)?, row.integer(1)?),
+        kept: dead.or(parked),
+        is_below_watermark: false,
+        mark,
+    })
+}
+
+/// The key of a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClaimKey<'a> {
+    /// The consumer's name.
+    pub consumer: &'a str,
+    /// The message's id and tenant.
+    pub message_id: StoredId<'a>,
+    /// The message's creation time, if its consumer reads one. It selects the claim's partition.
+    pub created_at: Option<SystemTime>,
+}
+
+impl<'a> ClaimKey<'a> {
+    /// Creates the key of a message without a creation time.
+    #[must_use]
+    pub const fn new(consumer: &'a str, message_id: StoredId<'a>) -> Self {
+        Self {
+            consumer,
+            message_id,
+            created_at: None,
+        }
+    }
+
+    pub(in crate::db) const fn has_created_at(&self) -> bool {
+        self.created_at.is_some()
+    }
+
+    /// Returns `true` if the purge may have deleted an earlier claim of this message.
+    pub(in crate::db) fn is_below(&self, watermark: Option<SystemTime>) -> bool {
+        self.has_created_at() && self.created_at < watermark
+    }
+
+    /// Returns each table that may hold this claim, with a condition for use with [`query`](Self::query).
+    pub(in crate::db) fn locations<Db: Dialect>(
+        self,
+        tables: &TableNames,
+    ) -> impl Iterator<Item = (&str, String)> + use<'_, Db> {
+        let by_key = match &tables.tenant {
+            Some(tenant) => format!("{BY_KEY} AND tenant = {tenant}($1)"),
+            None => BY_KEY.to_owned(),
+        };
+        let partitioned = self.created_at.filter(|_| Db::HAS_PARTITIONS).map(|time| {
+            let time = time_literal::<Db>(time);
+            (
+                &*tables.partitioned,
+                format!("{by_key} AND created_at = {time}"),
+            )
+        });
+        let unpartitioned = (&*tables.processed, by_key);
+        partitioned.into_iter().chain([unpartitioned])
+    }
+
+    /// Returns the claim key of a dead letter's message, or `None` if its consumer, id or creation time is unknown.
+    pub(crate) fn of_dead_letter(entry: &'a DeadLetterEntry) -> Option<Self> {
+        Self::of_forced_replay(entry)
+            .filter(|_| entry.reason != DeadLetterReason::InvalidCreatedAt.as_str())
+    }
+
+    /// Like [`of_dead_letter`](Self::of_dead_letter), but an invalid creation time counts as none.
+    pub(crate) fn of_forced_replay(entry: &'a DeadLetterEntry) -> Option<Self> {
+        Some(Self {
+            consumer: entry.consumer.as_deref()?,
+            message_id: entry.valid_id.as_ref()?.stored(),
+            created_at: entry.created_at,
+        })
+    }
+
+    /// Builds a query with the message id as `$1` and the consumer as `$2`.
+    pub(in crate::db) fn query<Db: Driver>(self, text: String) -> Query<'a, Db> {
+        Query::new(text)
+            .id(self.message_id.encoded())
+            .id(self.consumer)
+    }
+}
+
+/// A claim to insert.
+#[derive(Debug)]
+pub struct Claim<'a> {
+    pub(crate) key: ClaimKey<'a>,
+    pub(crate) message_type: Option<Cow<'a, str>>,
+    pub(crate) correlation_id: Option<Cow<'a, str>>,
+    pub(crate) payload_hash: PayloadHash,
+    pub(crate) lookup: HistoryLookup,
+    /// The ordering key of a stored message.
+    pub(crate) ordering_key: Option<&'a str>,
+    /// The name of the rerun that makes this claim, which must be the only one of its transaction.
+    pub(crate) rerun: Option<&'a str>,
+}
+
+/// How much of a message's history its claim reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HistoryLookup {
+    /// Only whether there is a dead letter in any state, for a first delivery. This costs no round trip, but may miss
+    /// one that commits during the claim. If there is one, the outcome has `StoredAs::Unknown`.
+    AnyDeadLetter,
+    /// The attempts and the open dead letter, for a message that was leased from its consumer's own row.
+    Failures,
+    /// The attempts, the open dead letter and the parked copy.
+    All,
+}
+
+/// Identifies the transaction that made a claim, also after it has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClaimMark {
+    /// The random number that the transaction stores with each of its claims.
+    pub(in crate::db) nonce: i64,
+    /// The server's id for the transaction, on databases that need it to wait for the transaction's end.
+    pub(in crate::db) transaction: i64,
+}
+
+impl ClaimMark {
+    pub(in crate::db) fn random() -> Self {
+        Self {
+            nonce: fastrand::i64(1..),
+            transaction: 0,
+        }
+    }
+}
+
+impl<'a> Claim<'a> {
+    /// Creates a consumer's claim on a message.
+    #[must_use]
+    pub fn new(key: ClaimKey<'a>, content: impl Into<Content<'a>>) -> Self {
+        let content = content.into();
+        Self {
+            key,
+            message_type: content.message_type(),
+            correlation_id: content
+                .original
+                .correlation_id
+                .as_deref()
+                .map(|id| storable(Cow::Borrowed(id))),
+            payload_hash: PayloadHash::of(&content.original.payload),
+            lookup: HistoryLookup::All,
+            ordering_key: None,
+            rerun: None,
+        }
+    }
+
+    /// Sets how much history the claim reads. Defaults to all of it.
+    #[must_use]
+    pub const fn looking_up(mut self, lookup: HistoryLookup) -> Self {
+        self.lookup = lookup;
+        self
+    }
+
+    /// Makes this the claim of a rerun, if there is a name. It then wins unless that rerun has taken effect.
+    pub(crate) const fn for_rerun(mut self, name: Option<&'a str>) -> Self {
+        self.rerun = name;
+        self
+    }
+
+    /// Returns the key.
+    #[must_use]
+    pub const fn key(&self) -> ClaimKey<'a> {
+        self.key
+    }
+}
+
+/// The claims of one transaction.
+#[derive(Debug, Clone, Copy)]
+pub struct Claims<'a> {
+    /// The options of the transaction.
+    pub begin: &'a Begin,
+    /// One or more claims of the same consumer, with distinct ids. They are sorted bytewise, so that two sessions
+    /// cannot deadlock.
+    pub claims: &'a [Claim<'a>],
+    /// Whether the transaction fails almost immediately when it meets a lock, on databases that are slow to detect
+    /// deadlocks. Shared transactions lock their rows in no particular order.
+    pub fails_on_lock: bool,
+}
+
+impl<'a> Claims<'a> {
+    /// Returns the key with the earliest creation time, if any has one.
+    pub(in crate::db) fn timed(&self) -> Option<ClaimKey<'a>> {
+        let keys = self.claims.iter().map(Claim::key);
+        keys.filter(ClaimKey::has_created_at)
+            .min_by_key(|key| key.created_at)
+    }
+
+    /// Returns `true` if any claim looks up more than [`HistoryLookup::AnyDeadLetter`]. Then all of them do.
+    pub(in crate::db) fn reads_history(&self) -> bool {
+        let mut lookups = self.claims.iter().map(|claim| claim.lookup);
+        lookups.any(|lookup| lookup != HistoryLookup::AnyDeadLetter)
+    }
+
+    /// Marks the won claims whose messages were created before the watermark.
+    pub(in crate::db) fn apply_watermark(
+        &self,
+        watermark: Option<SystemTime>,
+        outcomes: &mut [ClaimOutcome],
+    ) {
+        for (claim, outcome) in self.claims.iter().zip(outcomes) {
+            if let ClaimOutcome::Won {
+                is_below_watermark, ..
+            } = outcome
+            {
+                *is_below_watermark = claim.key.is_below(watermark);
+            }
+        }
+    }
+}
+
+/// The row found under a key that could not be claimed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ExistingClaim {
+    /// There is no row. Either the purge just deleted it, or something discarded the insert.
+    Absent,
+    /// The claim of a message that was processed.
+    Claim {
+        /// The payload's hash, if one was stored.
+        payload_hash: Option<Vec<u8>>,
+        /// The age of the claim.
+        age: Duration,
+    },
+}
+
+/// The result of inserting a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClaimOutcome {
+    /// The claim was inserted, or locked for a rerun, so this transaction may process the message.
+    Won {
+        /// The message's failures and unfinished starts so far.
+        counted: AttemptCounts,
+        /// Whether the message is already parked or dead-lettered.
+        kept: Option<StoredAs>,
+        /// Whether the message is so old that the purge may have deleted an earlier claim of it.
+        is_below_watermark: bool,
+        /// Identifies this transaction to [`Session::find_claim`](crate::db::Session::find_claim).
+        mark: ClaimMark,
+    },
+    /// Nothing was inserted. `Session::existing` must confirm that the claim exists,
+    /// because a trigger can swallow an insert.
+    Duplicate,
+}
+
+impl ClaimOutcome {
+    /// Returns the outcome of a claim that was won, and whose history was not read.
+    pub(in crate::db) fn without_history(mark: ClaimMark, has_dead_letter: bool) -> Self {
+        Self::Won {
+            counted: AttemptCounts::default(),
+            kept: has_dead_letter.then_some(StoredAs::Unknown),
+            is_below_watermark: false,
+            mark,
+        }
+    }
+}
+
+/// A message's counts in the attempts table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct AttemptCounts {
+    /// The number of failures.
+    pub attempts: u32,
+    /// The number of attempts that started and never finished. Each may have crashed its process.
+    pub starts: u32,
+}
+
+impl AttemptCounts {
+    pub(crate) const fn new(attempts: u32, starts: u32) -> Self {
+        Self { attempts, starts }
+    }
+
+    /// Returns the number of attempts used. Only redeliveries record their start, so if there is no failure, the first
+    /// delivery is an additional unfinished attempt.
+    pub(crate) const fn all(self) -> u32 {
+        match (self.attempts, self.starts) {
+            (0, 0) => 0,
+            (0, starts) => starts.saturating_add(1),
+            (failures, starts) => failures.saturating_add(starts),
+        }
+    }
+}
+
+/// The form in which the database already holds an unprocessed message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StoredAs {
+    /// An open or discarded dead letter.
+    Dead,
+    /// A stored message, or one that is parked until its next attempt.
+    Parked,
+    /// This message or another of its transaction has a dead letter. Only the full history shows whether it may run.
+    Unknown,
+}
+
+/// The state of a claim after the connection to its transaction was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FoundClaim {
+    /// No committed claim is visible. While a COMMIT may be in flight, this proves nothing.
+    Absent,
+    /// The claim was committed by the transaction in question, as far as the database can tell.
+    Ours,
+    /// The claim was committed by another transaction.
+    Foreign,
+}

@@ -1,0 +1,366 @@
+//! The SQL of dead letters: store, list, replay and discard.
+
+use inbox_core::__private::StoredId;
+use inbox_core::MessageId;
+
+use super::attempts;
+use super::claim::{BY_KEY, ClaimKey};
+use super::erase::HAS_PAYLOAD;
+use super::filter::{DeadLetterState, Filter};
+use crate::db::driver::dialect::{Dialect, as_micros, count_up_to};
+use crate::db::driver::query::{Query, Row};
+use crate::db::driver::time::microseconds;
+use crate::db::values::dead_letter::{
+    DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
+    StoredDeadLetter, cause,
+};
+use crate::db::values::failure_text::storable;
+use crate::db::values::tenant::without_tenant;
+
+/// The condition that a dead letter waits for an operator.
+pub(in crate::db) const IS_OPEN_LETTER: &str = "replayed_at IS NULL AND discarded_at IS NULL";
+
+/// The condition that an open or discarded dead letter keeps copies from running. The `sql` folder repeats it.
+pub(in crate::db) const IS_BLOCKING: &str = "replayed_at IS NULL \
+     AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')";
+
+/// The table of dead letters on one connection. Changes run in the caller's transaction.
+pub(crate) struct DeadLetterRows<'c, Db: Dialect> {
+    pub(in crate::db) conn: &'c mut Db::Connection,
+    statements: &'c Db::Statements,
+    pub(in crate::db) table: &'c str,
+}
+
+impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).dead_letters;
+        Self {
+            conn,
+            statements,
+            table,
+        }
+    }
+
+    /// Stores a dead letter. `existing` controls how an existing entry is updated.
+    pub(crate) async fn store(
+        self,
+        letter: &DeadLetter<'_>,
+        existing: ExistingEntry,
+    ) -> sqlx::Result<()> {
+        // The claim keeps its old hash until a forced collision has run, but copies must not reopen that entry.
+        if letter.reason == DeadLetterReason::Collision && letter.rerun.is_none() {
+            let forced = Query::<Db>::new(format!(
+                "SELECT id FROM {} WHERE entry_key = $1 AND replayed_at IS NOT NULL AND rerun IS NOT NULL",
+                self.table
+            ));
+            if forced
+                .bytes(&letter.entry_key())
+                .optional(self.conn)
+                .await?
+                .is_some()
+            {
+                return Ok(());
+            }
+        }
+        let reopens = match existing {
+            ExistingEntry::Reopen => "TRUE",
+            ExistingEntry::Leave => &format!(
+                "COALESCE({0}.replayed_at, {0}.discarded_at) IS NOT NULL",
+                self.table
+            ),
+        };
+        let insert = Db::sql(self.statements)
+            .dead_letter
+            .fill(&[("reopens", reopens)]);
+        let stored = Query::<Db>::new(insert)
+            .id(letter.id.map(|id| storable(id.encoded().into())).as_deref())
+            .id(letter.consumer)
+            .bytes(&letter.entry_key())
+            .text(letter.source)
+            .text(letter.content.message_type().as_deref())
+            .text(letter.handler)
+            .text(letter.reason.as_str())
+            .text(letter.text.as_str())
+            .integer(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
+            .text(letter.content.document().as_str())
+            .bytes(&letter.content.original.payload)
+            .text(letter.recipients)
+            .time(letter.created_at)
+            .id(letter.tenant)
+            .id(cause::id(letter).as_str())
+            .text(letter.rerun)
+            .execute(self.conn)
+            .await
+            .map_err(Db::explain_sequence_error)?;
+        if existing == ExistingEntry::Reopen {
+            check_written(stored)?;
+        }
+        // A replay needs the message's full age, to tell whether the claim of a copy may have expired.
+        if let Some(waited_in) = letter.waited_in {
+            let messages = &Db::table_names(self.statements).messages;
+            let since = format!(
+                "(SELECT delayed_since FROM {messages} WHERE id = {})",
+                waited_in.row
+            );
+            let update = Query::<Db>::new(format!(
+                "UPDATE {} SET first_failed_at = {since} WHERE entry_key = $1 AND first_failed_at > {since}",
+                self.table
+            ));
+            update
+                .bytes(&letter.entry_key())
+                .uncached()
+                .execute(self.conn)
+                .await?;
+        }
+        // These reasons can occur without a counted failure. Write the attempts row anyway, so that a copy whose
+        // snapshot is too old to see the dead letter gets a serialization conflict.
+        if let DeadLetterReason::AttemptsExhausted
+        | DeadLetterReason::Blocked
+        | DeadLetterReason::Canceled = letter.reason
+            && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
+        {
+            let key = ClaimKey::new(consumer, message_id);
+            attempts::record::<Db>(self.conn, self.statements, key, None, 0).await?;
+        }
+        Ok(())
+    }
+
+    /// Records that the dead-letter hook runs in this transaction, which has claimed the message and stored `letter`.
+    /// Returns `false` if the hook has already committed for this message.
+    pub(crate) async fn mark_hook(
+        self,
+        key: ClaimKey<'_>,
+        letter: &DeadLetter<'_>,
+    ) -> sqlx::Result<bool> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let select = format!("SELECT id FROM {table} WHERE {BY_KEY} AND hook_ran_at IS NOT NULL");
+        if key.query::<Db>(select).optional(self.conn).await?.is_some() {
+            return Ok(false);
+        }
+        let update = Query::<Db>::new(format!(
+            "UPDATE {table} SET hook_ran_at = {now} WHERE entry_key = $1"
+        ));
+        check_written(update.bytes(&letter.entry_key()).execute(self.conn).await?).and(Ok(true))
+    }
+
+    /// Counts the entries that match a filter, up to its limit.
+    pub(crate) async fn count(self, filter: &Filter) -> sqlx::Result<u64> {
+        let limit = filter.limit.map_or(i64::MAX.unsigned_abs(), u64::from);
+        let select = self.search(filter, |rows| {
+            format!("SELECT {}", count_up_to(limit, rows))
+        });
+        select.one(self.conn).await?.integer(0)
+    }
+
+    /// Returns one page of entries, and the first of the next page if there is one.
+    pub(crate) async fn list(self, filter: &Filter) -> sqlx::Result<Vec<DeadLetterEntry>> {
+        let (beyond, direction) = match filter.oldest_first {
+            false => ('<', "DESC"),
+            true => ('>', "ASC"),
+        };
+        let after = filter.after.map(|id| format!("AND id {beyond} {id}"));
+        let (after, limit) = (after.unwrap_or_default(), filter.page_size() + 1);
+        let select = self.search(filter, |rows| {
+            let columns = columns::<Db>();
+            format!("SELECT {columns} FROM {rows} {after} ORDER BY id {direction} LIMIT {limit}")
+        });
+        select.all(self.conn).await?.iter().map(entry).collect()
+    }
+
+    /// Groups the matching entries by cause, and returns the largest groups.
+    pub(crate) async fn causes(self, filter: &Filter) -> sqlx::Result<Vec<DeadLetterCause>> {
+        let [first, last] =
+            ["min(first_failed_at)", "max(last_failed_at)"].map(Db::epoch_microseconds);
+        let select = self.search(filter, |rows| {
+            format!(
+                "SELECT cause, min(consumer_name) AS consumer_name, min(reason) AS reason, min(failure) AS failure, \
+                 count(*) AS letters, {first} AS first_micros, {last} AS last_micros \
+                 FROM {rows} AND cause IS NOT NULL GROUP BY cause ORDER BY count(*) DESC, cause LIMIT {}",
+                filter.page_size()
+            )
+        });
+        let read = |row: &Row<Db>| {
+            Ok(DeadLetterCause {
+                id: row.text("cause")?,
+                consumer: row.optional_text("consumer_name")?,
+                reason: row.text("reason")?,
+                pattern: cause::pattern(&row.text("failure")?),
+                count: row.integer("letters")?,
+                first_failed_at: row.time("first_micros")?,
+                last_failed_at: row.time("last_micros")?,
+            })
+        };
+        select.all(self.conn).await?.iter().map(read).collect()
+    }
+
+    /// Returns an entry with its message, unless it was discarded.
+    pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<StoredDeadLetter>> {
+        let (columns, table) = (columns::<Db>(), self.table);
+        let select = format!(
+            "SELECT {columns}, headers, payload FROM {table} WHERE id = $1 AND discarded_at IS NULL"
+        );
+        let select = Query::<Db>::new(select).integer(id);
+        let Some(row) = select.optional(self.conn).await? else {
+            return Ok(None);
+        };
+        Ok(Some(StoredDeadLetter {
+            entry: entry(&row)?,
+            document: row.text("headers")?,
+            payload: row.bytes("payload")?.into(),
+        }))
+    }
+
+    /// Returns an entry without its message.
+    pub(crate) async fn find(self, id: i64) -> sqlx::Result<Option<DeadLetterEntry>> {
+        self.select(id, "").await
+    }
+
+    /// Like [`find`](Self::find), and locks the entry until the transaction ends.
+    pub(crate) async fn lock(self, id: i64) -> sqlx::Result<Option<DeadLetterEntry>> {
+        self.select(id, Db::FOR_UPDATE).await
+    }
+
+    /// Returns an open entry other than `id` that blocks the message with this key.
+    pub(crate) async fn other_blocking(
+        self,
+        key: ClaimKey<'_>,
+        id: i64,
+    ) -> sqlx::Result<Option<i64>> {
+        let select = key.query::<Db>(format!(
+"SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND {IS_BLOCKING} AND discarded_at IS NULL \
+             ORDER BY id LIMIT 1", self.table
+        ));
+        let row = select.integer(id).optional(self.conn).await?;
+        row.map(|row| row.integer(0)).transpose()
+    }
+
+    /// Records that `by` has replayed an entry now.
+    pub(crate) async fn mark_replayed(self, id: i64, by: &str) -> sqlx::Result<()> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET replayed_at = {}, replayed_by = $2, replays = replays + 1 WHERE id = $1",
+            self.table,
+            Db::CURRENT_TIME
+        ));
+        check_written(update.integer(id).text(by).execute(self.conn).await?)
+    }
+
+    /// Reopens an entry whose replay has not run. Returns `false` if the entry was discarded or erased.
+    pub(in crate::db) async fn reopen(self, id: i64) -> sqlx::Result<bool> {
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET replayed_at = NULL, last_failed_at = {} \
+             WHERE id = $1 AND {HAS_PAYLOAD} AND discarded_at IS NULL",
+            self.table,
+            Db::CURRENT_TIME
+        ));
+        Ok(update.integer(id).execute(self.conn).await? > 0)
+    }
+
+    /// Resets the attempt count of a dead letter's message.
+    pub(crate) async fn reset_attempts(self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        attempts::forget::<Db>(self.conn, self.statements, key).await
+    }
+
+    /// Deletes an entry and returns whether there was one.
+    pub(crate) async fn remove(self, id: i64) -> sqlx::Result<bool> {
+        let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
+        Ok(delete.integer(id).execute(self.conn).await? > 0)
+    }
+
+    async fn select(self, id: i64, locking: &str) -> sqlx::Result<Option<DeadLetterEntry>> {
+        let (columns, table) = (columns::<Db>(), self.table);
+        let select = format!("SELECT {columns} FROM {table} WHERE id = $1 {locking}");
+        let select = Query::<Db>::new(select).integer(id);
+        let row = select.optional(self.conn).await?;
+        row.as_ref().map(entry).transpose()
+    }
+
+    /// Builds a query for the entries that match `filter`. `select` gets the text that follows FROM.
+    fn search<'f>(&self, filter: &'f Filter, select: impl FnOnce(&str) -> String) -> Query<'f, Db> {
+        let mut conditions = String::from(match filter.state.unwrap_or_default() {
+            DeadLetterState::Open => IS_OPEN_LETTER,
+            DeadLetterState::Replayed => "replayed_at IS NOT NULL AND discarded_at IS NULL",
+            DeadLetterState::All => "discarded_at IS NULL",
+            DeadLetterState::Discarded => "discarded_at IS NOT NULL",
+        });
+        let failed = Db::epoch_microseconds("last_failed_at");
+        for (operator, time) in [
+            (">=", filter.since),
+            ("<", filter.until),
+            ("<=", filter.as_of),
+        ] {
+            if let Some(time) = time {
+                conditions += &format!(" AND {failed} {operator} {}", microseconds(time));
+            }
+        }
+        filter.query("tenant", |matches| {
+            select(&format!("{} WHERE {conditions}{matches}", self.table))
+        })
+    }
+}
+
+/// Fails if no row was written, which happens when a trigger discards the write.
+pub(in crate::db) const fn check_written(rows: u64) -> sqlx::Result<()> {
+    match rows {
+        0 => Err(sqlx::Error::RowNotFound),
+        _ => Ok(()),
+    }
+}
+
+/// The columns that [`entry`] reads.
+fn columns<Db: Dialect>() -> String {
+    let times = [
+        "first_failed_at",
+        "last_failed_at",
+        "replayed_at",
+        "created_at",
+        "discarded_at",
+    ]
+    .map(as_micros::<Db>);
+    format!(
+        "id, source, consumer_name, message_id, tenant, message_type, handler, reason, failure, replayed_by, attempts, \
+         replays, rerun, recipients, length(payload) AS payload_bytes, \
+         CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END AS is_erased, {}",
+        times.join(", "),
+    )
+}
+
+fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
+    let (stored_id, tenant) = (
+        row.optional_text("message_id")?,
+        row.optional_text("tenant")?,
+    );
+    let reason = row.text("reason")?;
+    let valid_id = stored_id
+        .as_deref()
+        .filter(|_| reason != DeadLetterReason::InvalidId.as_str())
+        .filter(|_| reason != DeadLetterReason::InvalidTenant.as_str())
+        .and_then(|id| MessageId::from_stored(StoredId::from_encoded(id)).ok());
+    Ok(DeadLetterEntry {
+        id: row.integer("id")?,
+        source: row.text("source")?,
+        consumer: row.optional_text("consumer_name")?,
+        message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
+        tenant,
+        valid_id,
+        message_type: row.optional_text("message_type")?,
+        handler: row.optional_text("handler")?,
+        reason,
+        failure: row.text("failure")?,
+        replayed_by: row.optional_text("replayed_by")?,
+        attempts: row.integer("attempts")?,
+        rerun: row.optional_text("rerun")?,
+        recipients: row
+            .text("recipients")?
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect(),
+        replays: row.integer("replays")?,
+        payload_bytes: row.integer("payload_bytes")?,
+        is_erased: row.flag("is_erased")?,
+        first_failed_at: row.time("first_failed_at_micros")?,
+        last_failed_at: row.time("last_failed_at_micros")?,
+        created_at: row.optional_time("created_at_micros")?,
+        discarded_at: row.optional_time("discarded_at_micros")?,
+        replayed_at: row.optional_time("replayed_at_micros")?,
+    })
+}

@@ -1,0 +1,76 @@
+//! A discarded dead letter loses its message, but its row stays for as long as a claim would.
+//!
+//! To a claim, that row is a dead letter like any other: it blocks copies while `replayed_at` is NULL.
+
+use inbox_core::PayloadHash;
+
+use super::claim::{BY_KEY, ClaimKey};
+use super::dead_letters::{DeadLetterRows, IS_BLOCKING, check_written};
+use super::erase::HAS_PAYLOAD;
+use crate::db::driver::dialect::Dialect;
+use crate::db::driver::query::Query;
+use crate::db::values::dead_letter::DeadLetter;
+use crate::db::values::failure_text::storable;
+
+impl<Db: Dialect> DeadLetterRows<'_, Db> {
+    /// Replaces the message of a locked entry with its hash.
+    pub(crate) async fn discard(self, id: i64) -> sqlx::Result<()> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let select = Query::<Db>::new(format!("SELECT payload FROM {table} WHERE id = $1"));
+        let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.bytes(0)?);
+        let update = Query::<Db>::new(format!(
+            "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, \
+             headers = CASE WHEN {HAS_PAYLOAD} THEN 'discarded' ELSE headers END WHERE id = $1"
+        ));
+        let update = update.integer(id).bytes(hash.as_bytes()).bytes(b"");
+        check_written(update.execute(self.conn).await?)
+    }
+
+    /// Returns `true` if an operator has discarded the message of `letter`, so that this copy need not be kept.
+    ///
+    /// Any payload counts as a copy if the message was erased, or if its source's `retries_vary`.
+    pub(crate) async fn was_discarded(
+        self,
+        letter: &DeadLetter<'_>,
+        retries_vary: bool,
+    ) -> sqlx::Result<bool> {
+        let Some(id) = letter.id.map(|id| storable(id.encoded().into())) else {
+            return Ok(false);
+        };
+        // If an entry was replayed before its discard, this may be the replayed message, which is the only copy.
+        let select = Query::<Db>::new(format!(
+            "SELECT id FROM {} WHERE message_id = $1 AND discarded_at IS NOT NULL AND ( \
+                 entry_key = $3 AND (replayed_at IS NULL OR replayed_at = discarded_at) \
+                 OR consumer_name = $2 AND {IS_BLOCKING} \
+                     AND (payload_hash = $4 OR NOT ({HAS_PAYLOAD}) OR {retries_vary})) LIMIT 1",
+            self.table
+        ));
+        let (entry_key, hash) = (
+            letter.entry_key(),
+            PayloadHash::of(&letter.content.original.payload),
+        );
+        let select = select
+            .id(&*id)
+            .id(letter.consumer)
+            .bytes(&entry_key)
+            .bytes(hash.as_bytes());
+        Ok(select.uncached().optional(self.conn).await?.is_some())
+    }
+
+    /// Stops the discarded entries with this key from blocking it, because another entry with the key is replayed.
+    /// The replayed message holds back copies from now on, and later its claim or its dead letter does.
+    pub(crate) async fn supersede_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        let update = key.query::<Db>(format!(
+            "UPDATE {} SET replayed_at = discarded_at WHERE {BY_KEY} AND discarded_at IS NOT NULL AND {IS_BLOCKING}",
+            self.table
+        ));
+        update.execute(self.conn).await.map(drop)
+    }
+
+    /// Deletes the discarded entries with this key.
+    pub(crate) async fn forget_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
+        let table = self.table;
+        let delete = format!("DELETE FROM {table} WHERE {BY_KEY} AND discarded_at IS NOT NULL");
+        key.query::<Db>(delete).execute(self.conn).await.map(drop)
+    }
+}

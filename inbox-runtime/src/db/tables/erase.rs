@@ -1,0 +1,193 @@
+//! Erases the content of finished rows. The rows stay, because they identify duplicates and completed external calls.
+//!
+//! An erased message has the `headers` value `erased`. An erased step result or response is empty. No real value looks
+//! like that, so no table needs a column for the mark.
+
+use super::filter::Filter;
+use crate::db::driver::dialect::{Dialect, has_id, list};
+use crate::db::driver::query::{Query, Row};
+use crate::db::driver::table_names::TableNames;
+
+/// The condition that a stored message, dead letter or outbox row was not erased. The `sql` folder repeats it.
+pub(in crate::db) const HAS_PAYLOAD: &str = "headers <> 'erased'";
+
+/// A table that holds data from messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Erasable {
+    DeadLetters,
+    Messages,
+    Outbox,
+    Steps,
+    Attempts,
+    PartitionedClaims,
+    Claims,
+}
+
+/// Locates rows through their primary key.
+#[derive(Debug)]
+pub(crate) struct ErasableRow {
+    /// The row id, or the creation time of a partitioned claim.
+    number: i64,
+    message_id: String,
+}
+
+impl ErasableRow {
+    pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            number: row.integer("id")?,
+            message_id: row.text("message_id")?,
+        })
+    }
+}
+
+impl Erasable {
+    /// Returns the tables in the order of erasure, which starts with those that a message can be replayed from.
+    pub(crate) fn all<Db: Dialect>() -> Vec<Self> {
+        let mut all = vec![
+            Self::DeadLetters,
+            Self::Messages,
+            Self::Outbox,
+            Self::Steps,
+            Self::Attempts,
+        ];
+        all.extend(Db::HAS_PARTITIONS.then_some(Self::PartitionedClaims));
+        all.push(Self::Claims);
+        all
+    }
+
+    /// Returns `true` if the rows are whole messages, which have a row id and may be unfinished.
+    const fn holds_messages(self) -> bool {
+        matches!(self, Self::DeadLetters | Self::Messages | Self::Outbox)
+    }
+
+    /// Counts the matching rows that still have content.
+    pub(crate) async fn count<Db: Dialect>(
+        self,
+        conn: &mut Db::Connection,
+        statements: &Db::Statements,
+        filter: &Filter,
+    ) -> sqlx::Result<u64> {
+        let select = self.select::<Db>(statements, filter, "count(*)", 1);
+        select.one(conn).await?.integer(0)
+    }
+
+    /// Returns up to `limit` matching rows that still have content, whether or not they are finished.
+    pub(crate) async fn rows<Db: Dialect>(
+        self,
+        conn: &mut Db::Connection,
+        statements: &Db::Statements,
+        filter: &Filter,
+        limit: usize,
+    ) -> sqlx::Result<Vec<ErasableRow>> {
+        let number = match self {
+            _ if self.holds_messages() => "id".to_owned(),
+            Self::PartitionedClaims => Db::epoch_microseconds("created_at"),
+            _ => "0".to_owned(),
+        };
+        let select = self.select::<Db>(
+            statements,
+            filter,
+            &format!("{number} AS id, message_id"),
+            limit,
+        );
+        select
+            .all(conn)
+            .await?
+            .iter()
+            .map(ErasableRow::read)
+            .collect()
+    }
+
+    /// Erases those of `rows` that are finished, and returns their number.
+    pub(crate) async fn erase<Db: Dialect>(
+        self,
+        conn: &mut Db::Connection,
+        tables: &TableNames,
+        rows: &[ErasableRow],
+    ) -> sqlx::Result<u64> {
+        let (changes, is_finished) = match self {
+            Self::DeadLetters => (
+                "headers = 'erased', payload = $1, failure = '', cause = NULL",
+                "COALESCE(replayed_at, discarded_at) IS NOT NULL",
+            ),
+            Self::Messages => (
+                "headers = 'erased', payload = $1",
+                "status IN ('done', 'dead')",
+            ),
+            Self::Outbox => (
+                "headers = 'erased', payload = $1, failure = NULL",
+                "status = 'sent'",
+            ),
+            Self::Steps => ("result = $1", "TRUE"),
+            Self::Attempts => ("last_failure = ''", "TRUE"),
+            Self::PartitionedClaims | Self::Claims => ("response = $1", "TRUE"),
+        };
+        let (numbers, mut ids) = (
+            Vec::from_iter(rows.iter().map(|row| row.number)),
+            Vec::new(),
+        );
+        let mut key = if self.holds_messages() {
+            has_id(numbers.iter().copied())
+        } else {
+            ids.extend(rows.iter().map(|row| row.message_id.as_str()));
+            let parameters = list(0..ids.len(), |n| format!("${}", n + 2));
+            format!("message_id IN ({parameters})")
+        };
+        if self == Self::PartitionedClaims {
+            let times = list(numbers, |time| Db::from_epoch(&time.to_string()));
+            key += &format!(" AND created_at IN ({times})");
+        }
+        let (table, has_content) = self.table_and_content(tables);
+        let update =
+            format!("UPDATE {table} SET {changes} WHERE {key} AND {has_content} AND {is_finished}");
+        let update = Query::<Db>::new(update).uncached().bytes(b"");
+        ids.into_iter().fold(update, Query::id).execute(conn).await
+    }
+
+    /// Returns the table, and the condition that a row has something to erase.
+    fn table_and_content(self, tables: &TableNames) -> (&str, &'static str) {
+        match self {
+            Self::DeadLetters => (&tables.dead_letters, HAS_PAYLOAD),
+            Self::Messages => (&tables.messages, HAS_PAYLOAD),
+            Self::Outbox => (&tables.outbox, HAS_PAYLOAD),
+            Self::Steps => (&tables.steps, "length(result) > 0"),
+            Self::Attempts => (&tables.attempts, "last_failure <> ''"),
+            Self::PartitionedClaims => (&tables.partitioned, "length(response) > 0"),
+            Self::Claims => (&tables.processed, "length(response) > 0"),
+        }
+    }
+
+    fn select<'f, Db: Dialect>(
+        self,
+        statements: &Db::Statements,
+        filter: &'f Filter,
+        columns: &str,
+        limit: usize,
+    ) -> Query<'f, Db> {
+        let tables = Db::table_names(statements);
+        let (table, has_content) = self.table_and_content(tables);
+        let of_outbox = outbox_tenants::<Db>();
+        let (from, tenant) = match self {
+            Self::DeadLetters => (table.to_owned(), "tenant"),
+            Self::Outbox => (outbox_by_cause(tables), &*of_outbox),
+            _ => (table.to_owned(), Db::TENANT_OF_ID),
+        };
+        filter.query(tenant, |matches| {
+            format!("SELECT {columns} FROM {from} WHERE {has_content}{matches} LIMIT {limit}")
+        })
+    }
+}
+
+/// Returns the outbox with each row's cause as its `message_id`. A row without a cause keeps its own id.
+pub(in crate::db) fn outbox_by_cause(tables: &TableNames) -> String {
+    format!(
+        "(SELECT COALESCE(caused_by, message_id) AS message_id, message_id AS published_id, id, destination, status, \
+         tenant, headers, failure, created_at, sent_at FROM {}) AS published",
+        tables.outbox
+    )
+}
+
+/// Lists the tenants whose data a row of [`outbox_by_cause`] can hold: that of its cause, and its own.
+pub(in crate::db) fn outbox_tenants<Db: Dialect>() -> String {
+    format!("{}, tenant", Db::TENANT_OF_ID)
+}

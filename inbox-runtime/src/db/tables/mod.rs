@@ -1,0 +1,21 @@
+//! The rows of each table, and the SQL for them that all databases share.
+//!
+//! `stored/` and `outbox/` build on the files here. `filter`, `erase`, `position` and `standbys` serve several tables.
+
+pub(super) mod attempts;
+pub(super) mod audit;
+pub(super) mod claim;
+pub(super) mod consumers;
+pub(super) mod dead_letters;
+pub(super) mod discarded;
+pub(super) mod erase;
+pub(super) mod filter;
+pub(super) mod namespace;
+pub(super) mod outbox;
+pub(super) mod partitions;
+pub(super) mod position;
+pub(super) mod relay;
+pub(super) mod reports;
+pub(super) mod standbys;
+pub(super) mod steps;
+pub(super) mod stored;

@@ -1,0 +1,145 @@
+//! Operator actions on the outbox: list, retry, redirect and discard.
+
+use std::time::SystemTime;
+
+use inbox_core::{Envelope, InvalidDocument};
+
+use super::record::unsent;
+use super::rows::{OutboxRows, OutboxState};
+use crate::db::driver::dialect::{Dialect, as_micros, has_id};
+use crate::db::driver::query::{Query, Row, changed};
+use crate::db::tables::filter::Filter;
+use crate::db::values::tenant::without_tenant;
+
+/// An unsent outbox message, without its payload.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{Filter, OutboxState};
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let page = admin.outbox().list(OutboxState::Dead, &Filter::new()).await?;
+/// for entry in page.entries {
+///     println!("#{} to {}: {:?}", entry.id, entry.destination, entry.failure);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OutboxEntry {
+    /// The row id, which identifies the message in operator actions. Later messages have higher ids.
+    pub id: i64,
+    /// The message id that it is published with.
+    pub message_id: String,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
+    /// The destination, such as a topic or a queue.
+    pub destination: String,
+    /// The ordering key whose later messages wait for this one.
+    pub blocked_key: Option<String>,
+    /// When the message was written. If a delayed message has had to wait further, this is when its delay ended.
+    pub created_at: SystemTime,
+    /// The number of failed attempts.
+    pub attempts: u32,
+    /// The error from the last attempt.
+    pub failure: Option<String>,
+}
+
+impl OutboxEntry {
+    fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        let (blocked_key, tenant) = (
+            row.optional_text("blocked_key")?,
+            row.optional_text("tenant")?,
+        );
+        Ok(Self {
+            id: row.integer("id")?,
+            message_id: row.text("message_id")?,
+            destination: row.text("destination")?,
+            blocked_key: blocked_key.map(|key| without_tenant(&key, tenant.as_deref())),
+            tenant,
+            created_at: row.time("created_at_micros")?,
+            attempts: row.integer("attempts")?,
+            failure: row.optional_text("failure")?,
+        })
+    }
+}
+
+impl<Db: Dialect> OutboxRows<'_, Db> {
+    /// Returns one page of the messages in a state, and the first of the next page if there is one.
+    pub(crate) async fn list(
+        &mut self,
+        state: OutboxState,
+        filter: &Filter,
+    ) -> sqlx::Result<Vec<OutboxEntry>> {
+        let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
+        let select = Query::<Db>::new(format!(
+            "SELECT id, message_id, destination, blocked_key, {}, attempts, failure, tenant FROM {} WHERE {} LIMIT $2",
+            as_micros::<Db>("created_at"),
+            self.table,
+            state.oldest_first("AND id > $1"),
+        ));
+        let rows = select.integer(after).integer(limit).uncached();
+        rows.all(self.conn)
+            .await?
+            .iter()
+            .map(OutboxEntry::read)
+            .collect()
+    }
+
+    /// Returns the message in a row.
+    pub(crate) async fn message(&mut self, id: i64) -> sqlx::Result<Option<Envelope>> {
+        let select = format!("SELECT headers, payload FROM {} WHERE id = $1", self.table);
+        let select = Query::<Db>::new(select).integer(id).uncached();
+        let Some(row) = select.optional(self.conn).await? else {
+            return Ok(None);
+        };
+        let envelope = Envelope::from_document(&row.text("headers")?, row.bytes("payload")?);
+        let corrupt = |error: InvalidDocument| sqlx::Error::Decode(error.into());
+        envelope.map(Some).map_err(corrupt)
+    }
+
+    /// Makes these rows due now if they are dead or scheduled. Returns the number of rows changed.
+    pub(crate) async fn retry(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
+        let changes = format!(
+            "status = CASE WHEN status = 'dead' THEN 'waiting' ELSE status END, next_attempt_at = {}",
+            Db::CURRENT_TIME
+        );
+        let waits = "status = 'dead' OR (status <> 'sent' AND next_attempt_at IS NOT NULL)";
+        let rows = format!("{} AND ({waits})", has_id(ids.iter().copied()));
+        self.update(&changes, &rows).await
+    }
+
+    /// Changes the destination of the unsent rows among `ids`, and returns their number. Failed rows become due now.
+    pub(crate) async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
+        // Without the lock, a running round could record a failure from the old destination.
+        self.lock().await?;
+        let due = format!("status = 'waiting', next_attempt_at = {}", Db::CURRENT_TIME);
+        let failed = "status = 'dead' OR (status = 'waiting' AND next_attempt_at IS NOT NULL)";
+        self.update(
+            &due,
+            &format!("{} AND ({failed})", has_id(ids.iter().copied())),
+        )
+        .await?;
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET destination = $1, failure = NULL, unroutable_since = NULL WHERE {}",
+            self.table,
+            unsent(ids.to_vec())
+        ));
+        update.text(destination).uncached().execute(self.conn).await
+    }
+
+    /// Deletes an unsent message and unblocks its ordering key. Returns `false` if there was no such message.
+    pub(crate) async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
+        self.lock().await?;
+        let from = format!("{} WHERE id = {id} AND sent_at IS NULL", self.table);
+        let select = Query::<Db>::new(format!("SELECT blocked_key FROM {from}")).uncached();
+        let Some(row) = select.optional(self.conn).await? else {
+            return Ok(false);
+        };
+        let key = row.optional_text(0)?;
+        let deleted = changed::<Db>(self.conn, format!("DELETE FROM {from}")).await?;
+        self.advance(key.as_deref().as_slice()).await?;
+        Ok(deleted == 1)
+    }
+}

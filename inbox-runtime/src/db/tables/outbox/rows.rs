@@ -1,0 +1,123 @@
+//! The outbox table on one connection, and helpers for its statements.
+
+use crate::db::driver::dialect::{Dialect, has_id};
+use crate::db::driver::lock::lock;
+use crate::db::driver::query::{Query, Row, changed};
+
+/// The number of ordering keys that one statement reads. SQLite allows at most 500 SELECTs in a UNION.
+const KEYS_PER_QUERY: usize = 64;
+
+/// The name of the lock that a relay holds during a round.
+pub(in crate::db) const RELAY_LOCK: &str = "relay";
+
+/// The state of an unsent outbox message.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{Filter, OutboxState};
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let waiting = admin.outbox().list(OutboxState::Waiting, &Filter::new()).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OutboxState {
+    /// No relay has tried to send the message yet.
+    Pending,
+    /// The message was published with a delay.
+    Delayed,
+    /// The message is waiting for a retry, or for an earlier message with the same ordering key.
+    Waiting,
+    /// The message failed permanently, and stays until an operator retries or discards it.
+    Dead,
+}
+
+impl OutboxState {
+    /// Returns the condition and the ORDER BY clause for rows in this state, oldest first.
+    ///
+    /// The condition is a range so that only the status index has this order. A primary key scan would read all sent
+    /// rows first.
+    pub(super) fn oldest_first(self, and: &str) -> String {
+        let status = match self {
+            Self::Pending => "pending",
+            Self::Delayed => "delayed",
+            Self::Waiting => "waiting",
+            Self::Dead => "dead",
+        };
+        format!(
+            "status BETWEEN '{status}' AND '{status}s' AND status <> 'sent' {and} ORDER BY status, id"
+        )
+    }
+}
+
+/// The outbox table. Methods run in the open transaction unless they say otherwise.
+pub(crate) struct OutboxRows<'c, Db: Dialect> {
+    pub(super) conn: &'c mut Db::Connection,
+    pub(super) statements: &'c Db::Statements,
+    pub(super) table: &'c str,
+}
+
+impl<'c, Db: Dialect> OutboxRows<'c, Db> {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).outbox;
+        Self {
+            conn,
+            statements,
+            table,
+        }
+    }
+
+    /// Takes the lock that guards the keys' queues. A relay holds it while sending, so that others send no duplicates.
+    pub(crate) async fn lock(&mut self) -> sqlx::Result<()> {
+        lock::<Db>(self.conn, self.statements, RELAY_LOCK).await
+    }
+
+    /// Runs a SELECT for each key, and sorts the rows by their first column, the id. `select` gets the key's parameter.
+    pub(super) async fn queues(
+        &mut self,
+        keys: &[&str],
+        select: impl Fn(&str) -> String,
+    ) -> sqlx::Result<Vec<Row<Db>>> {
+        let mut rows = Vec::new();
+        for keys in keys.chunks(KEYS_PER_QUERY) {
+            let queue = |n| select(&format!("${n}"));
+            let all = Vec::from_iter((1..=keys.len()).map(queue)).join(" UNION ALL ");
+            let select = Query::<Db>::new(format!("{all} ORDER BY 1")).uncached();
+            let select = keys.iter().copied().fold(select, Query::id);
+            rows.extend(select.all(self.conn).await?);
+        }
+        Ok(rows)
+    }
+
+    /// Makes the first row of each key's queue due if it has no due time. Returns `true` if any row changed.
+    pub(super) async fn advance(&mut self, keys: &[&str]) -> sqlx::Result<bool> {
+        let table = self.table;
+        let first = |key: &str| {
+            format!(
+                "SELECT * FROM (SELECT id, CASE WHEN status = 'waiting' AND next_attempt_at IS NULL THEN 1 ELSE 0 END \
+                 AS is_next FROM {table} WHERE blocked_key = {key} ORDER BY id LIMIT 1) AS line"
+            )
+        };
+        let mut next = Vec::new();
+        for first in self.queues(keys, first).await? {
+            if first.flag(1)? {
+                next.push(first.integer(0)?);
+            }
+        }
+        let due = format!("next_attempt_at = {}", Db::CURRENT_TIME);
+        Ok(!next.is_empty() && self.update(&due, &has_id(next)).await? > 0)
+    }
+
+    /// Applies `changes` to the rows that meet `condition`, and returns their number.
+    pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
+        let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
+        changed::<Db>(self.conn, update).await
+    }
+}
+
+/// Returns the condition that a delayed or failed row is due.
+pub(super) fn is_due<Db: Dialect>() -> String {
+    Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
+}

@@ -1,0 +1,135 @@
+//! Queries for the outbox's status. They have no parameters, so they need no transaction, even behind a pooler.
+
+use std::time::Duration;
+
+use super::rows::{OutboxRows, OutboxState, is_due};
+use crate::db::database::Storage;
+use crate::db::driver::dialect::{Dialect, age, count_up_to};
+use crate::db::driver::query::{all_rows, one_row};
+use crate::db::tables::position::{Position, due_time};
+
+/// Where a relay's scans start. The default is the beginning.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct OutboxPosition {
+    /// The lowest id of a pending row. It stays zero unless the database can list the outbox's writers.
+    pub(crate) pending: i64,
+    /// The position among the delayed and failed rows.
+    pub(crate) due: Position,
+}
+
+/// Whether there is work for a relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct OutboxStatus {
+    /// The id of the first new message.
+    pub(crate) first_pending: Option<i64>,
+    /// The position of the first delayed or failed message that is due.
+    pub(crate) first_due: Option<Position>,
+    /// The highest id in the table, or zero if it is empty.
+    pub(crate) last_id: i64,
+    /// The farthest position that the scan for due messages may reach.
+    pub(crate) horizon: Position,
+}
+
+/// The number of unsent outbox messages in each state. Each count stops at [`OutboxSize::MAX_COUNT`].
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// let size = admin.outbox().size().await?;
+/// println!("{} pending, {:?} behind", size.pending, size.lag);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct OutboxSize {
+    /// Messages that no relay has tried to send yet.
+    pub pending: u64,
+    /// Messages that were published with a delay.
+    pub delayed: u64,
+    /// Messages that are waiting for a retry, or for an earlier message with the same ordering key.
+    pub waiting: u64,
+    /// Messages that failed permanently.
+    pub dead: u64,
+    /// The age of the oldest pending or waiting message, or zero if there is none.
+    pub lag: Duration,
+}
+
+impl OutboxSize {
+    /// The number at which counting stops, which keeps the query cheap.
+    pub const MAX_COUNT: u64 = 100_000;
+}
+
+impl<Db: Storage> OutboxRows<'_, Db> {
+    /// Lists the open transactions that may have written to the outbox, or returns `None` if they are unknown.
+    pub(crate) async fn writers(&mut self) -> sqlx::Result<Option<Vec<i64>>> {
+        let Some(select) = Db::select_writers(self.table) else {
+            return Ok(None);
+        };
+        match all_rows::<Db>(self.conn, select).await {
+            // An administrator may have revoked access to the server's locks.
+            Err(sqlx::Error::Database(_)) => Ok(None),
+            rows => rows?.iter().map(|row| row.optional_integer(0)).collect(),
+        }
+    }
+}
+
+impl<Db: Dialect> OutboxRows<'_, Db> {
+    /// Checks for work without taking locks.
+    pub(crate) async fn status(&mut self, from: OutboxPosition) -> sqlx::Result<OutboxStatus> {
+        let pending = match from.pending {
+            0 => OutboxState::Pending.oldest_first(""),
+            id => format!(
+                "(status, id) >= ('pending', {id}) AND status <= 'pending' AND status <> 'sent' ORDER BY status, id"
+            ),
+        };
+        let select = format!(
+            "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1) AS first_pending, \
+             (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1) AS first_due, \
+             (SELECT max(id) FROM {table}) AS last_id, {now} AS now_micros",
+            table = self.table,
+            due_time = due_time::<Db>(),
+            is_due = is_due::<Db>(),
+            since = from.due.since::<Db>(),
+            now = Db::epoch_microseconds(Db::CURRENT_TIME),
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
+        Ok(OutboxStatus {
+            first_pending: row.optional_integer("first_pending")?,
+            first_due: row.optional_integer("first_due")?.map(Position::at),
+            last_id: row.integer("last_id")?,
+            horizon: Position::horizon(row.integer("now_micros")?),
+        })
+    }
+
+    /// Counts the unsent messages.
+    pub(crate) async fn size(&mut self) -> sqlx::Result<OutboxSize> {
+        use OutboxState::{Dead, Delayed, Pending, Waiting};
+        let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
+        let [pending, delayed, waiting, dead] = [Pending, Delayed, Waiting, Dead]
+            .map(|state| count_up_to(OutboxSize::MAX_COUNT, &rows(state)));
+        let [pending_age, waiting_age] = [Pending, Waiting].map(|state| {
+            format!(
+                "(SELECT {} FROM {} LIMIT 1)",
+                age::<Db>("created_at"),
+                rows(state)
+            )
+        });
+        let select = format!(
+            "SELECT {pending} AS pending_rows, {delayed} AS delayed_rows, {waiting} AS waiting_rows, \
+             {dead} AS dead_rows, {pending_age} AS pending_age, {waiting_age} AS waiting_age"
+        );
+        let row = one_row::<Db>(self.conn, select).await?;
+        Ok(OutboxSize {
+            pending: row.integer("pending_rows")?,
+            delayed: row.integer("delayed_rows")?,
+            waiting: row.integer("waiting_rows")?,
+            dead: row.integer("dead_rows")?,
+            lag: Duration::from_micros(u64::max(
+                row.integer("pending_age")?,
+                row.integer("waiting_age")?,
+            )),
+        })
+    }
+}

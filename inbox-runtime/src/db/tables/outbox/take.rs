@@ -1,0 +1,243 @@
+//! Reads the messages that a relay may send now.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use inbox_core::__private::deduplication_id;
+use inbox_core::{Envelope, InvalidDocument};
+
+use super::rows::OutboxRows;
+use super::status::OutboxPosition;
+use crate::db::driver::dialect::{Dialect, has_id};
+use crate::db::driver::query::{Query, Row};
+use crate::db::driver::templates::Template;
+use crate::db::tables::position::Position;
+
+/// The maximum number of rows that one query reads.
+const ROWS: usize = 1024;
+
+/// A round's memory budget for payloads. It applies once to small payloads and once to large ones.
+const BYTES: usize = 16 << 20;
+
+/// A payload up to this size is read with its row.
+const SMALL: usize = BYTES / ROWS;
+
+/// A message that may be sent.
+#[derive(Debug)]
+pub(crate) struct OutboxMessage {
+    pub(crate) row: i64,
+    pub(crate) destination: String,
+    tenant: Option<String>,
+    /// The ordering key, joined with the tenant.
+    pub(crate) key: Option<String>,
+    /// The message, or an error if its stored headers were corrupted.
+    pub(crate) envelope: Result<Envelope, InvalidDocument>,
+    /// Whether the row was `pending`, rather than delayed or waiting.
+    pub(crate) is_new: bool,
+    /// Whether the envelope has its payload. If not, the message must wait for a later round.
+    pub(crate) is_loaded: bool,
+    pub(crate) attempts: u32,
+    /// How long the message has been unroutable on every attempt.
+    pub(crate) unroutable_for: Duration,
+    bytes: usize,
+    is_queued: bool,
+    is_ready: bool,
+}
+
+impl OutboxMessage {
+    /// Reads a missing tenant from `header`, whose name a transaction outside a handler did not know.
+    pub(crate) fn find_tenant(&mut self, header: &str) {
+        if let (None, Ok(envelope)) = (&self.tenant, &self.envelope) {
+            self.tenant = envelope.headers.get_str(header).map(str::to_owned);
+        }
+    }
+
+    /// Returns the envelope to publish, or `None` if its stored headers were corrupted.
+    pub(crate) fn to_published(&self) -> Option<Envelope> {
+        let mut envelope = self.envelope.as_ref().ok()?.clone();
+        envelope.deduplication_id =
+            deduplication_id(&self.destination, self.tenant.as_deref(), &envelope);
+        Some(envelope)
+    }
+
+    /// Reads a row of one of the `take_` statements.
+    fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            row: row.integer(0)?,
+            destination: row.text(1)?,
+            tenant: row.optional_text(10)?,
+            key: row.optional_text(2)?,
+            envelope: Envelope::from_document(&row.text(3)?, row.bytes(4)?),
+            is_new: false,
+            is_loaded: true,
+            attempts: row.integer(5)?,
+            unroutable_for: Duration::from_micros(row.integer(6)?),
+            bytes: row.integer(7)?,
+            is_queued: row.optional_bytes(8)?.is_some(),
+            is_ready: row.flag(9)?,
+        })
+    }
+}
+
+/// The state of one relay round.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    messages: Vec<OutboxMessage>,
+    /// Whether the round hit a limit, so that more messages may be ready.
+    pub(crate) is_full: bool,
+    /// Whether more pending messages may be ready.
+    pub(crate) has_more_new: bool,
+    /// Rows that must wait behind an earlier one with the same key.
+    pub(super) blocked: Vec<i64>,
+    /// The keys whose queues the round reads or adds to.
+    pub(super) queues: BTreeSet<String>,
+    pub(super) marked_ahead: Option<Marked>,
+}
+
+/// The number of rows to mark as sent, and the number that were marked because their key was not blocked.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Marked {
+    pub(super) wanted: usize,
+    pub(super) done: usize,
+}
+
+impl Round {
+    /// Returns `true` if the round has rows to record as blocked, even if it sends nothing.
+    pub(crate) const fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+}
+
+impl<Db: Dialect> OutboxRows<'_, Db> {
+    /// Reads the oldest pending messages and, if `with_due` is set, the delayed and failed ones that are due. For each
+    /// ordering key, it returns the next messages in order.
+    ///
+    /// Due messages for the `skipped` destinations are not read. New ones are, because they must block their keys.
+    pub(crate) async fn take(
+        &mut self,
+        from: OutboxPosition,
+        with_due: bool,
+        skipped: &[String],
+    ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
+        let mut round = Round::default();
+        if with_due {
+            self.take_due(from.due, skipped, &mut round).await?;
+        }
+        self.take_pending(from.pending, &mut round).await?;
+        self.read_large_payloads(&mut round).await?;
+        let messages = std::mem::take(&mut round.messages);
+        Ok((round, messages))
+    }
+
+    async fn take_pending(&mut self, from: i64, round: &mut Round) -> sqlx::Result<()> {
+        let select = Query::<Db>::new(fill(&Db::sql(self.statements).take_pending, "", ""));
+        let messages = self.read(select.integer(from), round).await?;
+        round.has_more_new = messages.len() == ROWS;
+        for message in messages {
+            if message.is_ready {
+                round.messages.push(OutboxMessage {
+                    is_new: true,
+                    ..message
+                });
+            } else {
+                round.blocked.push(message.row);
+                round.queues.extend(message.key);
+            }
+        }
+        Ok(())
+    }
+
+    async fn take_due(
+        &mut self,
+        from: Position,
+        skipped: &[String],
+        round: &mut Round,
+    ) -> sqlx::Result<()> {
+        let sql = Db::sql(self.statements);
+        let mut queued = BTreeSet::new();
+        let names = Vec::from_iter((1..=skipped.len()).map(|n| format!("${n}")));
+        let except = match names.is_empty() {
+            true => String::new(),
+            false => format!("AND destination NOT IN ({})", names.join(", ")),
+        };
+        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except));
+        let due = skipped.iter().map(String::as_str).fold(due, Query::text);
+        for message in self.read(due.uncached(), round).await? {
+            if message.is_queued {
+                queued.insert(message.row);
+                round.queues.extend(message.key);
+            } else {
+                round.messages.push(message);
+            }
+        }
+        let keys = Vec::from_iter(round.queues.iter().map(String::as_str));
+        let (small, limit) = (SMALL.to_string(), (ROWS / keys.len().max(1)).to_string());
+        let select = |key: &str| {
+            sql.take_blocked
+                .fill(&[("small", &small), ("key", key), ("limit", &limit)])
+        };
+        let mut blocked = HashSet::new();
+        for row in self.queues(&keys, select).await? {
+            let message = OutboxMessage::read(&row)?;
+            if !message.is_ready || blocked.contains(&message.key) {
+                blocked.insert(message.key);
+            } else {
+                queued.remove(&message.row);
+                round.messages.push(message);
+            }
+        }
+        // These rows are due, but a transaction that committed late has put an earlier row in front of them.
+        round.blocked.extend(queued);
+        Ok(())
+    }
+
+    async fn read(
+        &mut self,
+        select: Query<'_, Db>,
+        round: &mut Round,
+    ) -> sqlx::Result<Vec<OutboxMessage>> {
+        let rows = select.all(self.conn).await?;
+        round.is_full |= rows.len() == ROWS;
+        rows.iter().map(OutboxMessage::read).collect()
+    }
+
+    /// Loads the large payloads, as far as the memory budget allows.
+    async fn read_large_payloads(&mut self, round: &mut Round) -> sqlx::Result<()> {
+        let (mut large, mut bytes) = (Vec::new(), 0);
+        for (position, message) in round.messages.iter_mut().enumerate() {
+            if message.bytes > SMALL && bytes >= BYTES {
+                message.is_loaded = false;
+                round.is_full = true;
+            } else if message.bytes > SMALL {
+                large.push(position);
+                bytes += message.bytes;
+            }
+        }
+        if large.is_empty() {
+            return Ok(());
+        }
+        let ids = has_id(large.iter().map(|position| round.messages[*position].row));
+        let select = format!("SELECT id, payload FROM {} WHERE {ids}", self.table);
+        let rows = Query::<Db>::new(select).uncached().all(self.conn).await?;
+        for position in large {
+            let message = &mut round.messages[position];
+            let is_it = |row: &&Row<Db>| row.integer(0).is_ok_and(|id: i64| id == message.row);
+            let payload = rows.iter().find(is_it).ok_or(sqlx::Error::RowNotFound)?;
+            if let Ok(envelope) = &mut message.envelope {
+                envelope.payload = payload.bytes(1)?.into();
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Fills in the placeholders of `take_pending` or `take_due`.
+fn fill(select: &Template, since: &str, except: &str) -> String {
+    let (small, limit) = (SMALL.to_string(), ROWS.to_string());
+    select.fill(&[
+        ("small", &small),
+        ("limit", &limit),
+        ("since", since),
+        ("except", except),
+    ])
+}

@@ -1,0 +1,113 @@
+//! Turns a waiting message into a dead letter at an operator's request.
+//!
+//! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
+
+use inbox_core::__private::{StoredId, stored_id};
+
+use super::rows::StoredRows;
+use super::waiting::{IS_WAITING, StoredMessage};
+use crate::db::database::Storing;
+use crate::db::driver::query::{Query, run};
+use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::values::content::Received;
+use crate::db::values::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry};
+use crate::db::values::failure_text::FailureText;
+
+const CANCELED: &str = "an operator dead-lettered the waiting message";
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Dead-letters a message, and advances its ordering key. Returns `false` if the message is no longer waiting, in
+    /// which case the transaction must be rolled back.
+    pub(crate) async fn cancel(&mut self, message: &StoredMessage) -> sqlx::Result<bool> {
+        self.dead_letter(message, DeadLetterReason::Canceled, CANCELED)
+            .await
+    }
+
+    /// Like [`cancel`](Self::cancel), for any reason.
+    pub(super) async fn dead_letter(
+        &mut self,
+        message: &StoredMessage,
+        reason: DeadLetterReason,
+        why: &str,
+    ) -> sqlx::Result<bool> {
+        let (table, id, consumer) = (self.table, message.entry.id, &message.entry.consumer);
+        self.write_letter(message, reason, why).await?;
+        self.lock_order(consumer).await?;
+        // Since it was read, the row may have ended and been reused for a rerun, or for another message with its id.
+        let select = Query::<Db>::new(format!(
+            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 \
+             AND consumer_name = $3 {}",
+            Db::FOR_UPDATE
+        ));
+        let select = select
+            .integer(id)
+            .bytes(&message.envelope.payload)
+            .id(consumer.as_str());
+        let Some(row) = select.uncached().optional(self.conn).await? else {
+            return Ok(false);
+        };
+        if row.optional_text("rerun")? != message.rerun {
+            return Ok(false);
+        }
+        let (key, now) = (row.optional_text("ordering_key")?, Db::CURRENT_TIME);
+        if message.unidentified.is_some() {
+            run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
+        } else {
+            let dead = format!("status = 'dead', not_before = NULL, next_attempt_at = {now}");
+            self.update(&dead, &format!("id = {id}")).await?;
+            self.reorder(consumer, key.as_deref().as_slice()).await?;
+        }
+        Ok(true)
+    }
+
+    async fn write_letter(
+        &mut self,
+        message: &StoredMessage,
+        reason: DeadLetterReason,
+        why: &str,
+    ) -> sqlx::Result<()> {
+        let entry = &message.entry;
+        let received = Received {
+            original: message.envelope.clone(),
+            formatted: None,
+            recorded_type: message.message_type.as_deref().map(Box::from),
+            needs_transform: message.needs_transform,
+        };
+        let text = match &entry.failure {
+            Some(failure) => FailureText::new(format!("{why}; its last error was: {failure}")),
+            None => FailureText::new(why),
+        };
+        let id = entry
+            .message_id
+            .as_deref()
+            .map(|id| stored_id(id, entry.tenant.as_deref()));
+        let mut letter = DeadLetter::new(&message.source, received.content(), reason, &text);
+        let recipients;
+        if let Some(row) = &message.unidentified {
+            if let Some(replayed) = row.dead_letter()
+                && self.letters().reopen(replayed).await?
+            {
+                return Ok(());
+            }
+            letter.waited_in = Some(row);
+            if row.is_unrouted() {
+                recipients = row.recipients.to_string();
+                letter.recipients = Some(&recipients);
+            } else {
+                letter.consumer = Some(&entry.consumer);
+            }
+        } else {
+            letter.consumer = Some(&entry.consumer);
+            letter.id = id.as_deref().map(StoredId::from_encoded);
+            letter.tenant = entry.tenant.as_deref();
+            letter.created_at = message.created_at;
+            letter.attempts = entry.attempts;
+            letter.rerun = message.rerun.as_deref();
+        }
+        self.letters().store(&letter, ExistingEntry::Reopen).await
+    }
+
+    fn letters(&mut self) -> DeadLetterRows<'_, Db> {
+        DeadLetterRows::new(self.conn, self.statements)
+    }
+}

@@ -1,0 +1,301 @@
+//! A lease gives a row to one process until `next_attempt_at`. Renewing, ending or releasing it requires its token.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use inbox_core::InvalidDocument;
+
+use super::message::StoredKey;
+use super::rows::{BATCH_SIZE, StoredRows};
+use super::subscriptions::Subscriptions;
+use crate::db::driver::begin::Begin;
+use crate::db::driver::dialect::{Dialect, has_id, id_list, list};
+use crate::db::driver::lock::lock;
+use crate::db::driver::query::{Row, run};
+use crate::db::driver::time::from_micros;
+use crate::db::tables::position::Position;
+use crate::db::values::content::Received;
+use crate::db::values::unidentified::Unidentified;
+
+/// The assignments that clear a lease.
+const RELEASED: &str =
+    "status = 'pending', claimed_at = NULL, claimed_by = NULL, claim_token = NULL";
+
+/// Returns the assignment that restores a leased row's original position among the due rows.
+///
+/// The row was due when it was leased, so it stays due even if the clock has been set back since.
+fn old_place<Db: Dialect>() -> String {
+    let now = Db::CURRENT_TIME;
+    format!("next_attempt_at = CASE WHEN stored_at < {now} THEN stored_at ELSE {now} END")
+}
+
+/// The parameters of a request for leases.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseTerms<'a> {
+    /// The options of the transaction.
+    pub(crate) begin: &'a Begin,
+    pub(crate) subscriptions: &'a Subscriptions,
+    /// The lease holder's name, for display only.
+    pub(crate) worker: &'a str,
+    pub(crate) duration: Duration,
+    pub(crate) limit: usize,
+    /// Where the scan for due rows starts. SQLite ignores it, because it keeps no old index entries.
+    pub(crate) from: Position,
+}
+
+/// The lease of one message. Displays as its token, which is unique across all rows and leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lease {
+    /// The row id.
+    pub row: i64,
+    nonce: Nonce,
+}
+
+impl fmt::Display for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.nonce, self.row)
+    }
+}
+
+/// The random part of a token. Together with the longest row id, it fills the column's 32 bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::db) struct Nonce(u64);
+
+impl Nonce {
+    pub(in crate::db) fn new() -> Self {
+        Self(fastrand::u64(..1 << 48))
+    }
+}
+
+impl fmt::Display for Nonce {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:012x}-", self.0)
+    }
+}
+
+/// How a stored message ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FinalStatus {
+    /// It was processed.
+    Done,
+    /// It is a dead letter.
+    Dead,
+    /// It is a dead letter, and blocks its ordering key.
+    ///
+    /// It is stored as `stopped`, because the status of a head must sort from `pending` up to `waiting`.
+    Blocking,
+}
+
+/// A message leased to one process.
+pub(crate) struct LeasedMessage {
+    pub(crate) lease: Lease,
+    /// `None` if the message is `unidentified`.
+    pub(crate) message_id: Option<String>,
+    pub(crate) created_at: Option<SystemTime>,
+    /// The source that first delivered the message.
+    pub(crate) source: String,
+    pub(crate) message_type: Option<String>,
+    pub(crate) unidentified: Option<Unidentified>,
+    /// The message, or an error if its stored headers were corrupted.
+    pub(crate) received: Result<Received, InvalidDocument>,
+    pub(crate) payload: Bytes,
+    /// The ordering key that this message is the head of.
+    pub(crate) ordering_key: Option<StoredKey>,
+    /// The time since it was stored on receipt, or `None` if it was parked after a failure.
+    pub(crate) age: Option<Duration>,
+    /// The number of earlier leases that expired. An attempt may have started under each.
+    pub(crate) lost_leases: u32,
+    /// Names the operator's request to run this processed message again.
+    pub(crate) rerun: Option<String>,
+    /// The time since it was parked, released or replayed, if it ever was.
+    pub(crate) waited: Option<Duration>,
+    /// Its position among the due rows, or an earlier position if the statement does not return the due time.
+    pub(crate) position: Position,
+}
+
+impl LeasedMessage {
+    /// Reads a row of the `lease` or `select_due` statement.
+    pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
+        let message_id = row.optional_text(1)?;
+        let payload = Bytes::from(row.bytes(5)?);
+        let time = |microseconds: i64| Duration::from_micros(microseconds.max(0).unsigned_abs());
+        Ok(Self {
+            lease: Lease {
+                row: row.integer(0)?,
+                nonce,
+            },
+            unidentified: message_id
+                .is_none()
+                .then(|| Unidentified::read(row))
+                .transpose()?,
+            message_id,
+            message_type: row.optional_text(12)?,
+            source: row.text(2)?,
+            received: Received::from_document(&row.text(3)?, payload.clone()),
+            ordering_key: row.optional_text(4)?.as_deref().map(StoredKey::new),
+            payload,
+            age: row.optional_integer(6)?.map(time),
+            lost_leases: row.integer(7)?,
+            rerun: row.optional_text(10)?,
+            created_at: row.optional_integer(11)?.map(from_micros),
+            waited: row.optional_integer(8)?.map(time),
+            position: Position::new(row.integer(9)?, row.integer(0)?),
+        })
+    }
+}
+
+impl fmt::Debug for LeasedMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeasedMessage")
+            .field("lease", &self.lease)
+            .field("message_id", &self.message_id)
+            .field("source", &self.source)
+            .field("received", &self.received)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Returns the condition that a pending row may be leased.
+pub(super) fn is_due<Db: Dialect>() -> String {
+    Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
+}
+
+/// Returns the condition that a lease has expired, or starts over a minute from now because the clock was set back.
+pub(super) fn is_expired<Db: Dialect>() -> String {
+    format!(
+        "({} OR claimed_at > {})",
+        is_due::<Db>(),
+        Db::now_plus("60000000")
+    )
+}
+
+/// Returns the condition for the rows that still have these leases.
+fn are_held(leases: &[Lease]) -> String {
+    let rows = has_id(leases.iter().map(|lease| lease.row));
+    format!("{rows} AND claim_token IN ({})", token_list(leases))
+}
+
+fn token_list(leases: &[Lease]) -> String {
+    list(leases, |lease| format!("'{lease}'"))
+}
+
+/// These methods run in a worker's transaction. If they return `false`, a lease was lost and it must be rolled back.
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Locks a row, so that its lease can neither be lost nor renewed until the transaction ends.
+    pub(crate) async fn hold(&mut self, lease: Lease) -> sqlx::Result<bool> {
+        let held = format!("{} {}", are_held(&[lease]), Db::FOR_UPDATE);
+        Ok(!self.ids(&held).await?.is_empty())
+    }
+
+    /// Sets the final status of leased messages.
+    pub(crate) async fn end(
+        &mut self,
+        leases: &[Lease],
+        final_status: FinalStatus,
+    ) -> sqlx::Result<bool> {
+        let status = match final_status {
+            FinalStatus::Done => "done",
+            FinalStatus::Dead => "dead",
+            FinalStatus::Blocking => "stopped",
+        };
+        let template = &Db::sql(self.statements).end_lease;
+        let updates = Vec::from_iter(leases.iter().map(|lease| {
+            template.fill(&[
+                ("status", status),
+                ("id", &lease.row.to_string()),
+                ("token", &lease.to_string()),
+            ])
+        }));
+        Ok(self.one_by_one(&updates).await? == leases.len())
+    }
+}
+
+/// These methods run on behalf of all workers of a process. Their writes skip locked rows.
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Returns the rows that still have these leases.
+    pub(crate) async fn still_held(&mut self, leases: &[Lease]) -> sqlx::Result<Vec<i64>> {
+        self.ids(&are_held(leases)).await
+    }
+
+    /// Extends leases to `duration` from now.
+    pub(crate) async fn renew(&mut self, leases: &[Lease], duration: Duration) -> sqlx::Result<()> {
+        let (ids, duration) = (
+            self.updatable_ids(leases).await?,
+            duration.as_micros().to_string(),
+        );
+        let update = Db::sql(self.statements).renew.fill(&[
+            ("ids", &ids),
+            ("tokens", &token_list(leases)),
+            ("duration", &duration),
+        ]);
+        run::<Db>(self.conn, update).await
+    }
+
+    /// Lists the rows of these leases. If an UPDATE cannot skip locked rows, first locks those that are available.
+    async fn updatable_ids(&mut self, leases: &[Lease]) -> sqlx::Result<String> {
+        if Db::UPDATES_FROM_ITSELF {
+            return Ok(id_list(leases.iter().map(|lease| lease.row)));
+        }
+        let unlocked = format!("{} {}", are_held(leases), Db::SKIP_LOCKED);
+        self.ids(&unlocked).await.map(id_list)
+    }
+
+    /// Releases leases. The messages are due after `delay`, or return to their original positions if it is `None`.
+    pub(crate) async fn release(
+        &mut self,
+        leases: &[Lease],
+        delay: Option<Duration>,
+    ) -> sqlx::Result<()> {
+        let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
+            Some(due) => format!(
+                "{RELEASED}, stored_at = {0}, delayed_since = COALESCE(delayed_since, {0}), next_attempt_at = {due}",
+                Db::CURRENT_TIME
+            ),
+            None => format!("{RELEASED}, {}", old_place::<Db>()),
+        };
+        self.update_unlocked(&changes, &are_held(leases))
+            .await
+            .map(drop)
+    }
+
+    /// Marks stored messages as done after their claims were committed.
+    pub(crate) async fn mark_done(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
+        let ids = self.updatable_ids(leases).await?;
+        let update = Db::sql(self.statements)
+            .mark_done
+            .fill(&[("ids", &ids), ("tokens", &token_list(leases))]);
+        run::<Db>(self.conn, update).await
+    }
+
+    /// Deletes parked messages that are finished.
+    pub(crate) async fn remove(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
+        let unlocked = self
+            .ids(&format!("{} {}", are_held(leases), Db::SKIP_LOCKED))
+            .await?;
+        let delete = |id| format!("DELETE FROM {} WHERE {}", self.table, has_id([id]));
+        let deletes = Vec::from_iter(unlocked.into_iter().map(delete));
+        self.one_by_one(&deletes).await.map(drop)
+    }
+
+    /// Releases up to 1,000 expired leases of any consumer, and returns their number. The messages return to their
+    /// original positions. Only one process reaps at a time.
+    pub(crate) async fn reap(&mut self) -> sqlx::Result<usize> {
+        lock::<Db>(self.conn, self.statements, "reaper").await?;
+        // Without statistics, the planner assumes that nearly every row is leased.
+        if !Db::BY_INDEX.is_empty() {
+            run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
+        }
+        let stale = format!(
+            "status = 'processing' AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {BATCH_SIZE} {}",
+            is_expired::<Db>(),
+            Db::SKIP_LOCKED,
+        );
+        let stale = has_id(self.ids(&stale).await?);
+        let changes = format!(
+            "{RELEASED}, lost_leases = lost_leases + 1, {}",
+            old_place::<Db>()
+        );
+        self.update(&changes, &stale).await
+    }
+}

@@ -1,0 +1,67 @@
+//! Dead-letters the messages whose claims may have been in a lost partition.
+//!
+//! The watermark does not stop a row or a dead letter, because the purge keeps their claims. A loss does not.
+
+use super::rows::StoredRows;
+use crate::db::database::Storing;
+use crate::db::driver::dialect::time_literal;
+use crate::db::driver::query::Query;
+use crate::db::tables::dead_letters::IS_OPEN_LETTER;
+use crate::db::values::dead_letter::DeadLetterReason::{Collision, HandlerCommitted, Late};
+use crate::db::values::periods::Periods;
+
+const LOST: &str = "the message may be a duplicate whose claim was in a lost partition; check the data, then discard \
+    it or force a replay";
+
+/// The number of rows dead-lettered per transaction.
+const BATCH_SIZE: usize = 200;
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Marks the open dead letters of these periods as late, and dead-letters a batch of their unfinished rows. Returns
+    /// the size of that batch. Reruns are left alone, because they are meant to run a second time.
+    pub(crate) async fn make_late(
+        &mut self,
+        consumer: &str,
+        periods: &Periods,
+    ) -> sqlx::Result<usize> {
+        let is_inside = Vec::from_iter(periods.iter().map(|period| {
+            let [start, end] = [period.start, period.end].map(time_literal::<Db>);
+            format!("created_at >= {start} AND created_at < {end}")
+        }));
+        let is_affected = format!(
+            "consumer_name = $1 AND rerun IS NULL AND ({})",
+            is_inside.join(" OR ")
+        );
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET reason = '{Late}' WHERE {is_affected} AND {IS_OPEN_LETTER} \
+             AND reason NOT IN ('{Late}', '{Collision}', '{HandlerCommitted}')",
+            Db::table_names(self.statements).dead_letters,
+        ));
+        update.id(consumer).uncached().execute(self.conn).await?;
+
+        self.lock_order(consumer).await?;
+        let select = Query::<Db>::new(format!(
+            "SELECT id FROM {} WHERE {is_affected} AND status IN ('waiting', 'pending', 'processing') \
+             ORDER BY id LIMIT {BATCH_SIZE} {}",
+            self.table,
+            Db::FOR_UPDATE,
+        ));
+        let rows = select.id(consumer).uncached().all(self.conn).await?;
+        for row in &rows {
+            let id: i64 = row.integer(0)?;
+            // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
+            let revoked =
+                "status = 'pending', claimed_at = NULL, claimed_by = NULL, claim_token = NULL";
+            self.update(revoked, &format!("id = {id} AND status = 'processing'"))
+                .await?;
+            let message = self
+                .read_waiting(id)
+                .await?
+                .ok_or(sqlx::Error::RowNotFound)?;
+            if !self.dead_letter(&message, Late, LOST).await? {
+                return Err(sqlx::Error::RowNotFound);
+            }
+        }
+        Ok(rows.len())
+    }
+}

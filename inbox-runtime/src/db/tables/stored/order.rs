@@ -1,0 +1,138 @@
+//! Keeps messages in order with one rule: an ordering key has at most one *head*, and its other rows are `waiting`.
+//!
+//! The head is `pending`, `processing` or `stopped`. Leasing can therefore ignore order, and its cost does not depend
+//! on how many rows wait. Any code that adds a row or ends a head *advances* the key, under the consumer's lock.
+//! Inserts get their ids under that lock too, so a later row never becomes visible before an earlier one.
+//!
+//! A handler's transaction does not advance the key, because its snapshot may be old. Instead, its row keeps
+//! `claimed_at` as a *reminder* until the ack advances the key, or the reaper does after a crash.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::message::StoredKey;
+use super::rows::{BATCH_SIZE, StoredRows};
+use crate::db::database::Storing;
+use crate::db::driver::dialect::has_id;
+use crate::db::driver::lock::lock;
+use crate::db::driver::query::Query;
+use crate::db::tables::position::Position;
+
+/// The condition that a row no longer blocks its ordering key.
+const IS_OVER: &str = "status IN ('done', 'dead')";
+
+/// A head that has ended, and whose ordering key must still be advanced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FinishedHead {
+    pub(crate) row: i64,
+    pub(crate) ordering_key: StoredKey,
+}
+
+/// Selects the id and status of a key's head, or else of its oldest waiting row. This is a single index lookup, because
+/// the statuses sort as dead, done, pending, processing, stopped, waiting.
+pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> String {
+    format!(
+        "SELECT id, status FROM {table} WHERE consumer_name = {consumer} AND ordering_key = {key} \
+         AND status >= 'pending' ORDER BY status, id LIMIT 1"
+    )
+}
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Takes the lock for adding to and advancing a consumer's ordering keys.
+    pub(crate) async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
+        lock::<Db>(self.conn, self.statements, &format!("order of {consumer}")).await
+    }
+
+    /// Gives each of these keys a head if it has none. Requires [the lock](Self::lock_order).
+    ///
+    /// Leases have already `reached` a position, so a head that was due earlier is placed right after it.
+    ///
+    /// Returns `false` if a key got no head because its next row is locked.
+    pub(crate) async fn advance(
+        &mut self,
+        consumer: &str,
+        keys: &[&str],
+        reached: Position,
+    ) -> sqlx::Result<bool> {
+        let mut keys = keys.to_vec();
+        keys.sort_unstable();
+        keys.dedup();
+        let heads = Db::next_heads(self, consumer, &keys).await?;
+        let count = heads.len();
+        let now = Db::CURRENT_TIME;
+        let next = (reached.time > 0).then(|| reached.plus(Duration::from_micros(1)));
+        let or_next = next
+            .and_then(Position::timestamp::<Db>)
+            .map(|next| format!("WHEN next_attempt_at < {next} AND {next} <= {now} THEN {next}"))
+            .unwrap_or_default();
+        // The clock may have been set back while the row waited.
+        let changes = format!(
+            "status = 'pending', next_attempt_at = CASE WHEN stored_at > {now} THEN COALESCE(not_before, {now}) \
+             {or_next} ELSE next_attempt_at END"
+        );
+        Ok(count == 0 || self.update_unlocked(&changes, &has_id(heads)).await? == count)
+    }
+
+    /// Like [`advance`](Self::advance), for an operator action. The action may have requeued older rows, so a pending
+    /// head returns to `waiting` first. This waits for locked rows, because it leaves no reminder.
+    pub(super) async fn reorder(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<()> {
+        for key in BTreeSet::from_iter(keys) {
+            let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
+            if let Some(first) = first.id(consumer).id(*key).optional(self.conn).await?
+                && first.text(1)? == "pending"
+            {
+                let head = format!("{} AND status = 'pending'", has_id([first.integer(0)?]));
+                self.update("status = 'waiting'", &head).await?;
+            }
+        }
+        if !self.advance(consumer, keys, Position::START).await? {
+            let heads = has_id(Db::next_heads(self, consumer, keys).await?);
+            self.ids(&format!("{heads} {}", Db::FOR_UPDATE)).await?;
+            self.advance(consumer, keys, Position::START).await?;
+        }
+        Ok(())
+    }
+
+    /// Advances the keys of heads that have ended, and clears their reminders.
+    pub(crate) async fn advance_finished(
+        &mut self,
+        consumer: &str,
+        heads: &[FinishedHead],
+        reached: Position,
+    ) -> sqlx::Result<()> {
+        let now = Db::CURRENT_TIME;
+        let ended = format!(
+            "{} AND {IS_OVER}",
+            has_id(heads.iter().map(|head| head.row))
+        );
+        let keys: Vec<_> = heads
+            .iter()
+            .map(|head| head.ordering_key.as_str())
+            .collect();
+        self.lock_order(consumer).await?;
+        // Clear the reminders first, so that a head that ends between the two statements keeps its own.
+        let passed =
+            format!("claimed_at = NULL, done_at = CASE WHEN status = 'done' THEN {now} END");
+        self.update_unlocked(&passed, &ended).await?;
+        if !self.advance(consumer, &keys, reached).await? {
+            self.update_unlocked(&format!("claimed_at = {now}, done_at = NULL"), &ended)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns up to 1,000 ended heads whose keys have not been advanced, each with its consumer.
+    pub(crate) async fn finished_heads(&mut self) -> sqlx::Result<Vec<(String, FinishedHead)>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT consumer_name, id, ordering_key FROM {} WHERE {IS_OVER} AND claimed_at IS NOT NULL \
+             ORDER BY claimed_at LIMIT {BATCH_SIZE}",
+            self.table
+        ));
+        let mut heads = Vec::new();
+        for found in select.uncached().all(self.conn).await? {
+            let (row, ordering_key) = (found.integer(1)?, StoredKey(found.text(2)?));
+            heads.push((found.text(0)?, FinishedHead { row, ordering_key }));
+        }
+        Ok(heads)
+    }
+}

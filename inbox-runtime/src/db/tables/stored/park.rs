@@ -1,0 +1,52 @@
+//! Parks a message of an inline handler until its next attempt.
+
+use std::time::Duration;
+
+use super::rows::StoredRows;
+use crate::db::driver::dialect::Dialect;
+use crate::db::tables::claim::{BY_KEY, ClaimKey, IS_OPEN};
+use crate::db::values::content::Content;
+
+/// A message to store or park.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WaitingMessage<'a> {
+    pub(crate) key: ClaimKey<'a>,
+    pub(crate) source: &'a str,
+    pub(crate) content: Content<'a>,
+}
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Parks a message for `delay`. An unfinished row with the same key stays unchanged.
+    pub(crate) async fn park(
+        &mut self,
+        message: &WaitingMessage<'_>,
+        delay: Duration,
+    ) -> sqlx::Result<()> {
+        message
+            .key
+            .query::<Db>(Db::sql(self.statements).park.text())
+            .text(message.source)
+            .text(message.content.document().as_str())
+            .bytes(&message.content.original.payload)
+            .integer(delay.as_micros())
+            .text(message.content.message_type().as_deref())
+            .time(message.key.created_at)
+            .execute(self.conn)
+            .await
+            .map_err(Db::explain_sequence_error)?;
+        Ok(())
+    }
+
+    /// Returns the payload of the unfinished row with this key.
+    pub(crate) async fn open_payload(
+        &mut self,
+        key: ClaimKey<'_>,
+    ) -> sqlx::Result<Option<Vec<u8>>> {
+        let select = format!(
+            "SELECT payload FROM {} WHERE {BY_KEY} AND {IS_OPEN}",
+            self.table
+        );
+        let row = key.query::<Db>(select).optional(self.conn).await?;
+        row.map(|row| row.bytes(0)).transpose()
+    }
+}

@@ -1,0 +1,231 @@
+//! Changes the source, type or consumer of waiting messages at an operator's request.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use inbox_core::__private::StoredId;
+
+use super::rows::StoredRows;
+use super::waiting::IS_WAITING;
+use crate::db::database::Storing;
+use crate::db::driver::dialect::as_micros;
+use crate::db::driver::query::{Query, Row};
+use crate::db::tables::claim::{self, ClaimKey};
+use crate::db::values::unidentified::Origin;
+
+/// The number of rows per transaction. Each takes a few statements.
+const BATCH_SIZE: usize = 200;
+
+/// The waiting messages that [`Messages::reassign`](crate::admin::Messages::reassign) moves, and where they go.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::admin::Reassignment;
+///
+/// let own_queue = Reassignment::new("billing", "orders").to_source("invoices");
+/// let renamed_type = Reassignment::new("billing", "orders").message_type("Paid").to_type("OrderPaid");
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct Reassignment {
+    pub(crate) consumer: String,
+    pub(crate) source: String,
+    pub(crate) message_type: Option<String>,
+    pub(crate) to_consumer: Option<String>,
+    pub(crate) to_source: Option<String>,
+    pub(crate) to_type: Option<String>,
+}
+
+impl Reassignment {
+    /// Selects the waiting messages that `consumer` has from `source`.
+    pub fn new(consumer: impl Into<String>, source: impl Into<String>) -> Self {
+        Self {
+            consumer: consumer.into(),
+            source: source.into(),
+            message_type: None,
+            to_consumer: None,
+            to_source: None,
+            to_type: None,
+        }
+    }
+
+    /// Selects only messages of this type. An empty name selects those without a type.
+    pub fn message_type(mut self, name: impl Into<String>) -> Self {
+        self.message_type = Some(name.into());
+        self
+    }
+
+    /// Runs the messages in the handlers of another source. They keep their ids, attempts and order.
+    ///
+    /// A message that has yet to be identified becomes a delivery from that source. It moves only if both sources have
+    /// the same id rule, because it might otherwise miss the claim of a copy.
+    pub fn to_source(mut self, name: impl Into<String>) -> Self {
+        self.to_source = Some(name.into());
+        self
+    }
+
+    /// Runs the messages in the handler of another type. Their payloads and headers do not change.
+    ///
+    /// This has no effect on a message that has yet to be routed, because its type is read when it runs.
+    pub fn to_type(mut self, name: impl Into<String>) -> Self {
+        self.to_type = Some(name.into());
+        self
+    }
+
+    /// Gives the messages to another consumer, which identifies and deduplicates them like new deliveries.
+    ///
+    /// They lose their attempts, their step results and their positions in their ordering keys. Messages that the
+    /// first consumer has already processed do not move.
+    pub fn to_consumer(mut self, name: impl Into<String>) -> Self {
+        self.to_consumer = Some(name.into());
+        self
+    }
+}
+
+impl fmt::Display for Reassignment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the waiting messages of `{}` from `{}`",
+            self.consumer, self.source
+        )?;
+        for (words, name) in [
+            ("with the type", &self.message_type),
+            ("to the consumer", &self.to_consumer),
+            ("to the source", &self.to_source),
+            ("to the type", &self.to_type),
+        ] {
+            if let Some(name) = name {
+                write!(f, " {words} `{name}`")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A locked row that a reassignment selects.
+struct Selected {
+    id: i64,
+    message_id: Option<String>,
+    is_unrouted: bool,
+    ordering_key: Option<String>,
+    is_rerun: bool,
+    created_at: Option<SystemTime>,
+}
+
+impl Selected {
+    fn read<Db: Storing>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: row.integer("id")?,
+            message_id: row.optional_text("message_id")?,
+            is_unrouted: row.optional_text("recipients")?.is_some(),
+            ordering_key: row.optional_text("ordering_key")?,
+            is_rerun: row.optional_text("rerun")?.is_some(),
+            created_at: row.optional_time("created_at_micros")?,
+        })
+    }
+}
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Reassigns a batch of rows after the id `after`. Returns the number moved, and the last id examined.
+    ///
+    /// `keeps_ids` says whether an unidentified message gets the same id afterward.
+    pub(crate) async fn reassign(
+        &mut self,
+        change: &Reassignment,
+        keeps_ids: bool,
+        after: i64,
+    ) -> sqlx::Result<(u64, Option<i64>)> {
+        let from = change.consumer.as_str();
+        let to = change.to_consumer.as_deref().filter(|to| *to != from);
+        self.lock_recipients().await?;
+        self.lock_order(from).await?;
+        let rows = self.select(change, after).await?;
+        let (mut moved, mut keys) = (0, Vec::new());
+        for row in &rows {
+            let might_run_twice = match to {
+                Some(_) => row.is_rerun || self.is_claimed(from, row).await?,
+                None => row.message_id.is_none() && !keeps_ids,
+            };
+            if might_run_twice {
+                continue;
+            }
+            let update = Query::<Db>::new(format!(
+                "UPDATE {} SET source = COALESCE($1, source), message_type = COALESCE($2, message_type) WHERE id = $3",
+                self.table
+            ));
+            let update = update
+                .text(change.to_source.as_deref())
+                .text(change.to_type.as_deref());
+            update.integer(row.id).execute(self.conn).await?;
+            if let Some(to) = to {
+                self.change_consumer(row, from, to).await?;
+                keys.extend(row.ordering_key.as_deref());
+            }
+            moved += 1;
+        }
+        self.reorder(from, &keys).await?;
+        Ok((moved, rows.last().map(|row| row.id)))
+    }
+
+    async fn select(&mut self, change: &Reassignment, after: i64) -> sqlx::Result<Vec<Selected>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT id, message_id, recipients, ordering_key, rerun, {} FROM {} WHERE {IS_WAITING} \
+             AND consumer_name = $1 AND source = $2 AND ($3 IS NULL OR COALESCE(message_type, '') = $3) \
+             AND id > {after} ORDER BY id LIMIT {BATCH_SIZE} {}",
+            as_micros::<Db>("created_at"),
+            self.table,
+            Db::FOR_UPDATE,
+        ));
+        let select = select
+            .id(&*change.consumer)
+            .text(&*change.source)
+            .text(change.message_type.as_deref());
+        select
+            .uncached()
+            .all(self.conn)
+            .await?
+            .iter()
+            .map(Selected::read)
+            .collect()
+    }
+
+    async fn is_claimed(&mut self, consumer: &str, row: &Selected) -> sqlx::Result<bool> {
+        let Some(message_id) = row.message_id.as_deref().map(StoredId::from_encoded) else {
+            return Ok(false);
+        };
+        let key = ClaimKey {
+            consumer,
+            message_id,
+            created_at: row.created_at,
+        };
+        let tables = Db::table_names(self.statements);
+        Ok(claim::select::<Db>(self.conn, tables, key, "1")
+            .await?
+            .is_some())
+    }
+
+    async fn change_consumer(&mut self, row: &Selected, from: &str, to: &str) -> sqlx::Result<()> {
+        if row.is_unrouted {
+            let replacing = self.update_recipients(row.id, from, |recipients| {
+                recipients.remove(from);
+                recipients.add(to);
+            });
+            return replacing.await.map(drop);
+        }
+        // An id, a creation time and a key are valid only under their consumer's rules.
+        let update = Origin::parked().query::<Db>(format!(
+            "UPDATE {} SET origin = $1, origin_id = $2, consumer_name = $3, message_id = NULL, status = 'pending', \
+             ordering_key = NULL, created_at = NULL, lost_leases = 0, \
+             delayed_since = COALESCE(received_at, delayed_since, stored_at) WHERE id = $4",
+            self.table
+        ));
+        update
+            .id(to)
+            .integer(row.id)
+            .execute(self.conn)
+            .await
+            .map(drop)
+    }
+}

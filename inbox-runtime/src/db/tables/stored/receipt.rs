@@ -1,0 +1,110 @@
+//! Stores deliveries for a stored handler, with one query for known ids and one insert for the rest.
+
+use std::collections::HashMap;
+
+use inbox_core::PayloadHash;
+
+use super::message::NewMessage;
+use super::park::WaitingMessage;
+use super::rows::StoredRows;
+use crate::db::database::Storing;
+use crate::db::tables::claim::{ClaimKey, ExistingClaim, watermark};
+
+/// The result of storing a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoreOutcome {
+    Stored,
+    Known(StoredCopy),
+    /// No copy was found, but the message was not stored, because it is below the watermark.
+    Late,
+}
+
+/// An earlier message with the same id as a received one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StoredCopy {
+    /// Whether it is a dead letter. Otherwise it is processed or unfinished.
+    pub(crate) is_dead: bool,
+    /// Whether the payloads differ, which means that the id was reused or the earlier payload was discarded.
+    pub(crate) has_other_payload: bool,
+}
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Stores one consumer's messages in order. Their ids must be distinct.
+    ///
+    /// A message with an ordering key waits for [`advance`](Self::advance). If another process stores a copy
+    /// concurrently, this fails with a unique violation, and a retry finds the copy.
+    pub(crate) async fn store(
+        &mut self,
+        batch: &[NewMessage<'_>],
+    ) -> sqlx::Result<Vec<StoreOutcome>> {
+        let known = self.known(batch).await?;
+        let new = batch
+            .iter()
+            .zip(&known)
+            .filter(|(_, known)| **known == StoreOutcome::Stored);
+        let new: Vec<_> = new.map(|(received, _)| *received).collect();
+        if !new.is_empty()
+            && Db::insert(self, &new)
+                .await
+                .map_err(Db::explain_sequence_error)?
+                != new.len() as u64
+        {
+            return Err(sqlx::Error::Protocol(
+                "a message was not stored; check the table for a trigger".to_owned(),
+            ));
+        }
+        Ok(known)
+    }
+
+    async fn known(&mut self, batch: &[NewMessage<'_>]) -> sqlx::Result<Vec<StoreOutcome>> {
+        let consumer = batch.first().map_or("", |first| first.message.key.consumer);
+        let ids: Vec<_> = batch
+            .iter()
+            .map(|one| one.message.key.message_id.encoded())
+            .collect();
+        let select = Db::find_copies(self.statements, consumer, &ids);
+        let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
+        // Not cached, because a plan made for empty tables would become slow as they grow.
+        for row in select.uncached().all(self.conn).await? {
+            match row.optional_text(1)? {
+                None => _ = claims.insert(row.text(0)?, row.optional_bytes(2)?),
+                Some(status) => rows
+                    .entry(row.text(0)?)
+                    .or_default()
+                    .push((status, row.optional_bytes(2)?)),
+            }
+        }
+        let keys = Vec::from_iter(batch.iter().map(|one| one.message.key));
+        for (key, found) in keys.iter().zip(Db::find_other_claims(self, &keys).await?) {
+            if let ExistingClaim::Claim { payload_hash, .. } = found {
+                claims.insert(key.message_id.encoded().to_owned(), payload_hash);
+            }
+        }
+        let timed = keys.into_iter().find(ClaimKey::has_created_at);
+        let watermark = watermark::<Db>(self.conn, self.statements, timed).await?;
+        let known = |received: &NewMessage<'_>| {
+            let WaitingMessage { key, content, .. } = received.message;
+            let by_claim = claims.get(key.message_id.encoded()).map(|hash| StoredCopy {
+                is_dead: false,
+                has_other_payload: PayloadHash::of(&content.original.payload)
+                    .differs_from(hash.as_deref()),
+            });
+            let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|copies| StoredCopy {
+                is_dead: copies.iter().any(|(status, _)| status == "dead"),
+                has_other_payload: copies.iter().all(|(status, payload)| {
+                    let may_be_erased =
+                        status == "done" && payload.as_ref().is_some_and(Vec::is_empty);
+                    !may_be_erased && payload.as_deref() != Some(&content.original.payload[..])
+                }),
+            }));
+            // A dead letter with another payload says nothing about this message.
+            let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.has_other_payload);
+            match copy {
+                _ if is_unknown && key.is_below(watermark) => StoreOutcome::Late,
+                Some(copy) => StoreOutcome::Known(copy),
+                None => StoreOutcome::Stored,
+            }
+        };
+        Ok(batch.iter().map(known).collect())
+    }
+}

@@ -1,0 +1,200 @@
+//! Requeues processed messages, and records the position of each replay so that it can be resumed.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use super::rows::StoredRows;
+use super::scan::{RowKey, Scan};
+use crate::db::database::Storing;
+use crate::db::driver::dialect::{as_micros, has_id};
+use crate::db::driver::query::Query;
+use crate::db::tables::erase::HAS_PAYLOAD;
+use crate::db::tables::filter::Filter;
+use crate::db::values::failure_text::FailureText;
+
+/// The id, the operator and the reason of a replay of stored messages. None of them may be blank.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_runtime::admin::ReplayRequest;
+///
+/// let request = ReplayRequest { id: "ticket-4711", by: "ada", reason: "the VAT was wrong" };
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplayRequest<'a> {
+    /// An id of your choice, such as a ticket number, of at most 255 bytes. No message is replayed twice under one id.
+    pub id: &'a str,
+    /// The operator's name, of at most 255 bytes.
+    pub by: &'a str,
+    /// The reason for the replay, of at most 4,000 bytes.
+    pub reason: &'a str,
+}
+
+/// The progress of a replay of stored messages, from its row in `inbox_audit`.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(record: inbox_runtime::admin::ReplayRecord) {
+/// if record.finished_at.is_none() {
+///     println!("replay {} has queued {} messages so far", record.id, record.messages);
+/// }
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplayRecord {
+    /// The replay's id.
+    pub id: String,
+    /// The operator who started the replay.
+    pub by: String,
+    /// The reason that the operator gave.
+    pub reason: String,
+    /// The filter's conditions as JSON. Times are microseconds since 1970.
+    pub filter: String,
+    /// The number of messages queued so far.
+    pub messages: u64,
+    /// When the replay started.
+    pub started_at: SystemTime,
+    /// When the last message was queued, or `None` if the replay is still running or was interrupted.
+    pub finished_at: Option<SystemTime>,
+    last_row: i64,
+}
+
+impl Scan<'_> {
+    /// Excludes the rows that a replay has already queued, and those that were not done when it started.
+    pub(crate) fn continue_replay(&mut self, record: &ReplayRecord) {
+        self.after = record.last_row;
+        self.end_by(record.started_at);
+        if record.finished_at.is_some() {
+            self.through = record.last_row;
+        }
+    }
+}
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    pub(crate) async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
+        let select = format!(
+            "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE audit_id = $1",
+            as_micros::<Db>("started_at"),
+            as_micros::<Db>("finished_at"),
+            Db::table_names(self.statements).audit,
+        );
+        let Some(row) = Query::<Db>::new(select).id(id).optional(self.conn).await? else {
+            return Ok(None);
+        };
+        Ok(Some(ReplayRecord {
+            id: id.to_owned(),
+            by: row.text("actor")?,
+            reason: row.text("replay_reason")?,
+            filter: row.text("replay_filter")?,
+            messages: row.integer("replay_messages")?,
+            last_row: row.integer("replay_position")?,
+            started_at: row.time("started_at_micros")?,
+            finished_at: row.optional_time("finished_at_micros")?,
+        }))
+    }
+
+    /// Locks the record with the request's id, and creates it if it is missing.
+    pub(crate) async fn lock_replay(
+        &mut self,
+        request: ReplayRequest<'_>,
+        filter: &Filter,
+    ) -> sqlx::Result<ReplayRecord> {
+        let (audit, now) = (&Db::table_names(self.statements).audit, Db::CURRENT_TIME);
+        let or_lock = Db::on_conflict(
+            audit,
+            "audit_id",
+            &[("replay_messages", "excluded.replay_messages")],
+            "FALSE",
+        );
+        let upsert = format!(
+            "INSERT INTO {audit} (audit_id, actor, action, replay_reason, replay_filter, replay_messages, replay_position, started_at) \
+             VALUES ($1, $2, $3, $4, $5, 0, 0, {now}) {or_lock}"
+        );
+        let ReplayRequest { id, by, reason } = request;
+        let action = FailureText::new(format!(
+            "replay {id:?} of processed messages, because {reason} ({filter})"
+        ));
+        Query::<Db>::new(upsert)
+            .id(id)
+            .text(by)
+            .text(action.as_str())
+            .text(reason)
+            .text(filter.replay_key().as_str())
+            .execute(self.conn)
+            .await?;
+        self.replay_record(request.id)
+            .await?
+            .ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Adds a batch to a locked record. An empty batch finishes the replay.
+    pub(crate) async fn advance_replay(
+        &mut self,
+        record: &ReplayRecord,
+        batch: &[RowKey],
+    ) -> sqlx::Result<ReplayRecord> {
+        let (id, messages) = (&*record.id, record.messages + batch.len() as u64);
+        let changes = match batch.last() {
+            Some(last) => format!(
+                "replay_messages = {messages}, replay_position = {}",
+                last.id
+            ),
+            None => format!(
+                "result = '{messages} queued', finished_at = {}",
+                Db::CURRENT_TIME
+            ),
+        };
+        let audit = &Db::table_names(self.statements).audit;
+        let update =
+            Query::<Db>::new(format!("UPDATE {audit} SET {changes} WHERE audit_id = $1")).id(id);
+        // If a trigger discarded the update, the same batch would be queued forever.
+        let is_written = update.uncached().execute(self.conn).await? > 0;
+        self.replay_record(id)
+            .await?
+            .filter(|_| is_written)
+            .ok_or(sqlx::Error::RowNotFound)
+    }
+
+    /// Requeues done rows as a rerun, each under its ordering key. Returns `false` if one is no longer done or was
+    /// erased, in which case the transaction must be rolled back.
+    pub(crate) async fn requeue_done(
+        &mut self,
+        batch: &[RowKey],
+        replay_id: &str,
+    ) -> sqlx::Result<bool> {
+        // Sorted, so that two replays take the locks in the same order.
+        let mut keys_by_consumer = BTreeMap::<_, Vec<_>>::new();
+        for row in batch {
+            if let Some(key) = row.ordering_key.as_deref() {
+                keys_by_consumer.entry(&row.consumer).or_default().push(key);
+            }
+        }
+        for consumer in keys_by_consumer.keys() {
+            self.lock_order(consumer).await?;
+        }
+        let changes = format!(
+            "status = CASE WHEN ordering_key IS NULL THEN 'pending' ELSE 'waiting' END, \
+             received_at = COALESCE(received_at, stored_at), \
+             stored_at = {now}, next_attempt_at = {now}, claimed_at = NULL, done_at = NULL, lost_leases = 0, \
+             delayed_since = NULL, rerun = $1",
+            now = Db::CURRENT_TIME
+        );
+        let done = format!(
+            "{} AND status = 'done' AND {HAS_PAYLOAD}",
+            has_id(batch.iter().map(|row| row.id))
+        );
+        let rerun = format!("replay:{replay_id}");
+        let update = Query::<Db>::new(format!("UPDATE {} SET {changes} WHERE {done}", self.table));
+        let update = update.text(rerun.as_str()).uncached();
+        if update.execute(self.conn).await? != batch.len() as u64 {
+            return Ok(false);
+        }
+        for (consumer, keys) in keys_by_consumer {
+            self.reorder(consumer, &keys).await?;
+        }
+        Ok(true)
+    }
+}

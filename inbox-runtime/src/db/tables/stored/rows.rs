@@ -1,0 +1,67 @@
+//! The messages table on one connection, and helpers for its statements.
+
+use crate::db::driver::dialect::{Dialect, has_id};
+use crate::db::driver::query::{all_rows, changed};
+
+/// The row limit for statements whose results would otherwise be unbounded.
+pub(super) const BATCH_SIZE: usize = 1000;
+
+/// The messages table. Methods run in the open transaction unless they say otherwise.
+pub(crate) struct StoredRows<'c, Db: Dialect> {
+    pub(in crate::db) conn: &'c mut Db::Connection,
+    pub(in crate::db) statements: &'c Db::Statements,
+    pub(in crate::db) table: &'c str,
+}
+
+impl<'c, Db: Dialect> StoredRows<'c, Db> {
+    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
+        let table = &Db::table_names(statements).messages;
+        Self {
+            conn,
+            statements,
+            table,
+        }
+    }
+
+    /// Returns the ids of the matching rows. `selection` is all the SQL that follows WHERE.
+    pub(super) async fn ids(&mut self, selection: &str) -> sqlx::Result<Vec<i64>> {
+        let select = format!("SELECT id FROM {} WHERE {selection}", self.table);
+        let rows = all_rows::<Db>(self.conn, select).await?;
+        rows.iter().map(|row| row.integer(0)).collect()
+    }
+
+    /// Applies `changes` to the rows that meet `condition`, and returns their number.
+    pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
+        let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
+        changed::<Db>(self.conn, update).await
+    }
+
+    /// Runs single-row statements in one round trip. Given a list of ids instead, MariaDB scans a small table, and a
+    /// DELETE or a snapshot UPDATE then waits for other transactions' rows.
+    pub(super) async fn one_by_one(&mut self, statements: &[String]) -> sqlx::Result<usize> {
+        if statements.is_empty() {
+            return Ok(0);
+        }
+        changed::<Db>(self.conn, statements.join("; ")).await
+    }
+
+    /// Narrows a condition to the rows that no other session has locked, so that one row never delays the rest.
+    pub(super) async fn unlocked(&mut self, condition: &str) -> sqlx::Result<String> {
+        let selection = format!("{condition} {}", Db::SKIP_LOCKED);
+        Ok(if Db::UPDATES_FROM_ITSELF {
+            format!("id IN (SELECT id FROM {} WHERE {selection})", self.table)
+        } else {
+            has_id(self.ids(&selection).await?)
+        })
+    }
+
+    /// Like [`update`](Self::update), for the rows that are [`unlocked`](Self::unlocked).
+    pub(super) async fn update_unlocked(
+        &mut self,
+        changes: &str,
+        condition: &str,
+    ) -> sqlx::Result<usize> {
+        let unlocked = self.unlocked(condition).await?;
+        self.update(changes, &unlocked).await
+    }
+}

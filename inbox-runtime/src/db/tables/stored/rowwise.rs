@@ -1,0 +1,89 @@
+//! Stores and leases messages on databases without arrays.
+
+use super::lease::{LeaseTerms, LeasedMessage, Nonce};
+use super::message::{NewMessage, StoredKey};
+use crate::db::database::{Backend, Sessions};
+use crate::db::driver::dialect::{Dialect, id_list, list, time_literal};
+use crate::db::driver::query::Query;
+use crate::db::driver::templates::RowwiseSql;
+
+/// Inserts messages with a list of values for each.
+pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
+    conn: &mut Db::Connection,
+    sql: &RowwiseSql,
+    new: &[NewMessage<'_>],
+) -> sqlx::Result<u64> {
+    let rows = list(new.iter().enumerate(), |(n, received)| {
+        values::<Db>(sql, n, received)
+    });
+    let mut insert = Query::<Db>::new(sql.store.fill(&[("rows", &rows)]));
+    let contents = new.iter().map(|received| received.message.content);
+    let texts: Vec<_> = contents
+        .map(|content| (content.document(), content.message_type()))
+        .collect();
+    for (received, (headers, kind)) in new.iter().zip(&texts) {
+        let message = &received.message;
+        insert = insert
+            .id(message.key.message_id.encoded())
+            .id(message.key.consumer)
+            .text(message.source)
+            .text(headers.as_str())
+            .bytes(&message.content.original.payload)
+            .text(kind.as_deref())
+            .id(received.ordering_key.map(StoredKey::as_str));
+    }
+    insert.uncached().execute(conn).await
+}
+
+/// Returns the VALUES entry for row `n`.
+fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
+    const BOUND: usize = 7;
+    let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
+    let created_at = time_literal::<Db>(received.message.key.created_at);
+    let parameters = format!("{parameters}, {created_at}");
+    let parameters = ("parameters", &*parameters);
+    let status = (
+        "status",
+        received.ordering_key.map_or("pending", |_| "waiting"),
+    );
+    match received.due() {
+        None => sql.store_row.fill(&[parameters, status]),
+        Some(due) => sql
+            .store_scheduled_row
+            .fill(&[parameters, status, ("due", &due.to_string())]),
+    }
+}
+
+/// Leases messages with a SELECT and an UPDATE.
+pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
+    backend: &mut Backend<Db>,
+    sql: &RowwiseSql,
+    terms: &LeaseTerms<'_>,
+) -> sqlx::Result<Vec<LeasedMessage>> {
+    let nonce = Nonce::new();
+    Db::begin(backend, terms.begin).await?;
+    let conn = backend.tx.conn();
+    let is_subscribed = terms.subscriptions.condition::<Db>();
+    let select = Query::<Db>::new(sql.select_due.fill(&[("is_subscribed", &is_subscribed)]));
+    let rows = select
+        .id(&*terms.subscriptions.consumer)
+        .integer(terms.limit)
+        .integer(terms.from.time)
+        .integer(terms.from.row)
+        .all(conn)
+        .await?;
+    let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));
+    let leased = leased.collect::<sqlx::Result<Vec<_>>>()?;
+    if !leased.is_empty() {
+        let ids = id_list(leased.iter().map(|message| message.lease.row));
+        let update = sql
+            .lease
+            .fill(&[("ids", &ids), ("nonce", &nonce.to_string())]);
+        let update = Query::<Db>::new(update)
+            .text(terms.worker)
+            .integer(terms.duration.as_micros());
+        update.uncached().execute(conn).await?;
+    }
+    Db::commit(backend).await?;
+    Ok(leased)
+}

@@ -1,0 +1,75 @@
+//! Finds messages that have waited for too long. Each query follows the index of due messages, and locks nothing.
+
+use std::time::{Duration, SystemTime};
+
+use super::rows::StoredRows;
+use crate::db::driver::dialect::Dialect;
+use crate::db::driver::query::Query;
+
+/// The number of a consumer's delayed and scheduled messages to search, from each end of the index.
+const SAMPLE: u32 = 1_000;
+
+/// The row id of one of a consumer's messages for each kind of long wait.
+pub(crate) struct Stalled {
+    pub(crate) consumer: String,
+    /// No process has taken it.
+    pub(crate) overdue: Option<i64>,
+    /// It failed or was postponed long ago, and is still delayed.
+    pub(crate) delayed: Option<i64>,
+    /// When the longest such delay began.
+    pub(crate) delayed_since: Option<SystemTime>,
+    /// It is not due for a long time, and the message behind it could run.
+    pub(crate) blocking: Option<i64>,
+}
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Checks every consumer that has pending messages, even if its record was deleted.
+    pub(crate) async fn stalled(
+        &mut self,
+        max_lag: Duration,
+        max_delay: Duration,
+    ) -> sqlx::Result<Vec<Stalled>> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let ago = |time: Duration| Db::now_plus(&format!("(-{})", time.as_micros()));
+        let pending = format!("FROM {table} WHERE status = 'pending' AND consumer_name");
+        let sample = |order| {
+            format!(
+                "(SELECT id, ordering_key, not_before, next_attempt_at, COALESCE(delayed_since, stored_at) AS since \
+                 {pending} = $1 AND next_attempt_at > {now} ORDER BY next_attempt_at {order} LIMIT {SAMPLE})"
+            )
+        };
+        let is_unscheduled = format!("(not_before IS NULL OR not_before <= {now})");
+        let select = format!(
+            "WITH sampled AS (SELECT * FROM {soonest} AS soonest UNION SELECT * FROM {latest} AS latest) SELECT \
+             (SELECT id {pending} = $1 \
+              AND next_attempt_at < {lag_ago} ORDER BY next_attempt_at LIMIT 1) AS overdue_id, \
+             (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_id, \
+             (SELECT min(id) FROM sampled WHERE next_attempt_at > {delay_ahead} AND \
+              (SELECT CASE WHEN {is_unscheduled} THEN 1 END FROM {table} WHERE consumer_name = $1 \
+               AND ordering_key = sampled.ordering_key AND status >= 'pending' AND status = 'waiting' \
+               ORDER BY id LIMIT 1) = 1) AS blocking_id, \
+             (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1) AS next_consumer, \
+             (SELECT {earliest} FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_since",
+            earliest = Db::epoch_microseconds("min(since)"),
+            soonest = sample("ASC"),
+            latest = sample("DESC"),
+            lag_ago = ago(max_lag),
+            delay_ago = ago(max_delay),
+            delay_ahead = Db::now_plus(&max_delay.as_micros().to_string()),
+        );
+        let (mut all, mut next) = (Vec::new(), Some(String::new()));
+        while let Some(consumer) = next {
+            let query = Query::<Db>::new(select.clone()).id(&*consumer);
+            let row = query.uncached().one(self.conn).await?;
+            next = row.optional_text("next_consumer")?;
+            all.push(Stalled {
+                consumer,
+                overdue: row.optional_integer("overdue_id")?,
+                delayed: row.optional_integer("delayed_id")?,
+                delayed_since: row.optional_time("delayed_since")?,
+                blocking: row.optional_integer("blocking_id")?,
+            });
+        }
+        Ok(all)
+    }
+}

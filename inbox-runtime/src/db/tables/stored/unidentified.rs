@@ -1,0 +1,184 @@
+//! Messages that wait before their id is known: because a transform is down, or as the replay of an invalid message.
+//!
+//! Each consumer gets its own row, which is identified like a delivery when it runs, and is then deleted.
+//!
+//! If the message was not routed either, no single process may know which consumers take it, because versions and
+//! roles differ. Its rows therefore list their *recipients*. Each consumer that does not take the message
+//! *declines* it in that list, and the last one to decline dead-letters it.
+
+use std::time::Duration;
+
+use super::lease::Lease;
+use super::rows::StoredRows;
+use crate::db::driver::dialect::Dialect;
+use crate::db::driver::lock::lock;
+use crate::db::driver::query::{Query, run};
+use crate::db::tables::dead_letters::check_written;
+use crate::db::values::content::Content;
+use crate::db::values::dead_letter::DeadLetterEntry;
+use crate::db::values::unidentified::{Origin, Recipients, UNIDENTIFIED};
+
+/// The columns that hold a message, both here and in the dead letters.
+const CONTENT: &str = "source, message_type, headers, payload";
+
+/// The other columns that every insert sets.
+const NEW_ROW: &str =
+    "origin, origin_id, consumer_name, recipients, delayed_since, next_attempt_at";
+
+/// The condition that the row `queued` holds the unidentified replay of the dead letter `letter`.
+///
+/// `origin_id` is nearly always NULL, so MySQL may find its index useless. The last term offers it another one.
+pub(in crate::db) const IS_REPLAY_OF_LETTER: &str =
+    "queued.origin_id = letter.id AND queued.origin = 'replayed' AND queued.message_id IS NULL";
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Parks a message for the consumer that it was `routed_to`, or else for each of `recipients`.
+    pub(crate) async fn park_unidentified(
+        &mut self,
+        routed_to: Option<&str>,
+        recipients: &Recipients,
+        source: &str,
+        content: Content<'_>,
+        delay: Duration,
+    ) -> sqlx::Result<()> {
+        let origin = Origin::parked();
+        let document = content.document();
+        let message_type = content.message_type();
+        let (consumers, recipients) = rows_for(routed_to, recipients)?;
+        for consumer in consumers {
+            let insert = origin.query::<Db>(format!(
+                "INSERT INTO {} ({NEW_ROW}, {CONTENT}) VALUES ($1, $2, $3, $4, {}, {}, $6, $7, $8, $9)",
+                self.table,
+                Db::CURRENT_TIME,
+                Db::now_plus("$5"),
+            ));
+            let insert = insert
+                .id(consumer)
+                .text(recipients.as_deref())
+                .integer(delay.as_micros())
+                .text(source)
+                .text(message_type.as_deref())
+                .text(&*document)
+                .bytes(&content.original.payload);
+            self.insert_copy(insert).await?;
+        }
+        Ok(())
+    }
+
+    /// Queues a locked dead letter that has no claim key. Returns `false` if its last replay still has a row.
+    pub(super) async fn queue_unidentified(
+        &mut self,
+        entry: &DeadLetterEntry,
+    ) -> sqlx::Result<bool> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let letters = &Db::table_names(self.statements).dead_letters;
+        let origin = Origin::Replayed(entry.id);
+        let select = origin.query::<Db>(format!(
+            "SELECT id FROM {table} WHERE origin = $1 AND origin_id = $2 LIMIT 1"
+        ));
+        if select.optional(self.conn).await?.is_some() {
+            return Ok(false);
+        }
+        let recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
+        let (consumers, recipients) = rows_for(entry.consumer.as_deref(), &recipients)?;
+        for consumer in consumers {
+            let insert = origin.query::<Db>(format!(
+                "INSERT INTO {table} ({NEW_ROW}, {CONTENT}) \
+                 SELECT $1, $2, $3, $4, first_failed_at, {now}, {CONTENT} FROM {letters} WHERE id = $2"
+            ));
+            self.insert_copy(insert.id(consumer).text(recipients.as_deref()))
+                .await?;
+        }
+        Ok(true)
+    }
+
+    /// Records that `takers` are the consumers of this process that take the unrouted message in a row of `consumer`.
+    ///
+    /// Returns `false`, and changes nothing, if no consumer is left that has taken the message or still may.
+    pub(crate) async fn route(
+        &mut self,
+        lease: Lease,
+        consumer: &str,
+        takers: &Recipients,
+    ) -> sqlx::Result<bool> {
+        self.lock_recipients().await?;
+        // If the lease was lost, its new holder decides.
+        if !self.hold(lease).await? {
+            return Ok(true);
+        }
+        self.update_recipients(lease.row, consumer, |recipients| {
+            recipients.decline(consumer);
+            takers.iter().for_each(|taker| recipients.add(taker));
+        })
+        .await
+    }
+
+    /// Takes the lock for changing recipients, which must precede the locks on their rows.
+    pub(super) async fn lock_recipients(&mut self) -> sqlx::Result<()> {
+        lock::<Db>(self.conn, self.statements, "recipients").await
+    }
+
+    /// Changes the recipients of the message in a locked row of `consumer`, and adds and deletes rows to match.
+    /// Returns `false`, and changes nothing, if the message would reach nobody.
+    pub(super) async fn update_recipients(
+        &mut self,
+        row: i64,
+        consumer: &str,
+        change: impl FnOnce(&mut Recipients),
+    ) -> sqlx::Result<bool> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let select = Query::<Db>::new(format!(
+            "SELECT {UNIDENTIFIED} FROM {table} WHERE id = {row}"
+        ));
+        let found = select.uncached().one(self.conn).await?;
+        let before = Recipients::read(&found)?;
+        let mut after = before.clone();
+        change(&mut after);
+        let reached = Vec::from_iter(after.iter().filter(|name| after.reaches(name)));
+        if reached.is_empty() {
+            return Ok(false);
+        }
+        let update = Origin::read(&found)?.query::<Db>(format!(
+            "UPDATE {table} SET recipients = $3, declined_by = $4 WHERE origin = $1 AND origin_id = $2"
+        ));
+        update
+            .text(&*after.to_string())
+            .text(&*after.declined_by())
+            .execute(self.conn)
+            .await?;
+        for added in reached {
+            if before.reaches(added) {
+                continue;
+            }
+            let insert = Query::<Db>::new(format!(
+                "INSERT INTO {table} ({NEW_ROW}, declined_by, {CONTENT}) \
+                 SELECT origin, origin_id, $1, recipients, delayed_since, {now}, declined_by, {CONTENT} \
+                 FROM {table} WHERE id = {row}"
+            ));
+            self.insert_copy(insert.id(added)).await?;
+        }
+        if !after.reaches(consumer) {
+            run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {row}")).await?;
+        }
+        Ok(true)
+    }
+
+    async fn insert_copy(&mut self, insert: Query<'_, Db>) -> sqlx::Result<()> {
+        let inserted = insert.uncached().execute(self.conn).await;
+        check_written(inserted.map_err(Db::explain_sequence_error)?)
+    }
+}
+
+/// Returns the consumers that get a row, and the value of the `recipients` column in those rows.
+fn rows_for<'a>(
+    routed_to: Option<&'a str>,
+    recipients: &'a Recipients,
+) -> sqlx::Result<(Vec<&'a str>, Option<String>)> {
+    match routed_to {
+        Some(consumer) => Ok((vec![consumer], None)),
+        None if recipients.is_empty() => Err(sqlx::Error::Protocol(
+            "the message has neither a consumer nor recipients".to_owned(),
+        )),
+        None => Ok((recipients.iter().collect(), Some(recipients.to_string()))),
+    }
+}

@@ -1,0 +1,271 @@
+//! Lists and reads the messages that are waiting, and ends their delays.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use inbox_core::Envelope;
+
+use super::rows::{BATCH_SIZE, StoredRows};
+use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
+use crate::db::driver::query::{Query, Row};
+use crate::db::tables::claim::KEY_COLUMNS;
+use crate::db::tables::filter::Filter;
+use crate::db::values::content::Received;
+use crate::db::values::tenant::{id_and_tenant, without_tenant};
+use crate::db::values::unidentified::{UNIDENTIFIED, Unidentified};
+
+/// The condition for a message that is neither leased nor finished.
+pub(super) const IS_WAITING: &str = "status IN ('pending', 'waiting')";
+
+/// A message that is due, or is waiting for a retry, a scheduled time or an earlier message.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{Filter, WaitingEntry};
+/// # fn example(entry: WaitingEntry) {
+/// println!("{:?} has failed {} times", entry.message_id, entry.attempts);
+/// let only_this_message = Filter::new().id(entry.id);
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WaitingEntry {
+    /// The row id, for [`Filter::id`].
+    pub id: i64,
+    /// The reason why the message is waiting.
+    pub state: WaitingState,
+    /// The consumer.
+    pub consumer: String,
+    /// The message id, or `None` if the message has yet to be identified.
+    pub message_id: Option<String>,
+    /// The message's tenant, if it has one.
+    pub tenant: Option<String>,
+    /// The ordering key, whose later messages wait for this one.
+    pub ordering_key: Option<String>,
+    /// The number of failed attempts.
+    pub attempts: u32,
+    /// When the message is due.
+    pub next_attempt_at: SystemTime,
+    /// The error from the last attempt.
+    pub failure: Option<String>,
+}
+
+/// The reason why a message is waiting.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_runtime::admin::{WaitingEntry, WaitingState};
+/// # fn example(entries: Vec<WaitingEntry>) {
+/// let due = entries.iter().filter(|entry| entry.state == WaitingState::Due).count();
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WaitingState {
+    /// It can run, but no process has taken it yet.
+    Due,
+    /// Its handler or transform failed or postponed it, and the delay has not passed.
+    Delayed,
+    /// Its `not_before` time has not come.
+    Scheduled,
+    /// Another message with the same ordering key must finish first.
+    Blocked,
+}
+
+impl WaitingState {
+    /// Returns the SQL expression whose value [`parse`](Self::parse) reads.
+    pub(in crate::db) fn expression<Db: Dialect>() -> String {
+        format!(
+            "CASE WHEN status = 'waiting' THEN 'blocked' WHEN next_attempt_at <= {now} THEN 'due' \
+             WHEN not_before > {now} THEN 'scheduled' ELSE 'delayed' END",
+            now = Db::CURRENT_TIME,
+        )
+    }
+
+    pub(in crate::db) fn parse(name: &str) -> Self {
+        match name {
+            "blocked" => Self::Blocked,
+            "scheduled" => Self::Scheduled,
+            "delayed" => Self::Delayed,
+            _ => Self::Due,
+        }
+    }
+}
+
+/// A waiting message with its payload and headers.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(message: inbox_runtime::admin::StoredMessage) {
+/// println!("{} bytes from {}", message.envelope.payload.len(), message.source);
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct StoredMessage {
+    /// The message's ids and state.
+    pub entry: WaitingEntry,
+    /// The source that delivered the message.
+    pub source: String,
+    /// The message type.
+    pub message_type: Option<String>,
+    /// The message as it was delivered, before any transform. If its headers were corrupted, it has only the payload.
+    pub envelope: Envelope,
+    pub(super) needs_transform: bool,
+    pub(super) unidentified: Option<Unidentified>,
+    pub(super) created_at: Option<SystemTime>,
+    pub(super) rerun: Option<String>,
+}
+
+/// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.
+fn query<Db: Dialect>(filter: &Filter, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
+    filter.query(Db::TENANT_OF_ID, |matches| match filter.id {
+        Some(id) => sql(&format!("{matches} AND id = {id}")),
+        None => sql(matches),
+    })
+}
+
+/// Returns the condition that a row's delay may be ended. Only a filter for one row overrides `not_before`.
+fn is_delayed<Db: Dialect>(filter: &Filter) -> String {
+    let now = Db::CURRENT_TIME;
+    let is_delayed = format!("status = 'pending' AND next_attempt_at > {now}");
+    match filter.id {
+        Some(_) => is_delayed,
+        None => format!("{is_delayed} AND (not_before IS NULL OR not_before <= {now})"),
+    }
+}
+
+/// Reads a row of [`StoredRows::select_entries`].
+fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
+    let (message_id, tenant) = row
+        .optional_text("message_id")?
+        .as_deref()
+        .map(id_and_tenant)
+        .unzip();
+    let tenant = tenant.flatten();
+    let ordering_key = row.optional_text("ordering_key")?;
+    Ok(WaitingEntry {
+        id: row.integer("id")?,
+        state: WaitingState::parse(&row.text("state")?),
+        consumer: row.text("consumer_name")?,
+        message_id,
+        ordering_key: ordering_key.map(|key| without_tenant(&key, tenant.as_deref())),
+        tenant,
+        attempts: row.integer("attempts")?,
+        next_attempt_at: row.time("next_attempt_at_micros")?,
+        failure: row
+            .optional_text("last_failure")?
+            .filter(|failure| !failure.is_empty()),
+    })
+}
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Lists the waiting messages by consumer and due time, followed by those that are behind another message.
+    pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
+        let (select, mut entries) = (self.select_entries(""), Vec::new());
+        // Each query repeats the condition and the order of an index.
+        for (status, order) in [
+            ("status = 'pending'", "next_attempt_at"),
+            (
+                "ordering_key IS NOT NULL AND status >= 'pending' AND status = 'waiting'",
+                "ordering_key, status",
+            ),
+        ] {
+            let limit = (filter.page_size() as usize).saturating_sub(entries.len());
+            let select = query::<Db>(filter, |matches| {
+                format!(
+                    "{select} WHERE {status}{matches} ORDER BY consumer_name, {order}, id LIMIT {limit}"
+                )
+            });
+            for row in select.all(self.conn).await? {
+                entries.push(entry(&row)?);
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Returns the message in a row, if it is waiting.
+    pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
+        let created_at = as_micros::<Db>("created_at");
+        let columns = format!(
+            ", headers, payload, source, message_type, {UNIDENTIFIED}, {created_at}, rerun"
+        );
+        let select = format!(
+            "{} WHERE id = {id} AND {IS_WAITING}",
+            self.select_entries(&columns)
+        );
+        let Some(row) = Query::<Db>::new(select)
+            .uncached()
+            .optional(self.conn)
+            .await?
+        else {
+            return Ok(None);
+        };
+        let payload = Bytes::from(row.bytes("payload")?);
+        let received = Received::from_document(&row.text("headers")?, payload.clone())
+            .unwrap_or_else(|_| Received::new(Envelope::new(payload)));
+        let entry = entry(&row)?;
+        let unidentified = entry.message_id.is_none().then(|| Unidentified::read(&row));
+        Ok(Some(StoredMessage {
+            entry,
+            source: row.text("source")?,
+            message_type: row.optional_text("message_type")?,
+            envelope: received.original,
+            needs_transform: received.needs_transform,
+            unidentified: unidentified.transpose()?,
+            created_at: row.optional_time("created_at_micros")?,
+            rerun: row.optional_text("rerun")?,
+        }))
+    }
+
+    /// Returns a SELECT, without WHERE, of the columns of an entry followed by `more_columns`.
+    fn select_entries(&self, more_columns: &str) -> String {
+        format!(
+            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure, \
+             {state} AS state{more_columns} \
+             FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS})",
+            due = as_micros::<Db>("next_attempt_at"),
+            state = WaitingState::expression::<Db>(),
+            messages = self.table,
+            attempts = Db::table_names(self.statements).attempts,
+        )
+    }
+
+    /// Counts the rows that [`end_delays`](Self::end_delays) would change.
+    pub(crate) async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
+        let select = query::<Db>(filter, |matches| {
+            let rows = format!("{} WHERE {}{matches}", self.table, is_delayed::<Db>(filter));
+            format!("SELECT {}", count_up_to(u32::MAX.into(), &rows))
+        });
+        select.one(self.conn).await?.integer(0)
+    }
+
+    /// Makes up to 1,000 delayed rows after the id `after` due now. Returns their number and the last id.
+    pub(crate) async fn end_delays(
+        &mut self,
+        filter: &Filter,
+        after: i64,
+    ) -> sqlx::Result<(usize, Option<i64>)> {
+        let select = query::<Db>(filter, |matches| {
+            format!(
+                "SELECT id FROM {} WHERE {}{matches} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
+                self.table,
+                is_delayed::<Db>(filter),
+            )
+        });
+        let rows = select.all(self.conn).await?;
+        let ids: Vec<i64> = rows
+            .iter()
+            .map(|row| row.integer(0))
+            .collect::<Result<_, _>>()?;
+        let (last, now) = (ids.last().copied(), Db::CURRENT_TIME);
+        let due = format!(
+            "next_attempt_at = {now}, not_before = CASE WHEN not_before <= {now} THEN not_before END"
+        );
+        let rows = format!("{} AND {}", has_id(ids), is_delayed::<Db>(filter));
+        Ok((self.update(&due, &rows).await?, last))
+    }
+}

@@ -1,0 +1,91 @@
+//! A message in its two forms: the original, which is stored, and the one that handlers see.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use inbox_core::__private::{read_document, write_document};
+use inbox_core::{Envelope, InvalidDocument};
+
+use super::failure_text::storable;
+
+/// The owned form of [`Content`].
+#[derive(Debug, Clone)]
+pub(crate) struct Received {
+    pub(crate) original: Envelope,
+    /// The result of the source's format, if that changes envelopes.
+    pub(crate) formatted: Option<Box<Envelope>>,
+    pub(crate) needs_transform: bool,
+    /// The type by which the message was routed before it was stored. A later format does not change it.
+    pub(crate) recorded_type: Option<Box<str>>,
+}
+
+impl Received {
+    pub(crate) const fn new(original: Envelope) -> Self {
+        Self {
+            original,
+            formatted: None,
+            recorded_type: None,
+            needs_transform: false,
+        }
+    }
+
+    pub(in crate::db) fn from_document(
+        document: &str,
+        payload: impl Into<Bytes>,
+    ) -> Result<Self, InvalidDocument> {
+        let (original, needs_transform) = read_document(document, payload.into())?;
+        Ok(Self {
+            needs_transform,
+            ..Self::new(original)
+        })
+    }
+
+    /// Returns the message as handlers see it.
+    pub(crate) fn envelope(&self) -> &Envelope {
+        self.formatted.as_deref().unwrap_or(&self.original)
+    }
+
+    pub(crate) fn content(&self) -> Content<'_> {
+        Content {
+            original: &self.original,
+            envelope: self.envelope(),
+            recorded_type: self.recorded_type.as_deref(),
+            needs_transform: self.needs_transform,
+        }
+    }
+}
+
+/// A message to claim, store or dead-letter.
+#[derive(Debug, Clone, Copy)]
+pub struct Content<'a> {
+    /// The message as it was delivered.
+    pub original: &'a Envelope,
+    /// The message as handlers see it. It may be decrypted, so its payload and headers are never stored.
+    pub(crate) envelope: &'a Envelope,
+    needs_transform: bool,
+    recorded_type: Option<&'a str>,
+}
+
+impl<'a> Content<'a> {
+    /// Returns the value of the `message_type` column.
+    pub(crate) fn message_type(self) -> Option<Cow<'a, str>> {
+        let recorded = self.recorded_type.map(Cow::Borrowed);
+        recorded.or_else(|| self.envelope.type_name().map(storable))
+    }
+
+    /// Returns the value of the `headers` column.
+    pub(in crate::db) fn document(self) -> String {
+        write_document(self.original, self.needs_transform)
+    }
+}
+
+impl<'a> From<&'a Envelope> for Content<'a> {
+    fn from(envelope: &'a Envelope) -> Self {
+        Self {
+            original: envelope,
+            recorded_type: None,
+            envelope,
+            needs_transform: false,
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! The data that is stored about messages that failed permanently.
+
+pub(in crate::db) mod cause;
+mod entry;
+mod letter;
+mod reason;
+
+pub use cause::DeadLetterCause;
+pub use entry::{DeadLetterEntry, StoredDeadLetter};
+pub use letter::{DeadLetter, ExistingEntry};
+pub use reason::{DeadLetterReason, UnknownReason};

@@ -1,0 +1,9 @@
+//! The values that several tables store. Nothing here sends a statement.
+
+pub(super) mod content;
+pub(super) mod dead_letter;
+pub(super) mod failure_text;
+pub(super) mod owner;
+pub(super) mod periods;
+pub(super) mod tenant;
+pub(super) mod unidentified;

@@ -1,0 +1,55 @@
+//! The end of a handler's transaction: the fence proves that it is the one that made the claims, then it commits.
+
+use inbox_core::{Isolation, Response};
+
+use crate::db::tables::claim::ClaimKey;
+use crate::db::tables::stored::Lease;
+
+/// The work to commit after the handlers of a transaction have succeeded.
+#[derive(Debug, Clone, Copy)]
+pub struct CommitRequest<'a> {
+    /// The claims that the transaction has won.
+    pub keys: &'a [ClaimKey<'a>],
+    /// The leases of the stored messages among them, which are marked as done.
+    pub leases: &'a [Lease],
+    /// The response to save with the claim. If it is set, `keys` has exactly one entry.
+    pub response: Option<&'a Response>,
+    /// Whether any of the messages has a row in the attempts table.
+    pub have_failures: bool,
+    /// The transaction's isolation level.
+    pub isolation: Isolation,
+}
+
+impl<'a> CommitRequest<'a> {
+    /// Returns the keys that may have a row in the attempts table.
+    pub(in crate::db) const fn keys_with_failures(&self) -> &[ClaimKey<'a>] {
+        if self.have_failures { self.keys } else { &[] }
+    }
+}
+
+/// The result of committing the transaction of a handler that returned `Ok`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum CommitOutcome {
+    /// The claim and the handler's changes are durable.
+    Committed,
+    /// A failed statement had aborted the transaction, so COMMIT would have silently rolled back.
+    Aborted,
+    /// The handler ended the transaction that made the claim.
+    Gone,
+    /// The driver reports this transaction depth instead of 1. The handler left a savepoint open, so its later changes
+    /// would be lost.
+    UnbalancedSavepoints(usize),
+    /// The response belonged to a query that the handler left unread. Only the claim can show whether it committed.
+    OutOfSync,
+    /// The lease of a stored message was lost. Nothing was committed.
+    LeaseLost,
+    /// The fence's own statement failed. Nothing was committed.
+    FenceFailed(sqlx::Error),
+    /// A bookkeeping statement failed after the fence. Nothing was committed.
+    Failed(sqlx::Error),
+    /// The database rejected the COMMIT and rolled back, for example because of a deferred constraint or a conflict.
+    Refused(sqlx::Error),
+    /// The commit is in doubt, because the connection was lost while COMMIT may have been in flight.
+    Unknown(sqlx::Error),
+}

@@ -1,0 +1,7 @@
+//! A worker's session, and the parts of a delivery between its claim and a durable commit.
+
+pub(super) mod commit;
+pub(super) mod durability;
+pub(super) mod rerun;
+pub(super) mod response;
+pub(super) mod session;

@@ -1,0 +1,71 @@
+//! The claim of a rerun, which is an operator's request to run a processed message again.
+//!
+//! A rerun never deletes the message's claim. It locks the claim, and writes its own name to it in the handler's
+//! transaction. The name then decides "duplicate" for that rerun, as the claim itself does for a delivery.
+
+use std::sync::Arc;
+
+use crate::db::database::{Backend, Claiming, Purging};
+use crate::db::driver::dialect::time_literal;
+use crate::db::tables::attempts;
+use crate::db::tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome};
+
+/// Locks a claim that the open transaction has inserted or found, and decides whether the rerun `name` may run.
+///
+/// Dead letters and the watermark do not matter, because the operator has asked for this run. The lease of its row
+/// proves that the request still stands.
+pub(in crate::db) async fn lock<Db: Claiming>(
+    backend: &mut Backend<Db>,
+    key: ClaimKey<'_>,
+    name: &str,
+) -> sqlx::Result<ClaimOutcome> {
+    let statements = Arc::clone(&backend.statements);
+    for (table, by_key) in key.locations::<Db>(Db::table_names(&statements)) {
+        let select = format!(
+            "SELECT rerun FROM {table} WHERE {by_key} {}",
+            Db::FOR_UPDATE
+        );
+        let select = key.query::<Db>(select).uncached();
+        match select.optional(backend.tx.conn()).await? {
+            None => {}
+            Some(row) if row.text(0)? == name => break,
+            Some(_) => {
+                return Ok(ClaimOutcome::Won {
+                    mark: Db::adopt_claim(backend).await?,
+                    counted: attempts::read::<Db>(backend.tx.conn(), &statements, key).await?,
+                    kept: None,
+                    is_below_watermark: false,
+                });
+            }
+        }
+    }
+    // If the purge has just deleted the claim, confirming the duplicate fails, and the next pass inserts one.
+    Ok(ClaimOutcome::Duplicate)
+}
+
+/// Writes the rerun's name, its payload hash and the transaction's nonce to a [locked](lock) claim.
+///
+/// The claim's retention starts again, so that a purge that is waiting for the lock does not delete the name.
+pub(in crate::db) async fn record<Db: Purging>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    claim: &Claim<'_>,
+    mark: ClaimMark,
+) -> sqlx::Result<()> {
+    let key = claim.key;
+    let received_at = time_literal::<Db>(key.created_at.max(Some(Db::now(conn).await?)));
+    for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
+        let update = key.query::<Db>(format!(
+            "UPDATE {table} SET rerun = $3, payload_hash = $4, claim_nonce = $5, \
+             received_at = {received_at} WHERE {by_key}"
+        ));
+        let update = update
+            .text(claim.rerun)
+            .bytes(claim.payload_hash.as_bytes())
+            .integer(mark.nonce);
+        if update.uncached().execute(conn).await? > 0 {
+            return Ok(());
+        }
+    }
+    Err(sqlx::Error::RowNotFound)
+}
