@@ -5,6 +5,9 @@
 //!
 //! The standbys are those of this process's setting and of the consumers' records, because it also acts on the commits
 //! of other processes.
+//!
+//! A position counts only on the server that committed, so each commit also identifies its server. If the server has
+//! changed, the messages run again and their claims decide.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,4 +1,7 @@
 //! Middleware: code that runs around a handler, inside its transaction.
+//!
+//! Middleware can only succeed by returning the `Handled` that the handler's success creates, so it cannot commit a
+//! claim without its effect.
 
 use std::fmt;
 use std::ops::DerefMut;

@@ -3,6 +3,9 @@
 //! The tables hold an id in its *stored form*: `{id}\x1F{tenant}\x1F`, or just the id if there is no tenant. No id ends
 //! with U+001F and no tenant contains it, so the form is unambiguous. The tenant comes last to keep ascending ids
 //! ascending in an index. Claims store this form, so it must not change.
+//!
+//! Because the tenant is part of the id, keys need no column for it. Ordering keys are joined with their tenant in the
+//! same way, also in the outbox.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -1,4 +1,7 @@
 //! Keeps [unsigned headers](Envelope::unsigned_headers) out of a message's identity.
+//!
+//! If a webhook's id is signed, the original message lists the headers that are not. Every process can therefore hide
+//! them from the transform and from the readers of the identity.
 
 use std::borrow::Cow;
 

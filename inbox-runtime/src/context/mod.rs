@@ -121,7 +121,7 @@ impl<Db: InboxDatabase> Context<Db> {
         self.settings.dead_letter_collisions && !self.varying_sources.contains(source)
     }
 
-    /// Notes that a handler has committed messages to the outbox.
+    /// Records that a handler has committed messages to the outbox.
     pub(crate) fn record_published(&self) {
         match &self.without_relay {
             None => self.published.notify_one(),

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `postgres/`, `mysql/`, `sqlite/` | what differs between the databases, in a file for each subject |
 //! | `startup/` | migrations, the checks of tables and settings, and the trial claim |
-//! | `worker/` | a worker's [`Session`], which is all that the stages of a delivery use |
+//! | `worker/` | a worker's [`Session`], through which the stages of a delivery reach the database |
 //! | `operations/` | work that spans the tables: the purge, searches and statistics |
 //! | `tables/` | the rows of each table, and the SQL that all databases share |
 //! | `values/` | what several tables store, such as a message's content or a failure's text |

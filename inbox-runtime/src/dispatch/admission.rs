@@ -1,4 +1,6 @@
 //! Applies the circuit breakers to jobs: which ones may run, and which outcomes count.
+//!
+//! `process/` only knows that a message is a *probe*, whose failure costs no attempt.
 
 use std::time::{Duration, Instant};
 

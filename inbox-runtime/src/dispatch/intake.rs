@@ -1,6 +1,10 @@
 //! Applies a source's format to its deliveries, and passes them to routing in the order of their arrival.
 //!
 //! Transforms run concurrently in a separate task, so that they delay neither polling nor the renewal of leases.
+//!
+//! Leased rows pass through here too. A row records that it needs a transform, so a process without one releases it
+//! instead of running a handler. A message whose transform failed has no handler, and is dead-lettered or parked like
+//! any other such message, unless parking would break stored mode's order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 //!
 //! A client acts on its reply, for example by paying another way. Its request therefore passes through the usual
 //! stages, but a failure is returned to it, instead of being recorded and retried in the background.
+//!
+//! `process/` does not know about requests. It gets `Options` for the claim, and a `Recovery` that replies where the
+//! usual one writes. A reply is sent together with the ack or nack, never before, and a pass that does not finish
+//! discards its response.
 
 use std::iter::once;
 use std::time::Duration;

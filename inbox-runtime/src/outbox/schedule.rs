@@ -46,7 +46,7 @@ impl Schedule {
         self.poll_at = self.poll_at.min(time);
     }
 
-    /// Notes an application's write. Its commit time is unknown, so polls start soon and then back off.
+    /// Records an application's write. Its commit time is unknown, so polls start soon and then back off.
     ///
     /// Returns `true` if a round should start immediately, because most transactions commit right after they publish.
     /// That happens only after a quiet period, or a long transaction would cause a round for each of its messages.

@@ -216,7 +216,7 @@ impl History {
         self.has_open_start || self.in_doubt.is_some()
     }
 
-    /// Notes a try that did not finish, and returns the delay before the next one.
+    /// Records a try that did not finish, and returns the delay before the next one.
     pub(crate) fn next_delay(&mut self, retry: Retry) -> Duration {
         let backoff = match retry.cause {
             Cause::Failed { .. } => {

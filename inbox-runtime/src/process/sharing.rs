@@ -1,4 +1,7 @@
 //! Adapts how many messages share a transaction: more after successes, fewer after slow or conflicting transactions.
+//!
+//! Only a handler with `messages_per_transaction` shares transactions. On PostgreSQL, a shared transaction fails when
+//! it meets a lock: it rolls back, and its messages run alone.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -47,7 +50,7 @@ impl Sharing {
         }
     }
 
-    /// Notes that a transaction of this many messages met a lock.
+    /// Records that a transaction of this many messages met a lock.
     pub(crate) fn record_conflict(&self, messages: usize) {
         self.has_conflicted.store(true, Relaxed);
         let smaller = messages * FRACTIONS * 3 / 4;

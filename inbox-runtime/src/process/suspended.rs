@@ -1,4 +1,6 @@
 //! A handler with steps, before it has its transaction. It runs only while its worker polls it.
+//!
+//! The handler sends requests to the worker, which does all database writes for its steps.
 
 use std::future::ready;
 use std::sync::Arc;

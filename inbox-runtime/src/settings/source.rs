@@ -1,4 +1,7 @@
 //! The configuration of one source, which decides what its messages are.
+//!
+//! Only a handler's own options override it, and no source affects another. `Inbox::process` names a source too, which
+//! need not have a broker.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,11 @@
 //! The purge: deletes the rows that are older than their retention.
+//!
+//! Each transaction that deletes claims raises the consumer's *watermark*, and so does the one before a partition is
+//! detached. It never decreases. If a handler has `created_at`, a message that was created before the watermark and
+//! still wins its claim is *late*, and becomes a dead letter.
+//!
+//! - The watermark is read after the claim. A claim that won because of a purge therefore sees that purge's watermark.
+//! - An identified row is never late. It was checked when it was written, and the purge has kept its claim since then.
 
 use std::time::{Duration, SystemTime};
 

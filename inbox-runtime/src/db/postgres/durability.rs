@@ -114,7 +114,7 @@ pub(super) fn push_commit(pipeline: &mut Pipeline<'_>) -> usize {
     pipeline.push("COMMIT")
 }
 
-/// Notes the server on which the statement from [`push_commit`] succeeded.
+/// Records the server on which the statement from [`push_commit`] succeeded.
 pub(super) fn record_server(state: &mut State, results: &QueryResults<Postgres>, commit: usize) {
     if state.identifies_server {
         let read = |row: &Row<Postgres>| row.integer::<i64>(0).ok();

@@ -8,6 +8,11 @@
 //! Instead, the change that the server cancels is repeated.
 //!
 //! Citus cannot detach a distributed partition concurrently, so there a drop does block claims for a moment.
+//!
+//! A drop first detaches the partition. One transaction then moves the claims that are still needed, raises
+//! `partitioned_from` and drops the table. In between, claims for that period fail and are retried.
+//!
+//! Only `Admin` needs a partition's index by id, so the purge builds it after new claims have moved on.
 
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -2,6 +2,8 @@
 //!
 //! An erased message has the `headers` value `erased`. An erased step result or response is empty. No real value looks
 //! like that, so no table needs a column for the mark.
+//!
+//! A replay checks for the mark under the row's lock.
 
 use super::filter::Filter;
 use crate::db::driver::dialect::{Dialect, has_id, list};

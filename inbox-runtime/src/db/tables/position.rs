@@ -81,7 +81,7 @@ impl FullPolls {
         self.next_at.saturating_duration_since(Instant::now())
     }
 
-    /// Notes that a full poll has just ended.
+    /// Records that a full poll has just ended.
     pub(crate) fn record(&mut self, took: Duration) {
         let pause = took.saturating_mul(20).min(Self::MAX_PAUSE);
         self.next_at = Instant::now() + pause.max(self.min_pause);

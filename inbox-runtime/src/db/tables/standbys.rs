@@ -1,4 +1,7 @@
 //! The standbys that a commit must reach, and their form in a record.
+//!
+//! Standbys belong to the consumer, not to a process. `build()` adds them to its record, and only an operator removes
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

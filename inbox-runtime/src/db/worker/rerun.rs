@@ -2,6 +2,12 @@
 //!
 //! A rerun never deletes the message's claim. It locks the claim, and writes its own name to it in the handler's
 //! transaction. The name then decides "duplicate" for that rerun, as the claim itself does for a delivery.
+//!
+//! - A rerun runs alone. It first makes the ordinary claim, in case that was purged.
+//! - Its lease decides whether it may run. Dead letters do not, so its row ends together with its dead letter.
+//! - A failed or canceled rerun leaves the claim unchanged, and runs no hook. Its dead letter keeps the name, so a
+//!   replay continues it. A discard makes the stored message done again.
+//! - Its name goes into the ids of outgoing messages, but not into idempotency keys.
 
 use std::sync::Arc;
 

@@ -183,7 +183,7 @@ impl<T: Ordered> Lane<T> {
         Some(item)
     }
 
-    /// Notes that the owner has finished one item. Returns `true` if the key became ready for other workers.
+    /// Records that the owner has finished one item. Returns `true` if the key became ready for other workers.
     pub(super) fn release(&mut self, key: OrderingKey, then: End) -> bool {
         let Some(keyed) = self.by_key.get_mut(&key) else {
             return false;

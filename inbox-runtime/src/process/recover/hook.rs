@@ -1,6 +1,8 @@
 //! Runs a handler's dead-letter hook at the end of the transaction that writes the dead letter.
 //!
 //! The claim has already been deleted by then, so no mistake of the hook can make the message count as processed.
+//!
+//! If the hook fails by its own fault, the transaction is repeated without it.
 
 use inbox_core::__private::with_middleware;
 use inbox_core::{CallError, DeadLetterHook, FailedMessage, Isolation};

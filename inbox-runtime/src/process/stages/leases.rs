@@ -1,4 +1,7 @@
 //! Ties a transaction to the leases of the messages that came from the database. Other messages need nothing here.
+//!
+//! A worker records a stored message's result only while it holds the lease. That applies to a success, a counted
+//! failure and a dead letter alike.
 
 use std::sync::atomic::Ordering::Relaxed;
 

@@ -1,4 +1,7 @@
 //! Reads the messages that a relay may send now.
+//!
+//! Brokers that drop duplicates get a *deduplication id*, a hash of the id, tenant, destination and type. It is
+//! computed here, and publishers only pass it on.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Decides which of a consumer's rows a process may lease. It leaves the others untouched, for another version.
+//!
+//! A row is routed once, and belongs to one consumer. A process leases it only if it declares the row's source and has
+//! a handler for its type.
 
 use std::collections::BTreeSet;
 
