@@ -99,11 +99,8 @@ impl<Db: InboxDatabase> Job<Db> {
                 self.record_success(breaker, now);
                 self.record_routed(now);
             }
-            // A rewind brings only duplicates and bad messages, which must not look like failures in a row.
-            Ok(Finished::Duplicate) if self.id.is_ok() => {
-                breaker.on_duplicate();
-                self.record_routed(now);
-            }
+            // A duplicate shows that routing works, and nothing about the handler.
+            Ok(Finished::Duplicate) if self.id.is_ok() => self.record_routed(now),
             Err(Cause::ProbeFailed | Cause::Requeue | Cause::Regroup(_)) => return,
             _ if self.is_permanent_failure(outcome) => return self.record_failure(now),
             _ => {}

@@ -14,7 +14,7 @@ const MAX_PROBE_DELAY: Duration = Duration::from_mins(5);
 pub(crate) struct Breaker {
     /// `None` if the breaker is disabled.
     settings: Option<CircuitBreaker>,
-    /// The permanent failures since the last success or duplicate. Written only while `open` is locked.
+    /// The permanent failures since the last success. Written only while `open` is locked.
     failures: AtomicU32,
     open: Mutex<Option<Open>>,
     created_at: Instant,
@@ -106,14 +106,6 @@ impl Breaker {
         self.failures.load(Relaxed) > 0 && self.close()
     }
 
-    /// Restarts the count. An open breaker stays open, because a duplicate does not show that the handler works.
-    pub(super) fn on_duplicate(&self) {
-        let open = self.lock();
-        if open.is_none() {
-            self.failures.store(0, Relaxed);
-        }
-    }
-
     /// Forgets the failures so far. Returns `true` if the breaker was open.
     pub(super) fn close(&self) -> bool {
         let mut open = self.lock();
@@ -188,16 +180,6 @@ mod tests {
         assert!(breaker.on_success(at(1300)));
         assert_eq!(breaker.admit(New, at(1300)), Closed);
         assert!(breaker.has_succeeded_since(at(1200)) && !breaker.has_succeeded_since(at(1400)));
-    }
-
-    #[test]
-    fn a_duplicate_restarts_the_count_but_does_not_close_it() {
-        let (breaker, at) = breaker(Some(CircuitBreaker::default().failure_threshold(2)));
-        assert!(!breaker.on_failure(at(0)));
-        breaker.on_duplicate();
-        assert!(!breaker.on_failure(at(0)) && breaker.on_failure(at(0)));
-        breaker.on_duplicate();
-        assert!(!breaker.is_closed());
     }
 
     #[test]

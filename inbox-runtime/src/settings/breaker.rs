@@ -12,7 +12,7 @@ use crate::wording::out_of_range;
 /// Each handler has a breaker, and each source has one for messages that match no handler. A breaker has three states:
 ///
 /// - **Closed.** Messages run normally. The breaker opens after [`failure_threshold`](Self::failure_threshold)
-///   permanent failures without a success or a duplicate in between.
+///   permanent failures without a success in between.
 /// - **Open.** Messages stay unacknowledged, so the broker stops delivering when the prefetch is full.
 ///   [`Health`](crate::monitor::Health) shows an alert.
 /// - **Half-open.** One message runs per [`probe_interval`](Self::probe_interval). If it succeeds, the breaker closes.
@@ -20,9 +20,9 @@ use crate::wording::out_of_range;
 ///
 /// A message fails permanently if it has no handler or id, cannot be decoded, or runs out of attempts. A transform's
 /// panics and errors also count, and so do repeated schema errors in inline mode.
-/// [Rejections](crate::HandlerError::reject) never count. The breaker applies only to messages from brokers and from
-/// the database, and its state is local to the process. An operator can [close it](crate::Admin::close_breaker) in all
-/// processes.
+/// [Rejections](crate::HandlerError::reject) and copies of dead letters never count. The breaker applies only to
+/// messages from brokers and from the database, and its state is local to the process. An operator can
+/// [close it](crate::Admin::close_breaker) in all processes.
 ///
 /// # Examples
 ///

@@ -125,6 +125,14 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         Ok(())
     }
 
+    /// Returns `true` if the message of `letter` already has an entry that was not replayed.
+    pub(crate) async fn contains(self, letter: &DeadLetter<'_>) -> sqlx::Result<bool> {
+        let (table, entry_key) = (self.table, letter.entry_key());
+        let select = format!("SELECT id FROM {table} WHERE entry_key = $1 AND replayed_at IS NULL");
+        let select = Query::<Db>::new(select).bytes(&entry_key).uncached();
+        Ok(select.optional(self.conn).await?.is_some())
+    }
+
     /// Records that the dead-letter hook runs in this transaction, which has claimed the message and stored `letter`.
     /// Returns `false` if the hook has already committed for this message.
     pub(crate) async fn mark_hook(

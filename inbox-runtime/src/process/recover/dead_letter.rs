@@ -175,7 +175,8 @@ pub(super) async fn failed<Db: InboxDatabase>(
         let mut letter = letter(member, reason, &text);
         replace_claim(&mut session, message, key, &mut letter).await?;
         if hook.commit(conn, session, member, &letter).await? {
-            return Ok(report(message, &letter));
+            report(message, &letter);
+            return Ok(Finished::DeadLetter(reason));
         }
     }
 }
@@ -346,9 +347,11 @@ async fn store_under_claim<Db: InboxDatabase>(
             .await
             .and(Ok(Finished::Discarded));
     }
+    let finished = outcome_of(&mut session, message, &letter).await?;
     replace_claim(&mut session, message, key, &mut letter).await?;
     conn.commit(session).await?;
-    Ok(report(message, &letter))
+    report(message, &letter);
+    Ok(finished)
 }
 
 /// Writes a dead letter and deletes the claim. Copies of the message still wait for the transaction to end.
@@ -380,9 +383,24 @@ async fn store<Db: InboxDatabase>(
             .await
             .and(Ok(Finished::Discarded));
     }
+    let finished = outcome_of(&mut session, message, letter).await?;
     write(&mut session, message, letter, ExistingEntry::Reopen).await?;
     conn.commit(session).await?;
-    Ok(report(message, letter))
+    report(message, letter);
+    Ok(finished)
+}
+
+/// Returns the outcome of writing `letter`. A copy of a dead letter, such as a rewind brings, is not a new failure.
+async fn outcome_of<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    message: &Message<'_>,
+    letter: &DeadLetter<'_>,
+) -> Outcome {
+    let is_copy = storing(message, STORING, session.dead_letters().contains(letter)).await?;
+    Ok(Finished::DeadLetter(match is_copy {
+        true => DeadLetterReason::Blocked,
+        false => letter.reason,
+    }))
 }
 
 /// Returns `true` if the message is a copy of a discarded one, and needs no dead letter. Its stored row is then deleted.
@@ -439,7 +457,7 @@ fn ending(message: &Message<'_>, reason: DeadLetterReason) -> FinalStatus {
     }
 }
 
-fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
+fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
     if letter.reason == DeadLetterReason::Collision {
         message.counters.count(Event::Collision);
     }
@@ -456,5 +474,4 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) -> Finished {
             .map(|_| ending(message, letter.reason) == FinalStatus::Blocking),
         "the message was dead-lettered"
     );
-    Finished::DeadLetter(letter.reason)
 }

@@ -47,34 +47,50 @@ async fn a_rewind_does_not_open_the_breaker() {
     let breaker = CircuitBreaker::default()
         .failure_threshold(2)
         .probe_interval(Duration::from_hours(1));
-    // The other ids imitate dead letters that an operator has discarded and forgotten.
-    for (handler, prefixes) in [
-        (inline::handler(), ["bad", "forgotten"]),
-        (stored::handler(), ["bad", "bad"]),
-    ] {
+    for handler in [inline::handler(), stored::handler()] {
         let sandbox = Sqlite::fresh(5).await;
         let inbox = sandbox.inbox().register(handler).circuit_breaker(breaker);
         let running = inbox.start().await;
-        for prefix in prefixes {
+        for _ in ["first delivery", "rewind"] {
             for n in 0..3 {
                 let unknown_type = order(&format!("other-{n}")).message_type("Other");
                 let without_id = undecodable();
                 sandbox.publish(unknown_type);
                 sandbox.publish(without_id);
-                sandbox
-                    .deliver(undecodable().id(format!("{prefix}-{n}")))
-                    .await;
+                sandbox.deliver(undecodable().id(format!("bad-{n}"))).await;
                 sandbox.deliver(order(&format!("m-{n}"))).await;
                 sandbox
                     .until_count(1, &format!("ledger WHERE msg_id = 'm-{n}'"))
                     .await;
             }
         }
+        // Copies do not count, even without duplicates between them.
+        for n in 0..3 {
+            sandbox
+                .deliver(order(&format!("other-{n}")).message_type("Other"))
+                .await;
+        }
         sandbox.publish(order("new"));
         sandbox.until_count(4, "ledger").await;
         running.stop().await;
         assert_eq!(sandbox.ledger().await, ["m-0", "m-1", "m-2", "new"]);
     }
+}
+
+#[tokio::test]
+async fn duplicates_do_not_keep_the_breaker_from_opening() {
+    let sandbox = Sqlite::fresh(5).await;
+    let breaker = CircuitBreaker::default()
+        .failure_threshold(2)
+        .probe_interval(Duration::from_millis(10));
+    let inbox = sandbox.inbox().register(inline::handler());
+    let running = inbox.circuit_breaker(breaker).start().await;
+    for n in 0..3 {
+        sandbox.deliver(order("m-1")).await;
+        sandbox.deliver(undecodable().id(format!("bad-{n}"))).await;
+    }
+    running.stop().await;
+    assert_eq!(sandbox.dead_letters().await, ["undecodable"; 2]);
 }
 
 #[tokio::test]
