@@ -127,6 +127,8 @@ fn prefers_database(cause: Cause, delay: Duration, peer: Peer, max_in_memory: Du
         }
         // A broker may count a delayed message against its limit of unacknowledged ones.
         Cause::Postponed(Fault::Connection | Fault::NotReady) | Cause::ProbeFailed => true,
+        // The message has already failed, so an operator must be able to find it and dead-letter it without the hook.
+        Cause::Postponed(Fault::Hook) => true,
         _ => false,
     }
 }
@@ -171,7 +173,7 @@ impl DeliveryFacts {
 #[cfg(test)]
 mod tests {
     use Cause::{Aborted, InProgressElsewhere, Postponed, ProbeFailed, Refused, UnknownCommit};
-    use Fault::{Conflict, Connection, NotReady, Outage, OwnStatement};
+    use Fault::{Conflict, Connection, Hook, NotReady, Outage, OwnStatement};
 
     use super::*;
 
@@ -230,6 +232,7 @@ mod tests {
             (Postponed(Outage),     1,   counting,  first,      memory(1)),
             (Postponed(Outage),     30,  counting,  first,      database(30)),
             (Postponed(Connection), 1,   free,      first,      database(1)),
+            (Postponed(Hook),       1,   free,      first,      database(1)),
             (Postponed(NotReady),   1,   free,      first,      database(1)),
             (ProbeFailed,           1,   free,      first,      database(1)),
             (ProbeFailed,           1,   free,      row,        source(1)),

@@ -146,6 +146,15 @@ impl<'a> Message<'a> {
             .saturating_add(1)
     }
 
+    /// Returns the delay after a lasting fault.
+    pub(super) fn postponement(&self) -> Duration {
+        /// Short enough for the fault's alert to stay active.
+        const MAX: Duration = Duration::from_secs(50);
+        // Uncounted tries are not recorded, so the delay of a parked message grows from its previous one.
+        let grown = backoff::grown(self.waited().unwrap_or_default()).min(MAX);
+        backoff::temporary(self.uncounted_try()).max(grown)
+    }
+
     /// Counts and logs the outcome of a pass.
     pub(crate) fn report(&self, id: Option<&MessageId>, outcome: Outcome) {
         let (name, event) = match outcome.map_err(|retry| retry.cause) {

@@ -67,6 +67,8 @@ pub(crate) enum Fault {
     OwnStatement,
     /// An argument of the handler cannot be provided.
     Configuration,
+    /// The dead-letter hook has met one of the faults above.
+    Hook,
     /// The handler has postponed the message.
     NotReady,
 }

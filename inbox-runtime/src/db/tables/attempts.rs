@@ -68,6 +68,19 @@ pub(crate) async fn failing_for<Db: Dialect>(
     Ok(Duration::from_micros(select.one(conn).await?.integer(0)?))
 }
 
+/// Returns the text of a message's last counted failure. Its row must exist.
+pub(crate) async fn last_failure<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    key: ClaimKey<'_>,
+) -> sqlx::Result<FailureText> {
+    let attempts = &Db::table_names(statements).attempts;
+    let select = key.query::<Db>(format!(
+        "SELECT last_failure FROM {attempts} WHERE {BY_KEY}"
+    ));
+    Ok(FailureText::new(select.one(conn).await?.text(0)?))
+}
+
 /// Decrements the count of starts, and deletes the row if both counts reach zero.
 pub(crate) async fn forget_start<Db: Dialect>(
     conn: &mut Db::Connection,

@@ -438,6 +438,12 @@ impl<Db: InboxDatabase> Session<Db> {
         attempts::failing_for::<Db>(conn, statements, key).await
     }
 
+    /// Returns the text of a message's last counted failure.
+    pub(crate) async fn last_failure(&mut self, key: ClaimKey<'_>) -> sqlx::Result<FailureText> {
+        let (conn, statements) = self.backend.parts();
+        attempts::last_failure::<Db>(conn, statements, key).await
+    }
+
     /// Records the start of an attempt in its own transaction, and returns the new counts.
     ///
     /// If `below` is set and the message must run exclusively, records nothing and returns `None`. That is the case if

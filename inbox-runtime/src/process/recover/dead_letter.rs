@@ -230,16 +230,16 @@ pub(super) async fn undecodable<Db: InboxDatabase>(
     store_under_claim(conn, session, &member.message, member.key(handler), letter).await
 }
 
-/// Dead-letters a message whose claim found no attempts left, because of crashes during or just after its attempts.
+/// Dead-letters a message whose claim found no attempts left, because of crashes or because it waited for its hook.
 pub(super) async fn exhausted<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
     member: &mut Member<'_>,
-    session: Session<Db>,
+    mut session: Session<Db>,
 ) -> Outcome {
     let failures = member.counted().attempts;
     let text = match member.earlier().all().saturating_sub(failures) {
-        0 => FailureText::new("the message had already used up its attempts"),
+        0 => statement(STORING, session.last_failure(member.key(handler))).await?,
         crashes => FailureText::new(format!(
             "{crashes} attempts ended because the process died (it crashed, aborted, ran out of memory or was \
              killed), and {failures} failed"

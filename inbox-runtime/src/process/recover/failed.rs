@@ -20,9 +20,6 @@ use crate::wording::place;
 /// The delay when an argument of the handler cannot be provided.
 const MISCONFIGURED_DELAY: Duration = Duration::from_secs(30);
 
-/// The maximum delay after a lasting fault. It is short enough for the alert to stay active.
-const MAX_POSTPONEMENT: Duration = Duration::from_secs(50);
-
 pub(super) async fn failed<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -133,7 +130,7 @@ fn retry<Db: InboxDatabase>(
             alerts.report_fault(AlertKind::ArgumentMissing, &what, failure);
             retry.after(MISCONFIGURED_DELAY)
         }
-        Fault::OwnStatement | Fault::Outage | Fault::InboxTable | Fault::NotReady => {
+        Fault::OwnStatement | Fault::Outage | Fault::InboxTable | Fault::Hook | Fault::NotReady => {
             tracing::warn!(
                 error = failure,
                 "ending the transaction failed; the message will be retried"
@@ -149,9 +146,7 @@ fn postpone<Db: InboxDatabase>(
     fault: Fault,
     failure: &str,
 ) -> Retry {
-    // Uncounted tries are not recorded, so the delay of a parked message grows from its previous one.
-    let grown = backoff::grown(message.waited().unwrap_or_default()).min(MAX_POSTPONEMENT);
-    let mut delay = backoff::temporary(message.uncounted_try()).max(grown);
+    let mut delay = message.postponement();
     let alerts = &handler.counters.alerts;
     let handler_place = place(&handler.spec);
     match fault {

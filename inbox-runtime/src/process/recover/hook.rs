@@ -4,6 +4,8 @@
 //!
 //! If the hook fails by its own fault, the transaction is repeated without it.
 
+use std::time::Duration;
+
 use inbox_core::__private::with_middleware;
 use inbox_core::{CallError, DeadLetterHook, FailedMessage, Isolation};
 
@@ -18,12 +20,12 @@ use crate::process::connection::Connection;
 use crate::process::failure::{Class, Failure, classify};
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::outcome::{Cause, Retry};
+use crate::process::outcome::{Cause, Fault, Retry};
 use crate::process::report::statement;
 use crate::process::stages::{Fence, outcome_of_timeout};
 
-/// The number of immediate runs for a hook that meets an infrastructure failure.
-const MAX_RUNS: u32 = 5;
+/// The minimum time for which a dead letter waits for its hook. The next pass may run the handler again.
+const MIN_DELAY: Duration = Duration::from_secs(3);
 
 /// After this many crashes beyond the handler's last attempt, the dead letter is stored without the hook.
 const MAX_CRASHES: u32 = 2;
@@ -135,7 +137,10 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
             }
             Err(Unhandled::Failed(failure)) if !failure.must_close() => {
                 conn.roll_back(session).await;
-                return self.record_failure(cx, failure).await.and(Ok(false));
+                return self
+                    .record_failure(cx, member, failure)
+                    .await
+                    .and(Ok(false));
             }
             Err(Unhandled::Failed(failure)) => failure,
             Err(_) => {
@@ -145,25 +150,31 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
             }
         };
         session.close().await;
-        self.record_failure(cx, failure).await.and(Ok(false))
+        self.record_failure(cx, member, failure)
+            .await
+            .and(Ok(false))
     }
 
     /// Decides whether the hook runs again now, later or not at all.
-    async fn record_failure(&mut self, cx: &Context<Db>, failure: Failure) -> Result<(), Retry> {
+    async fn record_failure(
+        &mut self,
+        cx: &Context<Db>,
+        member: &Member<'_>,
+        failure: Failure,
+    ) -> Result<(), Retry> {
         self.runs += 1;
         match classify(failure.kind, failure.cause) {
-            Class::Infrastructure(_) if self.runs < MAX_RUNS => {
+            Class::Infrastructure(fault) if self.runs < max_runs(fault) => {
                 cx.sleep(backoff::conflict(self.runs)).await;
             }
             // The hook is not at fault, so the dead letter waits for it.
-            Class::Infrastructure(fault) => {
+            Class::Infrastructure(_) => {
                 let alerts = &self.handler.counters.alerts;
                 let handler = alerts.subject().describe();
                 let what = format!("a dead-letter hook cannot commit for {handler}");
                 alerts.report_fault(AlertKind::HookFailed, &what, failure.text.as_str());
-                return Err(
-                    Retry::new(Cause::Postponed(fault)).after(backoff::temporary(self.runs))
-                );
+                let delay = member.message.postponement().max(MIN_DELAY);
+                return Err(Retry::new(Cause::Postponed(Fault::Hook)).after(delay));
             }
             _ => self.fail(failure.text),
         }
@@ -205,5 +216,14 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
 
     fn fail(&mut self, failure: FailureText) {
         (self.function, self.failure) = (None, Some(failure));
+    }
+}
+
+/// Returns the number of immediate runs for a hook that meets `fault`.
+const fn max_runs(fault: Fault) -> u32 {
+    match fault {
+        // A new connection fixes a stale prepared statement. Anything else lasts until someone changes the database.
+        Fault::Schema | Fault::InboxTable => 2,
+        _ => 5,
     }
 }

@@ -309,3 +309,25 @@ async fn the_dead_letter_waits_for_a_migration_that_its_hook_needs() {
     assert_eq!(outcome, Ok(Outcome::DeadLettered));
     assert_eq!(sandbox.ledger().await, ["hook:rejected"]);
 }
+
+#[tokio::test]
+async fn a_message_that_waits_for_its_hook_is_parked_and_keeps_its_error() {
+    let sandbox = Postgres::fresh(8).await;
+    let script = Script::default()
+        .once("m-1", [Step::Fail("the card was declined")])
+        .always("hook:m-1", [run("SELECT * FROM refunds")]);
+    let inbox = builder(&sandbox.pool, &script).source("orders", sandbox.broker.queue("orders"));
+    let running = inbox.fast_polls().start().await;
+    sandbox.deliver(order("m-1")).await;
+    sandbox.until_count(1, "inbox_messages").await;
+
+    sandbox.run("CREATE TABLE refunds (id int)").await;
+    sandbox
+        .until_count(
+            1,
+            "inbox_dead_letters WHERE failure = 'the card was declined'",
+        )
+        .await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger().await, ["hook:m-1"]);
+}
