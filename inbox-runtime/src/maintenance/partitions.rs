@@ -18,6 +18,9 @@ const MIN_AHEAD: Duration = Duration::from_hours(24);
 /// How long one change may take. Detaching a partition waits for the running handlers.
 const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
+/// How many deadlocks with other maintainers one call may lose before it fails.
+const MAX_DEADLOCKS: u32 = 5;
+
 /// Returns `true` if the pool's role may create and drop partitions. Otherwise an operator does that with the CLI.
 pub(super) async fn may_change<Db: InboxDatabase>(
     pool: &Pool<Db>,
@@ -93,15 +96,18 @@ pub(crate) async fn create<Db: InboxDatabase>(
     ahead: Duration,
 ) -> sqlx::Result<u64> {
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
+    let mut deadlocks = 0;
     loop {
         let creating = Db::create_partitions(&mut conn.conn, statements, consumer, ahead);
         match with_timeout(CHANGE_LIMIT, "creating partitions", creating).await {
             Ok(0) => break,
-            Ok(created) => total += created,
-            Err(error) if Db::is_deadlock(&error) => continue,
+            Ok(created) => {
+                total += created;
+                tracing::info!(consumer, total, "created partitions");
+            }
+            Err(error) if Db::is_deadlock(&error) && deadlocks < MAX_DEADLOCKS => deadlocks += 1,
             Err(error) => return Err(error),
         }
-        tracing::info!(consumer, total, "created partitions");
     }
     conn.done();
     Ok(total)
@@ -118,12 +124,13 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
         return Ok(0);
     };
     let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
+    let mut deadlocks = 0;
     loop {
         let dropping = Db::drop_partition(&mut conn.conn, statements, expiry, cutoff);
         match with_timeout(CHANGE_LIMIT, "dropping a partition", dropping).await {
             Ok(None) => break,
             Ok(Some(rows)) => total += rows,
-            Err(error) if Db::is_deadlock(&error) => {}
+            Err(error) if Db::is_deadlock(&error) && deadlocks < MAX_DEADLOCKS => deadlocks += 1,
             Err(error) => return Err(error),
         }
     }
