@@ -270,12 +270,12 @@ pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
         }
     }
     let alerts = missing.into_iter().map(|(name, queues)| {
-let queues = Vec::from_iter(queues).join(" or ");
+        let queues = Vec::from_iter(queues).join(" or ");
         let detail = format!(
             "only some processes that read {queues} run the consumer `{name}`, which misses the messages that the \
              others acknowledge; finish the deploy, or give it a separate queue"
         );
-about(name, AlertKind::PartlyDeployed, None, detail)
+        about(name, AlertKind::PartlyDeployed, None, detail)
     });
     alerts.collect()
 }

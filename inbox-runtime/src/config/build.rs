@@ -106,7 +106,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                 .collect(),
             NotRegistered::Untimed(problems) => problems,
             NotRegistered::Database(error) => vec![format!(
-                "the consumer records cannot be written: {}",
+                "the records of the consumers or the relay cannot be written: {}",
                 with_causes(&error)
             )],
         },
