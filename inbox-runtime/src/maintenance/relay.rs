@@ -93,7 +93,7 @@ async fn update_record<Db: InboxDatabase, T>(
         Ok(result)
     };
     let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
-    with_timeout(limit, "writing the outbox's record", writing).await
+    with_timeout(limit, "writing the outbox's record", Box::pin(writing)).await
 }
 
 fn compare(

@@ -155,7 +155,8 @@ pub struct Session<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
     pub async fn open(pool: &Pool<Db>, config: Arc<SessionConfig<Db>>) -> sqlx::Result<Self> {
-        let conn = pool.acquire().await?;
+        // This future is large, and each caller's stack frame would hold several copies of it in a debug build.
+        let conn = Box::pin(pool.acquire()).await?;
         let tx = WorkerTx::new(conn, Arc::clone(&config.target), config.fault.clone());
         let backend = Db::prepare(tx, Arc::clone(&config.statements), pool).await?;
         Ok(Self {
