@@ -23,9 +23,12 @@ function* githubExamples() {
   }
 }
 
+// They are all signed in the same way, so a tenth of them is enough.
+const githubSample = (offset) => [...githubExamples()].filter((_, index) => index % 10 === offset);
+
 // GitHub's default content type.
 function githubForms() {
-  const some = [...githubExamples()].filter((_, index) => index % 10 === 0);
+  const some = githubSample(0);
   return some.map(([id, type, payload]) => [id, type, new URLSearchParams({ payload }).toString()]).values();
 }
 
@@ -46,7 +49,7 @@ function* awkwardEvents() {
 }
 
 const sender = {
-  github: { messages: githubExamples(), headers: githubHeaders },
+  github: { messages: githubSample(5).values(), headers: githubHeaders },
   "github-form": {
     messages: githubForms(),
     headers: async (message) => ({ ...(await githubHeaders(message)), "Content-Type": "application/x-www-form-urlencoded" }),

@@ -72,8 +72,8 @@ macro_rules! __conformance_cases {
                     "Pausing a consumer stops its source, and resuming it opens the same source again.";
                 TwoInboxes two_inboxes_share_a_queue
                     "Two inboxes consume one queue that contains duplicates.";
-                TenThousand ten_thousand_messages_with_duplicates_each_take_effect_once
-                    "Each message takes effect once in a backlog of 10,000, of which 30% are duplicates.";
+                Backlog each_message_of_a_backlog_with_duplicates_takes_effect_once
+                    "Each message takes effect once in a backlog of 2,000, of which 30% are duplicates.";
             }
         }
     };

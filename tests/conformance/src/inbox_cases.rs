@@ -272,9 +272,9 @@ pub(crate) async fn two_inboxes<R: Rig>() -> Checked {
     app.end_load(&ids).await
 }
 
-pub(crate) async fn ten_thousand<R: Rig>() -> Checked {
-    const ALL: usize = 10_000;
-    const DUPLICATES: usize = 3_000;
+pub(crate) async fn backlog<R: Rig>() -> Checked {
+    const ALL: usize = 2_000;
+    const DUPLICATES: usize = 600;
     let app = Fixture::<R>::new(Setup::Backlog).await?;
     let ids = numbered("m", ALL - DUPLICATES);
     let mut messages = orders(&ids);

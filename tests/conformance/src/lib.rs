@@ -186,7 +186,7 @@
 //! fn main() {
 //!     // Cases can also run without a test harness. This skips the slowest ones.
 //!     for case in Case::ALL {
-//!         if matches!(case, Case::SuddenEnd | Case::TenThousand) {
+//!         if matches!(case, Case::SuddenEnd | Case::Backlog) {
 //!             continue;
 //!         }
 //!         match run::<TinyRig>(*case, module_path!()) {

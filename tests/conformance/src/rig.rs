@@ -138,7 +138,7 @@ pub enum Setup {
     Shared,
     /// A shared broker with a queue that four consumers can share. A topic needs at least four partitions.
     SharedLoad,
-    /// A broker that can hold a backlog of 10,000 messages without slowing down other cases.
+    /// A broker that can hold a backlog of 2,000 messages without slowing down other cases.
     Backlog,
     /// A dedicated broker, because the case stops or kills it.
     OwnBroker,

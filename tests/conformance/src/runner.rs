@@ -73,7 +73,7 @@ impl Case {
             Self::OddIds => inbox_cases::odd_ids::<R>().await,
             Self::Paused => inbox_cases::paused::<R>().await,
             Self::TwoInboxes => inbox_cases::two_inboxes::<R>().await,
-            Self::TenThousand => inbox_cases::ten_thousand::<R>().await,
+            Self::Backlog => inbox_cases::backlog::<R>().await,
         }
     }
 }

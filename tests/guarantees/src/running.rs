@@ -19,7 +19,7 @@ pub trait BuilderExt {
     #[must_use]
     fn fast_retries(self) -> Self;
 
-    /// Polls the database every 20 ms.
+    /// Polls the database every 50 ms.
     #[must_use]
     fn fast_polls(self) -> Self;
 
@@ -33,7 +33,7 @@ impl<Db: InboxDatabase> BuilderExt for InboxBuilder<Db> {
     }
 
     fn fast_polls(self) -> Self {
-        self.poll_interval(SHORT_DELAY)
+        self.poll_interval(Duration::from_millis(50))
     }
 
     fn start(self) -> BoxFuture<'static, Running> {

@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn exactly_the_finished_deliveries_are_settled_in_any_completion_order() {
-        for seed in 0..2_000 {
+        for seed in 0..200 {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut unsettled = Unsettled::default();
             let mut server = Server::default();

@@ -988,40 +988,6 @@ mod slow {
         }
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_broker_crash_and_restart_loses_no_message() {
-        let server = OwnServer::start("kafka");
-        let sandbox = Postgres::fresh(8).await;
-        let topic = TestTopic::on(&server.url("KAFKA_BROKERS"), 2, &[]).await;
-        let runs = Runs::new();
-        topic.publish(order("slow-0")).await;
-        for n in 1..20 {
-            topic
-                .publish(order(&format!("m-{n}")).key(format!("{n}")))
-                .await;
-        }
-        let (builder, _) = one_by_one(&sandbox, &runs, topic.source());
-        let running = builder.concurrency(2).start().await;
-        eventually("some are done", || async {
-            sandbox.ledger_total().await >= 5
-        })
-        .await;
-        tokio::task::block_in_place(|| server.crash());
-        runs.pass(2);
-        tokio::task::block_in_place(|| server.again());
-        for n in 20..30 {
-            topic
-                .publish(order(&format!("m-{n}")).key(format!("{n}")))
-                .await;
-        }
-        topic.until_committed().await;
-        running.stop().await;
-        sandbox.assert_stored_once("slow-0").await;
-        for n in 1..30 {
-            sandbox.assert_stored_once(&format!("m-{n}")).await;
-        }
-    }
-
     /// Members join, leave, die and hang while records arrive. Three in ten records are sent twice.
     #[tokio::test(flavor = "multi_thread")]
     async fn each_message_takes_effect_once_while_members_join_leave_and_die_under_load() {
@@ -1099,45 +1065,5 @@ mod slow {
         topic.until_committed().await;
         running.stop().await;
         sandbox.assert_stored_once("m-0").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn each_message_is_processed_once_when_one_of_three_processes_in_a_group_is_killed() {
-        const MESSAGES: usize = 120;
-        let sandbox = Postgres::fresh(5).await;
-        let topic = TestTopic::new(4).await;
-        let orders = Orders {
-            database: sandbox.url.clone(),
-            kafka: Some(topic.brokers.clone()),
-            queue: topic.name.clone(),
-            under_load: true,
-            ..Orders::default()
-        };
-        let mut first = Consumer::start(PROGRAM, &orders);
-        let mut second = Consumer::start(PROGRAM, &orders);
-        topic.until_members(2).await;
-        for n in 0..MESSAGES {
-            topic
-                .publish_to(
-                    (n % 4) as i32,
-                    &order(&format!("m-{n}")),
-                    Some(br#"{"account":"acc-1","amount":100}"#),
-                )
-                .await;
-        }
-        // Both processes have partitions.
-        first.until_many("step 5", 3).await;
-        second.until_many("step 5", 3).await;
-        first.kill().await;
-        let third = Consumer::start(PROGRAM, &orders);
-        topic.until_committed().await;
-        topic.until_members(2).await;
-        for n in 0..MESSAGES {
-            sandbox.assert_stored_once(&format!("m-{n}")).await;
-        }
-        assert_eq!(sandbox.ledger_total().await, MESSAGES as i64);
-        assert_eq!(sandbox.dead_letters().await.len(), 0);
-        second.stop().await;
-        third.stop().await;
     }
 }

@@ -323,10 +323,7 @@ enum Dropped {
 impl Dropped {
     /// Returns the number of packets between drop points.
     fn step<Db: Wired>(self) -> usize {
-        let step = match std::env::var_os("INBOX_TEST_EVERY_PACKET") {
-            Some(_) => Db::STEP,
-            None => 7 * Db::STEP,
-        };
+        let step = crate::sampling_step() * Db::STEP;
         match self {
             Self::Runtime => step,
             // Each drop takes longer, because the workers stop in the background.

@@ -6,8 +6,6 @@
 //! - A session's operations, at each poll, while the runtime keeps running.
 //! - An inbox's whole runtime, at each database packet. MariaDB uses every fifth packet, and SQLite has no packets.
 //! - The `run_until` future, at every third of those points.
-//!
-//! The last two use a seventh of their points unless `INBOX_TEST_EVERY_PACKET` is set, as in `tests/run --matrix`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
@@ -15,3 +13,11 @@ mod assertions;
 mod inboxes;
 mod public;
 mod sessions;
+
+/// Returns how many drop points the long tests advance at a time. `tests/run --matrix` tries all of them.
+fn sampling_step() -> usize {
+    match std::env::var_os("INBOX_TEST_EVERY_PACKET") {
+        Some(_) => 1,
+        None => 7,
+    }
+}

@@ -7,9 +7,13 @@ use sqlx::Pool;
 
 use crate::sessions::{Answering as _, polled};
 
-/// Drops `work` after one poll, then after two, and so on until it completes.
-async fn drop_at_each_poll<Db: TestDatabase, T>(pool: &Pool<Db>, work: impl AsyncFn() -> T) {
-    for polls in 1.. {
+/// Drops `work` after one poll, and then after `step` more each time, until it completes.
+async fn drop_at_each_poll<Db: TestDatabase, T>(
+    pool: &Pool<Db>,
+    step: usize,
+    work: impl AsyncFn() -> T,
+) {
+    for polls in (1..).step_by(step) {
         // Otherwise the polls would be spent on connecting.
         drop(tokio::join!(pool.acquire(), pool.acquire()));
         let is_done = polled(polls, true, work()).await.is_some();
@@ -30,7 +34,7 @@ on_each_database_tiered!(
     async fn a_dropped_begin_or_savepoint_leaves_the_pool_clean() {
         let sandbox = Db::fresh(3).await;
         let (pool, _tap) = Db::unhurried(&sandbox).await;
-        drop_at_each_poll(&pool, async || {
+        drop_at_each_poll(&pool, 1, async || {
             let mut tx = Tx::for_test(&pool).await.unwrap();
             tx.savepoint().await.unwrap().release().await.unwrap();
             tx.savepoint().await.unwrap().rollback().await.unwrap();
@@ -50,16 +54,16 @@ on_each_database_tiered!(
                 .unwrap()
                 .dead_letters();
             let all = Filter::new();
-            drop_at_each_poll(&pool, async || letters.list(&all).await.unwrap()).await;
-            drop_at_each_poll(&pool, async || letters.count(&all).await.unwrap()).await;
-            drop_at_each_poll(&pool, async || letters.get(1).await.unwrap_err()).await;
+            drop_at_each_poll(&pool, 1, async || letters.list(&all).await.unwrap()).await;
+            drop_at_each_poll(&pool, 1, async || letters.count(&all).await.unwrap()).await;
+            drop_at_each_poll(&pool, 1, async || letters.get(1).await.unwrap_err()).await;
         }
 
         #[tokio::test(flavor = "multi_thread")]
         async fn a_dropped_build_leaves_the_pool_clean() {
             let sandbox = Db::fresh(3).await;
             let (pool, _tap) = Db::unhurried(&sandbox).await;
-            drop_at_each_poll(&pool, async || {
+            drop_at_each_poll(&pool, crate::sampling_step(), async || {
                 let builder = sandbox.inbox_on(pool.clone());
                 builder
                     .register(charge::handler())

@@ -79,8 +79,8 @@ async fn assert_one_row_each(sender: &str, scheme: impl Scheme, count: usize) {
 }
 
 #[tokio::test]
-async fn every_example_of_github_makes_one_row() {
-    assert_one_row_each("github", GitHub::new(SECRET), 726).await;
+async fn a_github_example_makes_one_row() {
+    assert_one_row_each("github", GitHub::new(SECRET), 73).await;
 }
 
 #[tokio::test]

@@ -352,7 +352,7 @@ caught! {
         Window "a redelivery after the settle window";
     lost_messages: LosesOneInTen by
         TwoInboxes "timed out after",
-        TenThousand "another ack";
+        Backlog "another ack";
     acks_that_also_settle_earlier_deliveries: AcksAllBefore by
         AnyOrder "Ack of";
     an_unknown_token_that_settles_another: AcksAnotherForWhatIsUnknown by

@@ -23,40 +23,88 @@ macro_rules! in_each_layout {
     };
 }
 
-in_each_layout! {
+in_each_layout!(
     #[inbox_handler(consumer = "billing", created_at = "header:created-at")]
-    pub(crate) async fn charge(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(billing): State<Billing>) -> Result<(), HandlerError> {
+    pub(crate) async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(billing): State<Billing>,
+    ) -> Result<(), HandlerError> {
         billing.bill(&order, &id, tx).await
     }
 
-    #[inbox_handler(consumer = "billing", created_at = "header:created-at", mode = "stored")]
-    pub(crate) async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(billing): State<Billing>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "billing",
+        created_at = "header:created-at",
+        mode = "stored"
+    )]
+    pub(crate) async fn stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(billing): State<Billing>,
+    ) -> Result<(), HandlerError> {
         billing.bill(&order, &id, tx).await
     }
 
     #[inbox_handler(consumer = "billing")]
-    pub(crate) async fn untimed(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(billing): State<Billing>) -> Result<(), HandlerError> {
+    pub(crate) async fn untimed(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(billing): State<Billing>,
+    ) -> Result<(), HandlerError> {
         billing.bill(&order, &id, tx).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_copy_after_the_purge_is_late_in_every_mode_even_if_the_retention_was_raised() {
         let timeline = Timeline::<Db>::new(LAYOUT).await;
-        let inbox = || timeline.inbox().concurrency(1).retention(timeline.retention.processed(6 * DAY));
+        let inbox = || {
+            timeline
+                .inbox()
+                .concurrency(1)
+                .retention(timeline.retention.processed(6 * DAY))
+        };
         let modes = [
             ("alone", inbox().register(charge::handler())),
             ("batch", inbox().register(InBatches(charge::handler()))),
-            ("shared", inbox().register(charge::handler().messages_per_transaction(8)).skip_slow_start()),
+            (
+                "shared",
+                inbox()
+                    .register(charge::handler().messages_per_transaction(8))
+                    .skip_slow_start(),
+            ),
             ("stored", inbox().register(stored::handler())),
         ];
-        let direct = timeline.inbox().register(charge::handler()).build().await.unwrap();
-        let mut expected = ["alone", "batch", "shared", "stored", "direct"].map(String::from).to_vec();
+        let direct = timeline
+            .inbox()
+            .register(charge::handler())
+            .build()
+            .await
+            .unwrap();
+        let mut expected = ["alone", "batch", "shared", "stored", "direct"]
+            .map(String::from)
+            .to_vec();
         for id in &expected {
-            assert_eq!(direct.process(from_orders(timeline.old(id))).await.unwrap(), Outcome::Processed);
-            assert_eq!(direct.process(from_orders(timeline.old(id))).await.unwrap(), Outcome::Duplicate);
+            assert_eq!(
+                direct.process(from_orders(timeline.old(id))).await.unwrap(),
+                Outcome::Processed
+            );
+            assert_eq!(
+                direct.process(from_orders(timeline.old(id))).await.unwrap(),
+                Outcome::Duplicate
+            );
         }
         timeline.expire().await;
-        assert_eq!(direct.process(from_orders(timeline.old("direct"))).await.unwrap(), Outcome::DeadLettered);
+        assert_eq!(
+            direct
+                .process(from_orders(timeline.old("direct")))
+                .await
+                .unwrap(),
+            Outcome::DeadLettered
+        );
 
         for (mode, builder) in modes {
             let inbox = builder.build().await.unwrap();
@@ -77,7 +125,12 @@ in_each_layout! {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_watermark_rises_only_when_claims_are_removed_and_never_falls() {
         let timeline = Timeline::<Db>::new(LAYOUT).await;
-        let inbox = |days| timeline.inbox().register(charge::handler()).retention(timeline.retention.processed(DAY * days));
+        let inbox = |days| {
+            timeline
+                .inbox()
+                .register(charge::handler())
+                .retention(timeline.retention.processed(DAY * days))
+        };
         inbox(5).build().await.unwrap();
         timeline.purge().await;
         let _running = inbox(30).start().await;
@@ -89,7 +142,10 @@ in_each_layout! {
         timeline.expire().await;
         inbox(30).build().await.unwrap();
         timeline.deliver([timeline.recent("m-2")]).await;
-        let sql = format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-40 * 86_400));
+        let sql = format!(
+            "UPDATE inbox_processed_messages SET received_at = {}",
+            Db::in_seconds(-40 * 86_400)
+        );
         timeline.sandbox.run(&sql).await;
         timeline.purge().await;
         timeline.deliver(backlog).await;
@@ -103,7 +159,10 @@ in_each_layout! {
         let ahead = created("ahead", timeline.now + HOUR / 2);
         timeline.deliver([ahead.clone()]).await;
         timeline.deliver([timeline.recent("next")]).await;
-        timeline.sandbox.run("UPDATE inbox_consumers SET processed_retention_secs = 1").await;
+        timeline
+            .sandbox
+            .run("UPDATE inbox_consumers SET processed_retention_secs = 1")
+            .await;
         eventually("the next claim is purged", || async {
             timeline.purge().await;
             timeline.sandbox.claims("next").await == 0
@@ -119,11 +178,16 @@ in_each_layout! {
         let timeline = Timeline::<Db>::new(LAYOUT).await;
         let _running = timeline.inbox().register(charge::handler()).start().await;
         timeline.expire().await;
-        timeline.deliver([timeline.old("m-1"), timeline.old("m-1")]).await;
+        timeline
+            .deliver([timeline.old("m-1"), timeline.old("m-1")])
+            .await;
         let (letters, id) = (timeline.admin.dead_letters(), timeline.letter("m-1").await);
         timeline.retry_all().await;
         let refused = letters.replay(id, "ada").await;
-        assert!(matches!(refused, Err(AdminError::NeedsForce { .. })), "{refused:?}");
+        assert!(
+            matches!(refused, Err(AdminError::NeedsForce { .. })),
+            "{refused:?}"
+        );
         assert_eq!(timeline.sandbox.ledger_total().await, 0);
 
         for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
@@ -131,7 +195,13 @@ in_each_layout! {
             timeline.deliver([timeline.old("m-1")]).await;
             timeline.sandbox.assert_stored_once("m-1").await;
         }
-        assert_eq!(timeline.sandbox.count("inbox_dead_letters WHERE replayed_at IS NULL").await, 0);
+        assert_eq!(
+            timeline
+                .sandbox
+                .count("inbox_dead_letters WHERE replayed_at IS NULL")
+                .await,
+            0
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -139,10 +209,21 @@ in_each_layout! {
         let timeline = Timeline::<Db>::new(LAYOUT).await;
         let _running = timeline.inbox().register(charge::handler()).start().await;
         timeline.deliver([timeline.old("rejected")]).await;
-        timeline.admin.dead_letters().discard(timeline.letter("rejected").await, "ada").await.unwrap();
+        timeline
+            .admin
+            .dead_letters()
+            .discard(timeline.letter("rejected").await, "ada")
+            .await
+            .unwrap();
         timeline.billing.fix();
         timeline.deliver([timeline.old("rejected")]).await;
-        timeline.sandbox.run(&format!("UPDATE inbox_dead_letters SET discarded_at = {}", Db::in_seconds(-7200))).await;
+        timeline
+            .sandbox
+            .run(&format!(
+                "UPDATE inbox_dead_letters SET discarded_at = {}",
+                Db::in_seconds(-7200)
+            ))
+            .await;
         timeline.expire().await;
         timeline.deliver([timeline.old("rejected")]).await;
         assert_eq!(timeline.sorted_ledger().await, [""; 0]);
@@ -156,8 +237,15 @@ in_each_layout! {
             let running = timeline.inbox().register(handler).start().await;
             timeline.expire().await;
             timeline.deliver([timeline.old(id)]).await;
-            timeline.deliver([with_other_payload(timeline.old(id))]).await;
-            timeline.admin.dead_letters().discard(timeline.letter(id).await, "ada").await.unwrap();
+            timeline
+                .deliver([with_other_payload(timeline.old(id))])
+                .await;
+            timeline
+                .admin
+                .dead_letters()
+                .discard(timeline.letter(id).await, "ada")
+                .await
+                .unwrap();
             timeline.retry_all().await;
             running.stop().await;
         }
@@ -179,7 +267,10 @@ in_each_layout! {
             timeline.billing.fix();
             timeline.retry_all().await;
             timeline.deliver(ids.map(|id| timeline.old(id))).await;
-            timeline.sandbox.assert_stored_exactly(ids.map(String::from)).await;
+            timeline
+                .sandbox
+                .assert_stored_exactly(ids.map(String::from))
+                .await;
         }
     }
 
@@ -192,8 +283,16 @@ in_each_layout! {
         // These copies overtake the parked messages, one of which is then dead-lettered.
         timeline.billing.fix();
         timeline.deliver(ids.map(|id| timeline.old(id))).await;
-        let row = timeline.sandbox.number("SELECT min(id) FROM inbox_messages").await;
-        timeline.admin.messages().dead_letter(row, "ada").await.unwrap();
+        let row = timeline
+            .sandbox
+            .number("SELECT min(id) FROM inbox_messages")
+            .await;
+        timeline
+            .admin
+            .messages()
+            .dead_letter(row, "ada")
+            .await
+            .unwrap();
         assert_eq!(timeline.sorted_ledger().await, ids);
 
         timeline.expire().await;
@@ -207,17 +306,37 @@ in_each_layout! {
         for handler in [charge::handler(), stored::handler()] {
             let timeline = Timeline::<Db>::new(LAYOUT).await;
             let _running = timeline.inbox().register(handler).start().await;
-            for (id, value) in [("missing", None), ("malformed", Some("last week")), ("ahead", Some("2200-01-01T00:00:00Z"))] {
-                timeline.deliver([value.map_or(order(id), |value| order(id).header("created-at", value))]).await;
+            for (id, value) in [
+                ("missing", None),
+                ("malformed", Some("last week")),
+                ("ahead", Some("2200-01-01T00:00:00Z")),
+            ] {
+                timeline
+                    .deliver([
+                        value.map_or(order(id), |value| order(id).header("created-at", value))
+                    ])
+                    .await;
                 let text = timeline.sandbox.dead_letter_texts().await.pop().unwrap();
-                assert!(text.contains("header:created-at") && text.contains(value.unwrap_or("missing")), "{text}");
+                assert!(
+                    text.contains("header:created-at") && text.contains(value.unwrap_or("missing")),
+                    "{text}"
+                );
             }
             timeline.retry_all().await;
-            assert_eq!(timeline.sandbox.dead_letters().await, ["invalid_created_at"; 3]);
+            assert_eq!(
+                timeline.sandbox.dead_letters().await,
+                ["invalid_created_at"; 3]
+            );
             assert_eq!(timeline.sorted_ledger().await, [""; 0]);
 
-            timeline.sandbox.broker.publish_redelivered("orders", timeline.recent("malformed"));
-            let (letters, id) = (timeline.admin.dead_letters(), timeline.letter("missing").await);
+            timeline
+                .sandbox
+                .broker
+                .publish_redelivered("orders", timeline.recent("malformed"));
+            let (letters, id) = (
+                timeline.admin.dead_letters(),
+                timeline.letter("missing").await,
+            );
             for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
                 assert_eq!(letters.force_replay(id, "ada").await.unwrap(), outcome);
                 timeline.until_idle().await;
@@ -236,17 +355,30 @@ in_each_layout! {
         running.stop().await;
 
         let retention = LAYOUT.map_or(timeline.retention, |it| timeline.retention.partitioned(it));
-        let timed = || timeline.inbox().register(charge::handler()).retention(retention);
+        let timed = || {
+            timeline
+                .inbox()
+                .register(charge::handler())
+                .retention(retention)
+        };
         let refused = timed().build().await.unwrap_err();
         assert!(refused.to_string().contains("stay duplicates"), "{refused}");
         accept_ids(&timeline.admin, &refused).await;
         let _running = timed().start().await;
         // The old version claimed `m-2` half an hour before its creation time, and the watermark is now in between.
-        let sql = format!("UPDATE inbox_processed_messages SET received_at = {}", Db::in_seconds(-1800));
+        let sql = format!(
+            "UPDATE inbox_processed_messages SET received_at = {}",
+            Db::in_seconds(-1800)
+        );
         timeline.sandbox.run(&sql).await;
-        timeline.sandbox.run("UPDATE inbox_consumers SET processed_retention_secs = 900").await;
+        timeline
+            .sandbox
+            .run("UPDATE inbox_consumers SET processed_retention_secs = 900")
+            .await;
         timeline.purge().await;
-        timeline.deliver([timeline.old("m-1"), timeline.recent("m-2")]).await;
+        timeline
+            .deliver([timeline.old("m-1"), timeline.recent("m-2")])
+            .await;
         assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2"]);
         assert_eq!(timeline.sandbox.dead_letters().await, ["late"]);
     }
@@ -258,14 +390,20 @@ in_each_layout! {
         async fn the_test_kit_checks_a_handler_with_a_time() {
             let timeline = Timeline::<Db>::new(LAYOUT).await;
             let inbox = TestInbox::start(&timeline.sandbox.pool, |inbox| {
-                inbox.register(charge::handler()).state(timeline.billing.clone()).retention(timeline.retention)
+                inbox
+                    .register(charge::handler())
+                    .state(timeline.billing.clone())
+                    .retention(timeline.retention)
             })
             .await;
             let message = |n| timeline.recent(&format!("m-{n}"));
-            inbox.checks(message, async || Ok(timeline.sandbox.ledger_total().await)).all().await;
+            inbox
+                .checks(message, async || Ok(timeline.sandbox.ledger_total().await))
+                .all()
+                .await;
         }
     }
-}
+);
 
 pub(super) use postgres::{charge, stored, untimed};
 
