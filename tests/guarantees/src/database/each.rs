@@ -35,7 +35,7 @@ macro_rules! on_each_server {
     };
 }
 
-/// Like [`on_each_database_tiered`], without SQLite.
+/// Like [`on_each_database_tiered`](crate::on_each_database_tiered), without SQLite.
 #[macro_export]
 macro_rules! on_each_server_tiered {
     ($($body:tt)*) => {
