@@ -90,7 +90,7 @@ on_each_database!(
             match service {
                 Service::Orders | Service::LastOrders => inbox.relay(publisher),
                 Service::Billing => {
-                    let inbox = inbox.source("orders", queue(0)).register(charge::handler().messages_per_transaction(16));
+                    let inbox = inbox.source("orders", queue(0)).register(charge::handler());
                     inbox.state(queues[1].name.clone()).relay(publisher)
                 }
                 Service::Receipts => inbox.source("charges", queue(1)).register(write_receipt::handler().messages_per_transaction(16)),
