@@ -447,18 +447,17 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Records the start of an attempt in its own transaction, and returns the new counts.
     ///
-    /// If `below` is set and the message must run exclusively, records nothing and returns `None`. That is the case if
-    /// it already has an unfinished start, or if this attempt would reach `below`.
+    /// Records nothing and returns `None` if, with those counts, the message `must_wait` for an exclusive run.
     pub(crate) async fn record_start(
         &mut self,
         begin: &Begin,
         key: ClaimKey<'_>,
-        below: Option<u32>,
+        must_wait: impl FnOnce(AttemptCounts) -> bool,
     ) -> sqlx::Result<Option<AttemptCounts>> {
         self.begin(begin).await?;
         let (conn, statements) = self.backend.parts();
         let counted = attempts::record::<Db>(conn, statements, key, None, 1).await?;
-        if below.is_some_and(|below| counted.starts > 1 || counted.all() >= below) {
+        if must_wait(counted) {
             self.roll_back().await?;
             return Ok(None);
         }

@@ -93,7 +93,7 @@ pub(super) async fn insert_claims<Db: InboxDatabase>(
     Ok(session)
 }
 
-/// Repeats the claims of messages that may have run before: with their full history, and exclusively after a crash.
+/// Repeats the claims of messages that may have run before: with their full history, and exclusively for a suspect.
 async fn check_earlier_runs<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,

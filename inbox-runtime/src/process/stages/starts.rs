@@ -1,7 +1,8 @@
 //! A message that kills its process cannot record its failure, so a redelivery records its start beforehand.
 //!
-//! A message is a suspect if an earlier start never ended, or if this is its last attempt. A suspect runs exclusively,
-//! so that no other message is blamed if the process dies again. A redelivery is always alone in its group.
+//! A message is a suspect if one more crash would dead-letter it. A suspect runs exclusively, so that it is not blamed
+//! for another message's crash. Until then it runs next to the others, because most crashes are no message's fault. A
+//! redelivery is always alone in its group.
 
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{InboxDatabase, Session};
@@ -25,12 +26,11 @@ pub(super) async fn count<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
 ) -> Result<Start, Retry> {
-    let (handler, member) = group.first();
+    let (_, member) = group.first();
     if !member.message.is_redelivered || member.message.history.has_open_start {
         return Ok(Start::Ordinary);
     }
-    let below = Some(handler.spec.max_attempts.unwrap_or(u32::MAX));
-    Box::pin(write(conn, group, below)).await
+    Box::pin(write(conn, group, Start::Ordinary)).await
 }
 
 /// Returns `true` if a copy holds a step's lease. It has no claim during a call, so its open start looks like a crash.
@@ -59,19 +59,21 @@ pub(super) async fn count_exclusively<Db: InboxDatabase>(
         .unless_stopped(cx.exclusive_among(group.handler.spec.mode).exclusive())
         .await;
     group.permit = Some(permit.ok_or(Retry::REQUEUE)?);
-    write(conn, group, None).await?;
+    write(conn, group, Start::Suspect).await?;
     Ok(())
 }
 
 async fn write<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
-    below: Option<u32>,
+    start: Start,
 ) -> Result<Start, Retry> {
     let (handler, member) = group.first();
     let mut session = conn.session().await?;
     let what = "counting the start";
-    let counting = session.record_start(&conn.cx.begin, member.key(handler), below);
+    let attempts = handler.attempts;
+    let must_wait = move |counted| start == Start::Ordinary && attempts.forbid_another(counted);
+    let counting = session.record_start(&conn.cx.begin, member.key(handler), must_wait);
     let counted = with_timeout(STATEMENT_LIMIT, what, counting)
         .await
         .map_err(|error| {

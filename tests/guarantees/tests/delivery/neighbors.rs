@@ -321,7 +321,7 @@ inbox_guarantees::on_each_server_tiered!(
         stalled.valve.is_reached().await;
         let elsewhere = in_work_elsewhere(&stalled.sandbox, "'m-1'").await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
-                     VALUES ('m-1', 'billing', 0, 1, '')";
+                     VALUES ('m-1', 'billing', 0, 3, '')";
         stalled.sandbox.run(start).await;
         stalled.sandbox.publish(order("m-1"));
         // Each redelivery means that a claim found the row locked.
@@ -343,9 +343,9 @@ inbox_guarantees::on_each_server_tiered!(
         assert_eq!(counted, 0);
     }
 
-    /// A reconnect alone records no start, so nothing runs exclusively.
+    /// One message has no unfinished start, as after a reconnect. The other has been through three crashes.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_redelivery_without_an_unfinished_start_does_not_run_exclusively() {
+    async fn a_redelivery_that_would_survive_another_crash_does_not_run_exclusively() {
         let stalled = StalledInbox::<Db>::with([slow("slow")], |builder| {
             builder
                 .register(charge_slowly::handler())
@@ -353,6 +353,9 @@ inbox_guarantees::on_each_server_tiered!(
         })
         .await;
         stalled.valve.is_reached().await;
+        let starts = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
+                      VALUES ('quick-0', 'billing', 0, 2, '')";
+        stalled.sandbox.run(starts).await;
         let elsewhere = in_work_elsewhere(&stalled.sandbox, "'quick-0', 'quick-1'").await;
         let ids = quick_ids(2);
         for id in &ids {
@@ -381,7 +384,7 @@ inbox_guarantees::on_each_server_tiered!(
         })
         .await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
-                     VALUES ('killer', 'billing', 0, 1, '')";
+                     VALUES ('killer', 'billing', 0, 3, '')";
         stalled.sandbox.run(start).await;
         let StalledInbox {
             sandbox,

@@ -800,7 +800,7 @@ where
     let elsewhere = H::Db::hold(&sandbox.pool).await;
     // The start that the claim's holder recorded.
     let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
-               VALUES ('m-1', 'billing', 0, 1, '')";
+               VALUES ('m-1', 'billing', 0, 3, '')";
     sandbox.run(sql).await;
     let tries = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&tries);
