@@ -264,7 +264,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             ]);
             tasks.extend(self.poller.map(|poller| tokio::spawn(poller.run())));
             let worker = |number| tokio::spawn(run_worker(Arc::clone(dispatcher), number));
-            workers.extend((0..cx.concurrency.get()).map(worker));
+            workers.extend((0..dispatcher.queue.workers()).map(worker));
         }
         if self.receivers.is_empty() && !workers.is_empty() {
             tracing::info!(
@@ -347,7 +347,6 @@ impl<Db: InboxDatabase> fmt::Debug for Inbox<Db> {
         let handlers: Vec<_> = self.handlers.iter().map(|handler| handler.spec).collect();
         f.debug_struct("Inbox")
             .field("concurrency", &self.cx.concurrency)
-            .field("prefetch", &self.dispatcher.prefetch)
             .field("relays", &self.relay.is_some())
             .field("purges", &self.purge.is_some())
             .field("sources", &sources)

@@ -14,7 +14,7 @@ use crate::context::{Context, Exclusive};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
     Backlog, Breaker, BrokerReceiver, Cursor, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
-    Route, SourceChecks, Subscriber,
+    Route, SourceChecks, Subscriber, WorkerKind,
 };
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
@@ -38,7 +38,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
     inspected: Vec<(BrokerInfo, SourceChecks)>,
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
-    let prefetch = NonZeroUsize::new(config.prefetch())?;
     let consumers = config.consumers();
     let records = ConsumerRecords::new(
         config.routing_table(),
@@ -146,13 +145,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         cx: Arc::clone(&cx),
         policy,
     });
-    let dispatcher = Arc::new(Dispatcher::new(
-        Arc::clone(&cx),
-        prefetch,
-        queue,
-        to_store,
-        backlog,
-    ));
+    let dispatcher = Arc::new(Dispatcher::new(Arc::clone(&cx), queue, to_store, backlog));
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&dispatcher), routes.clone())),
         processor: Processor::new(Arc::clone(&dispatcher), &routes),
@@ -231,12 +224,19 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
     let lane = |consumer: &str| {
         let specs = || config.specs().filter(|spec| spec.consumer == consumer);
         let batch = specs().filter_map(|spec| Some(spec.batch?.max)).max();
+        let has_ordinary = specs().any(|spec| config.calls_of(&spec).is_none());
+        let workers = if has_ordinary {
+            config.workers_of(consumer)
+        } else {
+            0
+        };
         LaneBacklog {
             subscriptions: subscriptions(config, consumer),
             is_stored: specs().any(|spec| spec.is_stored()),
-            capacity: config
-                .workers_of(consumer)
-                .saturating_mul(batch.unwrap_or(1)),
+            capacity: workers
+                .saturating_mul(batch.unwrap_or(1))
+                .saturating_add(config.max_calls(specs())),
+            prefetch: config.prefetch(specs()),
             is_due: Flag::default(),
             cursor: Cursor::default(),
         }
@@ -246,11 +246,12 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
 
 fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue<Job<Db>>> {
     let (workers, lanes) = (config.concurrency(), &backlog.lanes);
-    let limits = config
-        .consumers()
-        .into_iter()
-        .map(|consumer| config.workers_of(consumer));
-    let queue = Queue::new(workers, limits);
+    let limits_of = |consumer: &str| {
+        let specs = config.specs().filter(|spec| spec.consumer == consumer);
+        (config.workers_of(consumer), config.max_calls(specs))
+    };
+    let (limits, calls): (Vec<_>, Vec<_>) = config.consumers().into_iter().map(limits_of).unzip();
+    let queue = Queue::new(workers, &limits, &calls);
     // Slow stored consumers must leave a worker for the inline ones, whose messages are still unacknowledged.
     if workers > 1 && lanes.iter().any(|lane| !lane.is_stored) {
         let stored = (0..lanes.len()).filter(|lane| lanes[*lane].is_stored);
@@ -307,6 +308,10 @@ fn register<Db: InboxDatabase>(
     });
     Some(Arc::new(Subscriber {
         lane: consumers.iter().position(|name| *name == spec.consumer)?,
+        worker_kind: match config.calls_of(&spec) {
+            Some(_) => WorkerKind::Calls,
+            None => WorkerKind::Ordinary,
+        },
         breaker: Breaker::new(settings.breaker, &handler.counters),
         store_breaker: Breaker::new(settings.breaker, &handler.counters),
         missing_key_warning: Once::new(),

@@ -204,7 +204,7 @@ fn source_checks<Db: InboxDatabase>(
         .map(|spec| spec.max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS))
         .max();
     let mut limits = ConsumerLimits::new(
-        NonZeroUsize::new(config.prefetch()).unwrap_or(NonZeroUsize::MIN),
+        NonZeroUsize::new(config.prefetch(handlers.iter().copied())).unwrap_or(NonZeroUsize::MIN),
         max_timeout.unwrap_or_default(),
         // Until it is stored, a message must survive some crashes too.
         max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS),

@@ -452,11 +452,37 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
+    /// Sets how many of a consumer's messages can be in handlers with [`Steps`](crate::Steps) at a time, from 1 to
+    /// 10,000.
+    ///
+    /// These handlers then occupy none of the [workers](Self::concurrency), and need a connection only for their
+    /// transactions. The limit applies to each process, and not to [`Inbox::process`]. A [prefetch](Self::prefetch) that
+    /// you set limits the calls too.
+    ///
+    /// Defaults to 16. If you set [`concurrency`](Self::concurrency), or this consumer's
+    /// [`consumer_concurrency`](Self::consumer_concurrency), there is no default: the handlers run on those workers, so
+    /// that your limit holds.
+    ///
+    /// [`build`](Self::build) fails if the consumer has no handler with steps.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.calls_in_flight("billing", 200);
+    /// # }
+    /// ```
+    pub fn calls_in_flight(mut self, consumer: impl Into<String>, calls: usize) -> Self {
+        self.config.calls_in_flight.insert(consumer.into(), calls);
+        self
+    }
+
     /// Sets the maximum number of unacknowledged deliveries for each source.
     ///
     /// Defaults to 32 for each [worker](Self::concurrency), which gives 128, or 32 on SQLite. If a handler's batch size
     /// or `messages_per_transaction` is above 16, each worker gets two full transactions instead. The default is capped
-    /// at 4,096 or two full transactions, whichever is more.
+    /// at 4,096 or two full transactions, whichever is more. It is then raised to twice the
+    /// [calls in flight](Self::calls_in_flight) of any inline consumer of the source.
     ///
     /// The prefetch must be at least as large as every handler's batch size.
     ///

@@ -102,6 +102,7 @@ struct SourceSettings {
 )]
 struct ConsumerSettings {
     concurrency: Option<usize>,
+    calls_in_flight: Option<usize>,
     timeout: Option<Time>,
     max_attempts: Option<u32>,
     retry: RetrySettings,
@@ -150,6 +151,9 @@ impl InboxSettings {
             }
         }
         for (name, consumer) in self.consumers {
+            if let Some(calls) = consumer.calls_in_flight {
+                config.calls_in_flight.insert(name.clone(), calls);
+            }
             if let Some(workers) = consumer.concurrency {
                 config.consumer_concurrency.insert(name.clone(), workers);
             }

@@ -18,6 +18,8 @@ use crate::settings::{DIRECT, Durability, Settings, SourceConfig};
 
 const DEFAULT_PREFETCH_PER_WORKER: usize = 32;
 
+const DEFAULT_CALLS_IN_FLIGHT: usize = 16;
+
 const MAX_DEFAULT_PREFETCH: usize = 4096;
 
 /// Applies loaded settings to the options of a handler.
@@ -49,6 +51,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) namespace: Option<String>,
     pub(super) concurrency: Option<usize>,
     pub(super) consumer_concurrency: BTreeMap<String, usize>,
+    pub(super) calls_in_flight: BTreeMap<String, usize>,
     pub(super) consumer_settings: Vec<(String, SpecOverride)>,
     pub(super) prefetch: Option<usize>,
     pub(super) skip_slow_start: bool,
@@ -91,6 +94,7 @@ impl<Db: InboxDatabase> Config<Db> {
             namespace: None,
             concurrency: None,
             consumer_concurrency: BTreeMap::new(),
+            calls_in_flight: BTreeMap::new(),
             consumer_settings: Vec::new(),
             prefetch: None,
             skip_slow_start: false,
@@ -198,8 +202,24 @@ impl<Db: InboxDatabase> Config<Db> {
             .map_or(by_default, |workers| *workers)
     }
 
-    /// Defaults to at least two full groups for each worker.
-    pub(super) fn prefetch(&self) -> usize {
+    /// Returns the limit on calls that a handler counts toward, or `None` if it runs on the ordinary workers.
+    pub(super) fn calls_of(&self, spec: &HandlerSpec) -> Option<usize> {
+        // The application may have limited its workers to keep messages in order, or to protect a service.
+        let is_limited =
+            self.concurrency.is_some() || self.consumer_concurrency.contains_key(spec.consumer);
+        let by_default = (!is_limited).then_some(DEFAULT_CALLS_IN_FLIGHT);
+        let chosen = self.calls_in_flight.get(spec.consumer).copied();
+        chosen.or(by_default).filter(|_| spec.has_steps)
+    }
+
+    /// Returns the highest limit on calls among `handlers`, or zero if they have none.
+    pub(super) fn max_calls(&self, handlers: impl IntoIterator<Item = HandlerSpec>) -> usize {
+        let limits = handlers.into_iter().filter_map(|spec| self.calls_of(&spec));
+        limits.max().unwrap_or(0)
+    }
+
+    /// Defaults to at least two full groups for each worker, and two messages for each call of `handlers`.
+    pub(super) fn prefetch(&self, handlers: impl IntoIterator<Item = HandlerSpec>) -> usize {
         self.prefetch.unwrap_or_else(|| {
             let per_worker = self
                 .specs()
@@ -213,6 +233,7 @@ impl<Db: InboxDatabase> Config<Db> {
             per_worker
                 .saturating_mul(self.concurrency())
                 .min(MAX_DEFAULT_PREFETCH.max(per_worker))
+                .max(self.max_calls(handlers).saturating_mul(2))
         })
     }
 }

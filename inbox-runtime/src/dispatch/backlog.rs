@@ -26,6 +26,8 @@ pub(crate) struct LaneBacklog {
     pub(crate) is_stored: bool,
     /// How many messages the lane's workers can handle concurrently.
     pub(crate) capacity: usize,
+    /// How many messages may be leased at a time.
+    pub(crate) prefetch: usize,
     pub(crate) is_due: Flag,
     pub(crate) cursor: Cursor,
 }

@@ -1,7 +1,6 @@
 //! The state that sources and workers share.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -21,7 +20,6 @@ pub(super) type Identity = (ConsumerName, MessageId);
 
 pub(crate) struct Dispatcher<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,
-    pub(crate) prefetch: NonZeroUsize,
     pub(crate) queue: Arc<Queue<Job<Db>>>,
     pub(super) in_flight: Arc<InFlight<Identity, Job<Db>>>,
     pub(crate) delayed: Delayed<Job<Db>>,
@@ -36,7 +34,6 @@ pub(crate) struct Dispatcher<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Dispatcher<Db> {
     pub(crate) fn new(
         cx: Arc<Context<Db>>,
-        prefetch: NonZeroUsize,
         queue: Arc<Queue<Job<Db>>>,
         to_store: UnboundedSender<Job<Db>>,
         backlog: Backlog,
@@ -50,7 +47,6 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             delayed: Delayed::new(resubmit, cx.stop.clone()),
             replicating: TaskTracker::new(),
             cx,
-            prefetch,
             queue,
             to_store,
             backlog,

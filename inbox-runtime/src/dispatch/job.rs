@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::{MessageId, OnDeadLetter, Reply};
 
-use super::queue::{Ordered, OrderingKey};
+use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
 use super::wait::DeliveryFacts;
@@ -27,6 +27,8 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) ordering_key: Option<OrderingKey>,
     /// The size of the largest group that the job may join. `None` for a [fresh](Self::is_fresh) job.
     pub(crate) group_limit: Option<usize>,
+    /// Whether the message has waited for another try, wherever that was, or is replayed.
+    is_retry: bool,
     pub(crate) status: Status,
     pub(crate) history: History,
     /// See [`Message::is_probe`].
@@ -86,6 +88,11 @@ impl<Db: InboxDatabase> Job<Db> {
             .waited()
             .and_then(|waited| receipt.at.checked_sub(waited));
         let row = receipt.row.as_deref();
+        let is_retry = match row {
+            Some(row) => row.waited.is_some(),
+            // No retry waits at a source without delays. Its redeliveries follow a restart, and keep their order.
+            None => receipt.is_redelivered && route.capabilities.max_delay.is_some(),
+        };
         let stored_time = row.and_then(|row| row.created_at);
         let identified = match (&subscriber, row.and_then(|row| row.id.clone())) {
             (Ok(_), Some(id)) => Ok((id, stored_time)),
@@ -108,6 +115,7 @@ impl<Db: InboxDatabase> Job<Db> {
             id,
             created_at,
             group_limit: runs_alone.then_some(1),
+            is_retry,
             received,
             route,
             receipt,
@@ -233,6 +241,7 @@ impl<Db: InboxDatabase> Job<Db> {
         let until = Instant::now() + delay;
         self.status = Status::Waiting { until, cause };
         self.group_limit = Some(1);
+        self.is_retry = true;
         self.is_probe = false;
     }
 
@@ -289,6 +298,14 @@ impl<Db: InboxDatabase> Ordered for Job<Db> {
             .ok()
             .or_else(of_row)
             .map_or(0, |it| it.lane)
+    }
+
+    fn class(&self) -> Class {
+        let subscriber = self.subscriber.as_ref();
+        Class {
+            kind: subscriber.map_or(WorkerKind::Ordinary, |it| it.worker_kind),
+            is_retry: self.is_retry,
+        }
     }
 
     fn ordering_key(&self) -> Option<OrderingKey> {

@@ -42,7 +42,7 @@ pub(crate) use dispatcher::Dispatcher;
 pub(crate) use intake::Intake;
 pub(crate) use job::{Job, Status};
 pub(crate) use prefetch::Prefetch;
-pub(crate) use queue::{Queue, Taken};
+pub(crate) use queue::{Queue, Taken, WorkerKind};
 pub(crate) use receipt::Receipt;
 pub(crate) use receiver::BrokerReceiver;
 pub(crate) use route::{Route, Subscriber};

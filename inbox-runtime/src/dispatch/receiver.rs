@@ -92,7 +92,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             }
             // Reading would move past the gap.
             let gap = gap::find(&*self.source).await;
-            let assignment = self.source.open(dispatcher.prefetch).await?;
+            let assignment = self.source.open(self.checks.limits.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
             self.tracker.health.record_up();
             let route = Arc::new(self.route.with(info.capabilities));
@@ -119,7 +119,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         tries: &mut u32,
     ) -> Result<(), SourceError> {
         // Each assignment has its own prefetch, because revoked deliveries of an earlier one may linger.
-        let prefetch = Prefetch::new(dispatcher.prefetch);
+        let prefetch = Prefetch::new(self.checks.limits.prefetch);
         self.tracker.meters.follow(&prefetch.slots);
         let intake = Intake::new(dispatcher, Arc::clone(&route));
         let mut paused = pin!(dispatcher.wait_for_pause_state(&route, true));

@@ -13,6 +13,7 @@ use inbox_core::{
 use tokio::sync::watch;
 
 use super::breaker::Breaker;
+use super::queue::WorkerKind;
 use crate::db::{Content, InboxDatabase, Recipients};
 use crate::observe::Counters;
 use crate::process::{History, Invalid, Message, Registered, takes_type};
@@ -24,6 +25,7 @@ pub(crate) struct Subscriber<Db: InboxDatabase> {
     pub(crate) handler: Arc<Registered<Db>>,
     /// The lane of its consumer in the queue.
     pub(crate) lane: usize,
+    pub(crate) worker_kind: WorkerKind,
     pub(crate) breaker: Breaker,
     /// For deliveries that have no id or cannot be stored. It is separate because they overtake the handler's messages,
     /// and because storing a message does not show that its handler works.

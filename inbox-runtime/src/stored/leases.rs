@@ -1,6 +1,6 @@
 //! The leases that this process holds. Workers settle them here without waiting, and the leaser writes the results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ impl<Db: InboxDatabase> Leases<Db> {
     pub(super) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
         let lanes = dispatcher.backlog.lanes.iter();
         let windows = lanes
-            .map(|lane| Window::new(lane.capacity, dispatcher.prefetch.get()))
+            .map(|lane| Window::new(lane.capacity, lane.prefetch))
             .collect();
         Self {
             dispatcher,
@@ -104,6 +104,7 @@ impl<Db: InboxDatabase> Leases<Db> {
 
     /// Marks the leases of all other rows as lost, so that their messages do not start.
     pub(super) fn keep_only(&self, rows: &[i64]) {
+        let rows = BTreeSet::from_iter(rows);
         for held in self.lock().held.values_mut() {
             held.is_lost |= !rows.contains(&held.row.lease.row);
         }

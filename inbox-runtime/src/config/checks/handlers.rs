@@ -139,7 +139,7 @@ fn handler_problems<Db: InboxDatabase>(
             "{problem}; a delay that its `retry(..)` omits comes from the builder's policy"
         ));
     }
-    let prefetch = config.prefetch();
+    let prefetch = config.prefetch([]);
     if let Some(batch) = spec.batch.filter(|batch| batch.max > prefetch) {
         problems.push(format!(
             "prefetch({prefetch}) cannot fill a batch of {}; raise the prefetch or lower `max`",

@@ -7,6 +7,9 @@ use crate::db::InboxDatabase;
 use crate::settings::{CircuitBreaker, Settings};
 use crate::wording::{list, out_of_range};
 
+/// Each call has a task, which exists even while it is idle.
+const MAX_CALLS_IN_FLIGHT: usize = 10_000;
+
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
     let settings = &config.settings;
     check_times(settings, problems);
@@ -87,6 +90,22 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
             "concurrency({concurrency}): {} writes one transaction at a time; set the concurrency to {limit}",
             Db::NAME
         ));
+    }
+    for (name, calls) in &config.calls_in_flight {
+        let call = format!("calls_in_flight({name:?}, {calls})");
+        if !config
+            .specs()
+            .any(|spec| spec.consumer == name && spec.has_steps)
+        {
+            problems.push(format!(
+                "{call} names no consumer with a handler that takes `Steps`; correct the name, or use \
+                 `consumer_concurrency`"
+            ));
+        } else if !(1..=MAX_CALLS_IN_FLIGHT).contains(calls) {
+            problems.push(format!(
+                "{call} must be between 1 and {MAX_CALLS_IN_FLIGHT}"
+            ));
+        }
     }
     for (name, workers) in &config.consumer_concurrency {
         let call = format!("consumer_concurrency({name:?}, {workers})");

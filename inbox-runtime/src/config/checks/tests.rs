@@ -173,6 +173,7 @@ async fn each_mistake_is_one_problem() {
         (plain().retention(seconds(59)), "retention(59 seconds)"),
         (plain().retention(Duration::MAX), "Retention::forever()"),
         (plain().concurrency(2), "concurrency(2)"),
+        (plain().calls_in_flight("billing", 9), "takes `Steps`"),
         (plain().listen_notify(), "PostgreSQL"),
         (
             one_source(&[spec().mode(Mode::Stored)]).relay(MemoryBroker::new()),

@@ -26,7 +26,11 @@ fn values(InboxBuilder { config }: InboxBuilder<Sqlite>) -> String {
     let windows = config
         .all_sources()
         .map(|(name, source)| config.redelivery_window_of(name, source));
-    let named = (Vec::from_iter(windows), config.consumer_concurrency);
+    let named = (
+        Vec::from_iter(windows),
+        config.consumer_concurrency,
+        config.calls_in_flight,
+    );
     let storage = (config.durability, config.migrate, config.namespace);
     format!("{:?}", (config.settings, sizes, named, storage))
 }
@@ -62,6 +66,7 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
                 SourceConfig::without_broker().redelivery_window(7 * day),
             )
             .consumer_concurrency("billing", 3)
+            .calls_in_flight("billing", 50)
     };
     let guide = include_str!("../../../docs/guide/settings.md");
     let toml = guide.split("```").find_map(|it| it.strip_prefix("toml"));

@@ -1,4 +1,7 @@
 //! One lane of the queue: first in, first out, and one worker at a time for each ordering key.
+//!
+//! Each kind of worker has one list of new items and one of retries. An ordering key spans all of them: it is in the
+//! list of its first item, and its other items wait behind that one.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -15,9 +18,38 @@ impl OrderingKey {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WorkerKind {
+    Ordinary,
+    /// Runs handlers with steps, and so spends most of its time waiting without a connection.
+    Calls,
+}
+
+/// Names one of a lane's lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Class {
+    pub(crate) kind: WorkerKind,
+    /// While retries and new items both wait, each get half of the lane's workers.
+    pub(crate) is_retry: bool,
+}
+
+impl Class {
+    /// Returns the other class of the same workers.
+    pub(super) const fn other(self) -> Self {
+        let is_retry = !self.is_retry;
+        Self { is_retry, ..self }
+    }
+
+    const fn index(self) -> usize {
+        2 * self.kind as usize + self.is_retry as usize
+    }
+}
+
 /// An item of the queue.
 pub(crate) trait Ordered {
     fn lane(&self) -> usize;
+
+    fn class(&self) -> Class;
 
     /// Items of one lane with the same key stay in order.
     fn ordering_key(&self) -> Option<OrderingKey>;
@@ -27,8 +59,8 @@ pub(crate) trait Ordered {
 }
 
 pub(super) struct Lane<T> {
-    /// The items and keys that any worker may take.
-    ready: VecDeque<Ready<T>>,
+    /// For each class, the items and keys that no worker owns.
+    ready: [VecDeque<Ready<T>>; 4],
     by_key: HashMap<OrderingKey, Keyed<T>>,
     /// For each worker, the keys that it owns and that may have waiting items.
     owned: Vec<VecDeque<OrderingKey>>,
@@ -67,7 +99,7 @@ impl End {
 impl<T: Ordered> Lane<T> {
     pub(super) fn new(workers: usize) -> Self {
         Self {
-            ready: VecDeque::new(),
+            ready: Default::default(),
             by_key: HashMap::new(),
             owned: vec![VecDeque::new(); workers],
             len: 0,
@@ -78,18 +110,23 @@ impl<T: Ordered> Lane<T> {
         self.len
     }
 
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+    pub(super) fn has_ready(&self, class: Class) -> bool {
+        !self.ready[class.index()].is_empty()
     }
 
-    pub(super) fn has_for(&self, worker: usize) -> bool {
-        self.has_ready() || !self.owned[worker].is_empty()
+    pub(super) fn has_for(&self, worker: usize, class: Class) -> bool {
+        let mut owned = self.owned[worker].iter().filter_map(|key| self.first(*key));
+        self.has_ready(class) || owned.any(|item| item.class() == class)
+    }
+
+    fn first(&self, key: OrderingKey) -> Option<&T> {
+        self.by_key.get(&key)?.waiting.front()
     }
 
     /// Removes all waiting items, even those with an owned key.
     pub(super) fn drain(&mut self) -> Vec<T> {
         let mut drained = Vec::with_capacity(self.len);
-        for ready in self.ready.drain(..) {
+        for ready in self.ready.iter_mut().flat_map(std::mem::take) {
             if let Ready::Item(item) = ready {
                 drained.push(item);
             }
@@ -104,8 +141,9 @@ impl<T: Ordered> Lane<T> {
 
     pub(super) fn put(&mut self, item: T, end: End) {
         self.len += 1;
+        let ready = &mut self.ready[item.class().index()];
         let Some(key) = item.ordering_key() else {
-            return end.put(&mut self.ready, Ready::Item(item));
+            return end.put(ready, Ready::Item(item));
         };
         let keyed = self.by_key.entry(key).or_insert_with(|| Keyed {
             waiting: VecDeque::new(),
@@ -118,41 +156,36 @@ impl<T: Ordered> Lane<T> {
         }
         match keyed.owner {
             _ if is_listed => {}
-            None => end.put(&mut self.ready, Ready::Key(key)),
+            None => end.put(ready, Ready::Key(key)),
             Some((worker, _)) => self.owned[worker].push_back(key),
         }
     }
 
-    /// Prefers the ready list, so that a busy key does not monopolize its worker.
-    pub(super) fn take(&mut self, worker: usize) -> Option<T> {
-        let item = match self.ready.pop_front() {
-            Some(Ready::Item(item)) => item,
-            Some(Ready::Key(key)) => self.take_keyed(worker, key)?,
-            None => self.take_owned(worker)?,
-        };
-        self.len -= 1;
-        Some(item)
-    }
-
-    /// Takes the next item of one tenant, and returns how many entries of the ready list it has overtaken.
+    /// Takes the next item of a class, and returns how many entries of its ready list it has overtaken. Prefers the
+    /// ready list, so that a busy key does not monopolize its worker.
     ///
-    /// The search is linear, but the prefetch bounds it. Only the first item of a key is considered.
-    pub(super) fn take_of(&mut self, worker: usize, tenant: &str) -> Option<(T, usize)> {
-        let matches = |item: &T| item.tenant() == Some(tenant);
-        let key_matches = |key: &OrderingKey| {
-            let first = self.by_key.get(key).and_then(|keyed| keyed.waiting.front());
-            first.is_some_and(matches)
-        };
-        let position = self.ready.iter().position(|ready| match ready {
+    /// The search for a `tenant` is linear, but the prefetch bounds it. Only the first item of a key is considered.
+    pub(super) fn take(
+        &mut self,
+        worker: usize,
+        class: Class,
+        tenant: Option<&str>,
+    ) -> Option<(T, usize)> {
+        let matches = |item: &T| tenant.is_none() || item.tenant() == tenant;
+        let list = class.index();
+        let position = self.ready[list].iter().position(|ready| match ready {
             Ready::Item(item) => matches(item),
-            Ready::Key(key) => key_matches(key),
+            Ready::Key(key) => self.first(*key).is_some_and(matches),
         });
         let (next, overtaken) = match position {
-            Some(position) => (self.ready.remove(position)?, position),
+            Some(position) => (self.ready[list].remove(position)?, position),
             None => {
-                let owned = &mut self.owned[worker];
-                let key = owned.remove(owned.iter().position(key_matches)?)?;
-                (Ready::Key(key), self.ready.len())
+                let position = self.owned[worker].iter().position(|key| {
+                    self.first(*key)
+                        .is_some_and(|item| item.class() == class && matches(item))
+                })?;
+                let key = self.owned[worker].remove(position)?;
+                (Ready::Key(key), self.ready[list].len())
             }
         };
         let item = match next {
@@ -161,15 +194,6 @@ impl<T: Ordered> Lane<T> {
         };
         self.len -= 1;
         Some((item, overtaken))
-    }
-
-    fn take_owned(&mut self, worker: usize) -> Option<T> {
-        loop {
-            let key = self.owned[worker].pop_front()?;
-            if let Some(item) = self.take_keyed(worker, key) {
-                return Some(item);
-            }
-        }
     }
 
     fn take_keyed(&mut self, worker: usize, key: OrderingKey) -> Option<T> {
@@ -183,24 +207,22 @@ impl<T: Ordered> Lane<T> {
         Some(item)
     }
 
-    /// Records that the owner has finished one item. Returns `true` if the key became ready for other workers.
-    pub(super) fn release(&mut self, key: OrderingKey, then: End) -> bool {
-        let Some(keyed) = self.by_key.get_mut(&key) else {
-            return false;
-        };
+    /// Records that the owner has finished one item. If the key became ready, returns which workers can take it.
+    pub(super) fn release(&mut self, key: OrderingKey, then: End) -> Option<WorkerKind> {
+        let keyed = self.by_key.get_mut(&key)?;
         match keyed.owner.take() {
             Some((worker, taken)) if taken > 1 => {
                 keyed.owner = Some((worker, taken - 1));
-                return false;
+                return None;
             }
             Some((worker, _)) => self.owned[worker].retain(|owned| *owned != key),
             None => {}
         }
-        if keyed.waiting.is_empty() {
+        let Some(class) = keyed.waiting.front().map(T::class) else {
             self.by_key.remove(&key);
-            return false;
-        }
-        then.put(&mut self.ready, Ready::Key(key));
-        true
+            return None;
+        };
+        then.put(&mut self.ready[class.index()], Ready::Key(key));
+        Some(class.kind)
     }
 }

@@ -3,6 +3,7 @@
 mod delayed;
 mod in_flight;
 mod lane;
+mod shares;
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,80 +12,91 @@ use tokio::sync::Notify;
 
 pub(crate) use self::delayed::Delayed;
 pub(super) use self::in_flight::{InFlight, InFlightGuard};
+pub(crate) use self::lane::{Class, Ordered, OrderingKey, WorkerKind};
 use self::lane::{End, Lane};
-pub(crate) use self::lane::{Ordered, OrderingKey};
+use self::shares::{Shares, Slot};
 
 /// An unbounded queue. Its producers limit its size.
 pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
-    /// Wakes the worker that began to wait last, so that the others stay idle and can release their connections.
-    work_available: Notify,
+    /// The number of ordinary workers. The workers for calls have the numbers after theirs.
+    ordinary: usize,
+    /// For each kind, wakes the worker that began to wait last, so that the others stay idle.
+    work_available: [Notify; 2],
     /// Wakes workers that wait in `take_more`, when their lane has no room for another worker.
     more_available: Notify,
 }
 
 struct State<T> {
     lanes: Vec<Lane<T>>,
-    /// For each lane, how many workers may serve it, and how many do.
-    limits: Vec<usize>,
-    busy: Vec<usize>,
-    /// Lanes that also share a combined limit, and that limit.
-    joint: (Vec<usize>, usize),
-    /// For each worker, the lane that it serves from taking an item until it asks for the next one.
-    serves: Vec<Option<usize>>,
-    /// The lane that wins a tie.
-    turn: usize,
+    /// One for each kind of worker.
+    shares: [Shares; 2],
+    /// One for each worker.
+    serves: Vec<Option<Slot>>,
 }
 
 impl<T: Ordered> Queue<T> {
-    /// Creates a queue for the workers `0..workers`, with one lane for each of `limits`.
-    pub(crate) fn new(workers: usize, limits: impl IntoIterator<Item = usize>) -> Arc<Self> {
-        let limits = Vec::from_iter(limits);
+    /// Creates a queue whose lanes may each use up to `limits` of the `ordinary` workers, and have `calls` in addition.
+    pub(crate) fn new(ordinary: usize, limits: &[usize], calls: &[usize]) -> Arc<Self> {
+        let workers = ordinary + calls.iter().sum::<usize>();
         Arc::new(Self {
             state: Mutex::new(State {
                 lanes: limits.iter().map(|_| Lane::new(workers)).collect(),
-                busy: vec![0; limits.len()],
-                limits,
-                joint: (Vec::new(), workers),
+                shares: [
+                    Shares::new(WorkerKind::Ordinary, limits),
+                    Shares::new(WorkerKind::Calls, calls),
+                ],
                 serves: vec![None; workers],
-                turn: 0,
             }),
-            work_available: Notify::new(),
+            ordinary,
+            work_available: Default::default(),
             more_available: Notify::new(),
         })
     }
 
-    /// Limits the total number of workers that serve these lanes.
+    /// Returns the number of workers of both kinds.
+    pub(crate) fn workers(&self) -> usize {
+        self.lock().serves.len()
+    }
+
+    /// Limits the total number of ordinary workers that serve these lanes.
     pub(crate) fn limit_together(&self, lanes: Vec<usize>, workers: usize) {
-        self.lock().joint = (lanes, workers);
+        self.lock().shares[WorkerKind::Ordinary as usize].joint = (lanes, workers);
     }
 
     pub(crate) fn push(&self, item: T) {
-        let (mut state, lane) = (self.lock(), item.lane());
-        state.put(item, End::Back);
-        let has_room = state.has_room(lane);
+        let (mut state, lane, kind) = (self.lock(), item.lane(), item.class().kind);
+        state.lanes[lane].put(item, End::Back);
+        let has_room = state.shares[kind as usize].has_room(lane);
         drop(state);
         if !has_room {
             self.more_available.notify_waiters();
         }
-        self.work_available.notify_last();
+        self.work_for(kind).notify_last();
     }
 
     /// Returns an item to its position. To keep the order of several, put the last one back first.
     pub(crate) fn put_back(&self, taken: Taken<T>) {
+        let (mut state, lane, class) = (self.lock(), taken.lane(), taken.class());
         // While the key is still owned, so that no other worker gets the item behind it.
-        self.lock().put(taken.item, End::Front(taken.overtaken));
+        state.lanes[lane].put(taken.item, End::Front(taken.overtaken));
+        if taken.has_turn {
+            state.shares[class.kind as usize].restore_turn((lane, class));
+        }
+        drop(state);
         if let Some(mut ownership) = taken.ownership {
             ownership.then = End::Front(taken.overtaken);
         }
-        self.work_available.notify_last();
+        self.work_for(class.kind).notify_last();
     }
 
     /// Takes the next available item for a worker that has finished its previous one.
     pub(crate) fn try_take(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
         let mut state = self.lock();
-        state.assign(worker);
-        self.take_from_lane(state, worker, None)
+        state.assign(worker, self.kind_of(worker));
+        let mut taken = self.take_from_lane(state, worker, None)?;
+        taken.has_turn = true;
+        Some(taken)
     }
 
     /// Takes another item from the lane that the worker is serving. With a `tenant`, skips those of others.
@@ -102,18 +114,17 @@ impl<T: Ordered> Queue<T> {
         worker: usize,
         tenant: Option<&str>,
     ) -> Option<Taken<T>> {
-        let lane = state.serves[worker]?;
-        let (item, overtaken) = match tenant {
-            None => (state.lanes[lane].take(worker), None),
-            Some(tenant) => state.lanes[lane].take_of(worker, tenant).unzip(),
-        };
-        let has_more = state.needs_worker();
+        let (lane, class) = state.serves[worker]?;
+        let mut take = |class| state.lanes[lane].take(worker, class, tenant);
+        // A group fills up with the other class, so that a few retries do not make a batch linger.
+        let taken = take(class).or_else(|| take(class.other()));
+        let has_more = state.needs_worker(class.kind);
         drop(state);
         if has_more {
             // Notifications do not add up, so each worker wakes the next.
-            self.work_available.notify_last();
+            self.work_for(class.kind).notify_last();
         }
-        let item = item?;
+        let (item, overtaken) = taken?;
         let ownership = item.ordering_key().map(|key| Ownership {
             queue: Arc::clone(self),
             lane,
@@ -123,7 +134,8 @@ impl<T: Ordered> Queue<T> {
         Some(Taken {
             item,
             ownership,
-            overtaken: overtaken.unwrap_or(0),
+            overtaken,
+            has_turn: false,
         })
     }
 
@@ -133,7 +145,7 @@ impl<T: Ordered> Queue<T> {
             if let Some(taken) = self.try_take(worker) {
                 return taken;
             }
-            self.work_available.notified().await;
+            self.work_for(self.kind_of(worker)).notified().await;
         }
     }
 
@@ -143,15 +155,16 @@ impl<T: Ordered> Queue<T> {
         worker: usize,
         tenant: Option<&str>,
     ) -> Option<Taken<T>> {
+        let kind = self.kind_of(worker);
         loop {
             let more_available = self.more_available.notified();
-            let is_needed = self.lock().needs_worker();
+            let is_needed = self.lock().needs_worker(kind);
             let taken = self.try_take_more(worker, tenant);
             if taken.is_some() || is_needed {
                 return taken;
             }
             tokio::select! {
-                () = self.work_available.notified() => {}
+                () = self.work_for(kind).notified() => {}
                 () = more_available => {}
             }
         }
@@ -169,14 +182,30 @@ impl<T: Ordered> Queue<T> {
             if !drained.is_empty() {
                 return drained;
             }
-            self.work_available.notified().await;
+            tokio::select! {
+                () = self.work_for(WorkerKind::Ordinary).notified() => {}
+                () = self.work_for(WorkerKind::Calls).notified() => {}
+            }
         }
     }
 
     /// Returns one worker's share of a lane's items, including the one that it has taken.
     pub(crate) fn fair_share(&self, lane: usize) -> usize {
         let state = self.lock();
-        (state.lanes[lane].len() + 1).div_ceil(state.limits[lane])
+        let workers = state.shares[WorkerKind::Ordinary as usize].limit(lane);
+        (state.lanes[lane].len() + 1).div_ceil(workers)
+    }
+
+    const fn kind_of(&self, worker: usize) -> WorkerKind {
+        if worker < self.ordinary {
+            WorkerKind::Ordinary
+        } else {
+            WorkerKind::Calls
+        }
+    }
+
+    const fn work_for(&self, kind: WorkerKind) -> &Notify {
+        &self.work_available[kind as usize]
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
@@ -185,38 +214,20 @@ impl<T: Ordered> Queue<T> {
 }
 
 impl<T: Ordered> State<T> {
-    fn put(&mut self, item: T, end: End) {
-        self.lanes[item.lane()].put(item, end);
-    }
-
-    /// Assigns a worker to the least busy lane that has room and an item for it.
-    fn assign(&mut self, worker: usize) {
-        if let Some(left) = self.serves[worker] {
-            self.busy[left] -= 1;
+    fn assign(&mut self, worker: usize, kind: WorkerKind) {
+        let shares = &mut self.shares[kind as usize];
+        if let Some(slot) = self.serves[worker] {
+            shares.leave(slot);
         }
-        let open = self
-            .with_room()
-            .filter(|lane| self.lanes[*lane].has_for(worker));
-        self.serves[worker] = open.min_by_key(|lane| self.busy[*lane]);
-        if let Some(lane) = self.serves[worker] {
-            self.busy[lane] += 1;
-            self.turn = lane + 1;
+        self.serves[worker] = shares.pick(|&(lane, class)| self.lanes[lane].has_for(worker, class));
+        if let Some(slot) = self.serves[worker] {
+            shares.enter(slot);
         }
     }
 
-    fn needs_worker(&self) -> bool {
-        self.with_room().any(|lane| self.lanes[lane].has_ready())
-    }
-
-    fn with_room(&self) -> impl Iterator<Item = usize> {
-        let in_turn = (self.turn..self.lanes.len()).chain(0..self.turn);
-        in_turn.filter(|lane| self.has_room(*lane))
-    }
-
-    fn has_room(&self, lane: usize) -> bool {
-        let (lanes, limit) = &self.joint;
-        let together = || lanes.iter().map(|lane| self.busy[*lane]).sum::<usize>();
-        self.busy[lane] < self.limits[lane] && (!lanes.contains(&lane) || together() < *limit)
+    fn needs_worker(&self, kind: WorkerKind) -> bool {
+        let is_ready = |&(lane, class): &Slot| self.lanes[lane].has_ready(class);
+        self.shares[kind as usize].pick(is_ready).is_some()
     }
 }
 
@@ -226,6 +237,8 @@ pub(crate) struct Taken<T: Ordered> {
     ownership: Option<Ownership<T>>,
     /// If it were put back ahead of the entries that it overtook, its tenant could starve the others.
     overtaken: usize,
+    /// Whether taking it used up a turn. A worker that looks ahead puts retries back, and they would lose every turn.
+    has_turn: bool,
 }
 
 impl<T: Ordered> Taken<T> {
@@ -235,6 +248,7 @@ impl<T: Ordered> Taken<T> {
             item,
             ownership: None,
             overtaken: 0,
+            has_turn: false,
         }
     }
 
@@ -268,9 +282,9 @@ struct Ownership<T: Ordered> {
 
 impl<T: Ordered> Drop for Ownership<T> {
     fn drop(&mut self) {
-        let is_ready = self.queue.lock().lanes[self.lane].release(self.key, self.then);
-        if is_ready {
-            self.queue.work_available.notify_last();
+        let ready_for = self.queue.lock().lanes[self.lane].release(self.key, self.then);
+        if let Some(kind) = ready_for {
+            self.queue.work_for(kind).notify_last();
         }
     }
 }
@@ -281,10 +295,21 @@ mod tests {
 
     use super::*;
 
-    /// The letter is the ordering key; capitals have a lane of their own. A tenant follows an `@`.
+    /// The letter is the ordering key; capitals have a lane of their own. A tenant follows an `@`. A `!` marks a
+    /// retry, and a `*` a call.
     impl Ordered for &str {
         fn lane(&self) -> usize {
             usize::from(self.starts_with(char::is_uppercase))
+        }
+
+        fn class(&self) -> Class {
+            let kind = if self.contains('*') {
+                WorkerKind::Calls
+            } else {
+                WorkerKind::Ordinary
+            };
+            let is_retry = self.contains('!');
+            Class { kind, is_retry }
         }
 
         fn ordering_key(&self) -> Option<OrderingKey> {
@@ -297,8 +322,45 @@ mod tests {
     }
 
     #[test]
+    fn a_key_stays_in_order_across_kinds_of_workers_and_retries() {
+        let queue = Queue::new(1, &[1], &[1]);
+        let items = [("a1", 0), ("a2*", 1), ("a3!", 0)];
+        for (item, _) in items {
+            queue.push(item);
+        }
+        for (item, worker) in items {
+            assert!(queue.try_take(1 - worker).is_none());
+            let taken = queue.try_take(worker).unwrap();
+            assert_eq!(*taken, item);
+            assert!(queue.try_take(0).is_none() && queue.try_take(1).is_none());
+        }
+    }
+
+    #[test]
+    fn retries_get_half_of_the_workers_however_long_they_run() {
+        let queue = Queue::new(2, &[2], &[]);
+        for item in ["a", "b", "c", "d", "x!", "y!", "z!"] {
+            queue.push(item);
+        }
+        let taken = [0, 1, 1, 1, 0, 0].map(|worker| *queue.try_take(worker).unwrap());
+        assert_eq!(taken, ["x!", "a", "b", "c", "y!", "z!"]);
+    }
+
+    #[test]
+    fn an_item_that_is_put_back_keeps_its_turn() {
+        let queue = Queue::new(1, &[1, 1], &[]);
+        for item in ["a", "b", "x!", "y!", "A"] {
+            queue.push(item);
+        }
+        for item in ["x!", "A", "a", "y!", "b"] {
+            queue.put_back(queue.try_take(0).unwrap());
+            assert_eq!(*queue.try_take(0).unwrap(), item);
+        }
+    }
+
+    #[test]
     fn a_tenant_overtakes_others_only_with_the_items_that_it_keeps() {
-        let queue = Queue::new(1, [1]);
+        let queue = Queue::new(1, &[1], &[]);
         for item in ["a1@x", "b1@y", "c1@x", "a2@x", "c2@x"] {
             queue.push(item);
         }
@@ -316,7 +378,7 @@ mod tests {
 
     #[test]
     fn a_worker_picks_the_lane_with_the_fewest_workers_within_its_limit() {
-        let queue = Queue::new(4, [2, 2]);
+        let queue = Queue::new(4, &[2, 2], &[]);
         for item in ["a", "b", "c", "d", "A", "B"] {
             queue.push(item);
         }
@@ -327,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_worker_that_waits_for_more_of_a_full_lane_is_woken() {
-        let queue = Queue::new(2, [1]);
+        let queue = Queue::new(2, &[1], &[]);
         queue.push("a");
         let _first = queue.try_take(0);
         let (mut more_available, mut idle) =
@@ -345,7 +407,7 @@ mod tests {
 
     #[test]
     fn lanes_take_turns_with_one_worker() {
-        let queue = Queue::new(1, [1, 1]);
+        let queue = Queue::new(1, &[1, 1], &[]);
         for item in ["a", "b", "A", "B"] {
             queue.push(item);
         }
@@ -357,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_requeued_job_keeps_its_position_within_its_key() {
-        let queue = Queue::new(2, [2]);
+        let queue = Queue::new(2, &[2], &[]);
         for item in ["a1", "a2", "a3"] {
             queue.push(item);
         }
