@@ -147,8 +147,6 @@ configs:
       pool_mode = transaction
       default_pool_size = 2
       ignore_startup_parameters = extra_float_digits
-      server_reset_query = DISCARD ALL
-      server_reset_query_always = 1
   pgbouncer-users:
     content: |
       "inbox" "inbox"

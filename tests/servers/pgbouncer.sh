@@ -1,9 +1,9 @@
 # shellcheck shell=bash
 # PgBouncer. Sourced by tests/services.
-# Runs in front of the PostgreSQL in the same DIR, in transaction mode, with the documented settings.
+# Runs in front of the PostgreSQL in the same DIR, in transaction mode, where it does not reset its sessions.
 
 pgbouncer_packages() { echo pgbouncer; }
-pgbouncer_installed() { command -v pgbouncer >/dev/null; }
+pgbouncer_installed() { command -v "${PGBOUNCER_BIN:-pgbouncer}" >/dev/null; }
 pgbouncer_ports() { echo pool; }
 pgbouncer_start() {
     local home as=() left=10 looked=$SECONDS
@@ -27,16 +27,22 @@ listen_port = $(port pgbouncer pool)
 unix_socket_dir =
 auth_type = trust
 auth_file = $home/users
+stats_users = inbox
 pool_mode = transaction
 default_pool_size = 2
 ignore_startup_parameters = extra_float_digits
-server_reset_query = DISCARD ALL
-server_reset_query_always = 1
 ${PGBOUNCER_EXTRA_CONF:-}
 END
-    launch pgbouncer main "${as[@]}" "$(command -v pgbouncer)" "$home/pgbouncer.ini"
+    launch pgbouncer main "${as[@]}" "$(command -v "${PGBOUNCER_BIN:-pgbouncer}")" "$home/pgbouncer.ini"
 }
 pgbouncer_ready() {
     "$(postgres_bin)/psql" -X -q -h 127.0.0.1 -p "$(port pgbouncer pool)" -U inbox -d inbox -c 'SELECT 1'
 }
-pgbouncer_env() { echo "PGBOUNCER_URL=postgres://inbox:inbox@127.0.0.1:$(port pgbouncer pool)/inbox"; }
+# The URL turns off sqlx's statement cache unless the running pooler supports prepared statements.
+pgbouncer_env() {
+    local server config options='?statement-cache-capacity=0'
+    server="postgres://inbox:inbox@127.0.0.1:$(port pgbouncer pool)"
+    config=$("$(postgres_bin)/psql" -X -At "$server/pgbouncer" -c 'SHOW CONFIG' 2>/dev/null) || true
+    if grep -q '^max_prepared_statements|[1-9]' <<<"$config"; then options=; fi
+    echo "PGBOUNCER_URL=$server/inbox$options"
+}

@@ -36,11 +36,12 @@ FROM (SELECT (extract(epoch FROM now()) * 1000000)::bigint) AS transaction (star
 PREPARE {name} (bigint) AS
 SELECT $1, num_nulls(
     1 / (extract(epoch FROM now()) * 1000000 = $1)::int,
-    set_config('role', current_setting('role'), set_config('role', {role}, false) IS NOT NULL),
+    set_config('role', current_setting('role'), set_config('role', {role}, {is_local}) IS NOT NULL),
     set_config('synchronous_commit', {stronger_level}
-        -> current_setting('synchronous_commit') ->> set_config('synchronous_commit', {synchronous_commit}, false), true),
-    set_config('client_encoding', 'UTF8', false),
-    set_config('default_transaction_read_only', 'on', false){citus_guard},
+        -> current_setting('synchronous_commit')
+        ->> set_config('synchronous_commit', {synchronous_commit}, {is_local}), true),
+    set_config('client_encoding', 'UTF8', {is_local}),
+    set_config('default_transaction_read_only', 'on', {is_local}){citus_guard},
     CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL THEN {two_phase}() END);
 
 -- name: response

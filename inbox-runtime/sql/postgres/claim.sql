@@ -84,14 +84,16 @@ SELECT pg_current_xact_id_if_assigned(),
 -- the session's until the transaction ends, and the server evaluates arguments from left to right. So each nested call
 -- reads the handler's value, gives the session the pool's, and then sets the handler's again as a local value.
 -- {stronger_level} maps two levels of `synchronous_commit` to the stronger one, so a handler can only raise it.
+-- {is_local} is true behind a pooler, where the session is not ours to change.
 PREPARE {name} (xid8) AS
 SELECT $1 WHERE 0 = num_nulls(
     1 / CASE WHEN pg_current_xact_id_if_assigned() = $1 THEN 1 ELSE 0 END,
-    set_config('role', current_setting('role'), set_config('role', {role}, false) IS NOT NULL),
+    set_config('role', current_setting('role'), set_config('role', {role}, {is_local}) IS NOT NULL),
     set_config('synchronous_commit', {stronger_level}
-        -> current_setting('synchronous_commit') ->> set_config('synchronous_commit', {synchronous_commit}, false), true),
-    set_config('client_encoding', 'UTF8', false),
-    set_config('default_transaction_read_only', 'on', false){citus_guard});
+        -> current_setting('synchronous_commit')
+        ->> set_config('synchronous_commit', {synchronous_commit}, {is_local}), true),
+    set_config('client_encoding', 'UTF8', {is_local}),
+    set_config('default_transaction_read_only', 'on', {is_local}){citus_guard});
 
 -- name: begin_bookkeeping
 -- Precedes any statements between the fence and COMMIT. Saves the handler's role and planner settings, and replaces them

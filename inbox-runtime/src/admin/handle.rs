@@ -133,6 +133,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             behind_pooler,
             waits_for_standbys: false,
         };
+        Db::check_pooler(&pool, behind_pooler).await?;
         let mut conn = ConnectionGuard::new(pool.acquire().await?);
         let inspection = match Db::inspect(&mut conn.conn, tables, &options).await {
             // The connection does not match the configuration.

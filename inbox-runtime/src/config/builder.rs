@@ -644,34 +644,21 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// Declares that the pool connects through a pooler in transaction mode, such as PgBouncer. PostgreSQL only.
     ///
-    /// Without this declaration, [`build`](Self::build) fails if it detects such a pooler.
+    /// The inbox then sets nothing that outlives a transaction, so the pooler needs no reset query. This also works on
+    /// a direct connection. It is off by default, because the server has to plan each claim, and claims need their own
+    /// round trip.
     ///
-    /// Configure PgBouncer as follows, so that no session state leaks from one transaction to the next:
-    ///
-    /// ```ini
-    /// pool_mode = transaction
-    /// server_reset_query = DISCARD ALL
-    /// server_reset_query_always = 1
-    /// ignore_startup_parameters = extra_float_digits
-    /// ```
-    ///
-    /// Also set `statement_cache_capacity(0)` on the pool, as in the example. If you use that pool outside handlers,
-    /// run statements with parameters in a transaction. Run migrations over a direct connection, because they take a
-    /// session-level lock.
-    ///
-    /// This mode is slower: statements are prepared again in every transaction, and claims need their own round trip.
-    /// It also cannot stop a handler from writing after it has ended the inbox's transaction. After a raw `COMMIT`, the
-    /// message is dead-lettered with the reason `handler_committed`. After a raw `ROLLBACK`, the message is retried,
-    /// and the writes that followed the `ROLLBACK` are repeated.
+    /// [`build`](Self::build) fails if it detects such a pooler without this declaration, or one that does not support
+    /// the pool's statement cache. [The guide](crate::guide::databases#hosted-postgresql-and-poolers) lists what your
+    /// own queries need.
     ///
     /// # Examples
     ///
     /// ```
     /// # #[cfg(feature = "postgres")]
-    /// # async fn example(options: sqlx::postgres::PgConnectOptions) -> sqlx::Result<()> {
-    /// let pool = sqlx::PgPool::connect_with(options.statement_cache_capacity(0)).await?;
+    /// # fn example(pool: sqlx::PgPool) {
     /// let builder = inbox_runtime::Inbox::builder(pool).behind_transaction_pooler();
-    /// # Ok(()) }
+    /// # }
     /// ```
     pub const fn behind_transaction_pooler(mut self) -> Self {
         self.config.settings.behind_pooler = true;

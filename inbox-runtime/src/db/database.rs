@@ -125,11 +125,14 @@ pub(crate) trait Storage:
         ready(Ok(Vec::new()))
     }
 
-    /// Returns `true` if the pool's connections were observed sharing server sessions, as they do behind a transaction
-    /// pooler. `false` does not rule that out.
+    /// Fails with [`sqlx::Error::Configuration`] if it detects a transaction pooler that is not expected, or that does
+    /// not support the pool's statement cache. It must precede any cached statement.
     #[must_use]
-    fn share_sessions(_pool: &Pool<Self>) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        ready(Ok(false))
+    fn check_pooler(
+        _pool: &Pool<Self>,
+        _is_expected: bool,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        ready(Ok(()))
     }
 
     /// Returns a SELECT of the open transactions that may have taken an id for `table`, if the server can list them.

@@ -22,17 +22,13 @@ pub(crate) async fn inspect<Db: InboxDatabase>(
     clock: &Clock,
     handler: Option<&HandlerSpec>,
 ) -> sqlx::Result<Inspection<Db>> {
+    Db::check_pooler(pool, options.behind_pooler).await?;
     let mut conn = ConnectionGuard::new(pool.acquire().await?);
     let mut inspection = Db::inspect(&mut conn.conn, tables, options).await?;
     let sequences = Db::check_sequences(&mut conn.conn, &inspection.statements).await?;
     inspection.findings.extend(sequences);
     clock.record(Db::now(&mut conn.conn).await?);
     conn.done();
-    if !options.behind_pooler && Db::share_sessions(pool).await? {
-        inspection
-            .findings
-            .insert(0, Finding::problem(Finding::SHARED_SESSIONS));
-    }
     // After a problem, the trial would only report it again in the server's words.
     let findings = &mut inspection.findings;
     if findings.iter().all(|it| it.severity == Severity::Warning) {

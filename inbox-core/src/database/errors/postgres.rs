@@ -9,9 +9,9 @@ pub const DIVISION_BY_ZERO: &str = "22012";
 pub const UNIQUE_VIOLATION: &str = "23505";
 pub const READ_ONLY_TRANSACTION: &str = "25006";
 pub const IN_FAILED_TRANSACTION: &str = "25P02";
-pub const UNKNOWN_STATEMENT: &str = "26000";
 pub const SERIALIZATION_FAILURE: &str = "40001";
 pub const DEADLOCK_DETECTED: &str = "40P01";
+pub const DUPLICATE_STATEMENT: &str = "42P05";
 pub const LOCK_NOT_AVAILABLE: &str = "55P03";
 pub const QUERY_CANCELED: &str = "57014";
 
@@ -43,7 +43,7 @@ pub(crate) fn classify_code(error: &dyn DatabaseError) -> ErrorClass {
         // A column has a different type or is generated; a name is ambiguous or refers to the wrong kind of object.
         "42804" | "42846" | "42P08" | "428C9" | "42702" | "42725" | "42809" => Schema,
         // Stale state cached by the connection: prepared statements, parameter types, type OIDs.
-        UNKNOWN_STATEMENT | "42P05" | "22P03" | "XX000" => Connection,
+        "26000" | DUPLICATE_STATEMENT | "22P03" | "XX000" => Connection,
         // Transaction and idle-session timeouts, which a slow handler can reach.
         "25P03" | "25P04" | "57P05" => Connection,
         // This message exceeds temp_file_limit.

@@ -104,6 +104,9 @@ enum Value<'a> {
 /// A statement and the values of its parameters `$1`, `$2`, ...
 ///
 /// Only validated names and numbers may be interpolated. The driver caches the prepared statement by its text.
+///
+/// The driver prepares and runs a query in separate requests, even if it has no parameters. Outside a transaction, a
+/// pooler can send those to different server sessions, so use plain text there, as in [`all_rows`].
 pub(crate) struct Query<'a, Db> {
     text: String,
     values: Vec<Value<'a>>,

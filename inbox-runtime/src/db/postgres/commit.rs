@@ -4,11 +4,10 @@ use inbox_core::Isolation;
 use sqlx::{Connection as _, Postgres};
 
 use super::claim::push_claims;
-use super::dialect::Statements;
 use super::durability::{push_commit, record_server};
 use super::errors::{
     DIVISION_BY_ZERO, IN_FAILED_TRANSACTION, LOCK_NOT_AVAILABLE, QUERY_CANCELED,
-    READ_ONLY_TRANSACTION, SERIALIZATION_FAILURE, UNKNOWN_STATEMENT, is_known_rollback, sqlstate,
+    READ_ONLY_TRANSACTION, SERIALIZATION_FAILURE, is_known_rollback, sqlstate,
 };
 use super::literals::{plain_array, text, texts};
 use super::pipeline::{Pipeline, State, transaction_of};
@@ -32,7 +31,7 @@ impl Committing for Postgres {
         }
         // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
         if let Err(error) = backend.tx.conn().flush().await {
-            return (fence_failed(&backend.statements, error), None);
+            return (fence_failed(error), None);
         }
         backend.state.sent_commit = true;
         backend.state.set_interruptible(None);
@@ -70,7 +69,7 @@ impl Committing for Postgres {
         let failed = results.completed() + 1;
         let outcome = match results.error {
             None => CommitOutcome::OutOfSync,
-            Some(error) if failed <= fence => fence_failed(statements, error),
+            Some(error) if failed <= fence => fence_failed(error),
             Some(error) if failed < commit => bookkeeping_failed(error),
             Some(error)
                 if citus.is_some_and(|citus| citus.record_failed_commit(done.keys, &error)) =>
@@ -140,14 +139,12 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     pipeline.call(Prepared::EndBookkeeping);
 }
 
-fn fence_failed(statements: &Statements, error: sqlx::Error) -> CommitOutcome {
+fn fence_failed(error: sqlx::Error) -> CommitOutcome {
     match sqlstate(&error) {
         // Without a response from the server, the whole pipeline may have run.
         None => CommitOutcome::Unknown(error),
         Some(IN_FAILED_TRANSACTION) => CommitOutcome::Aborted,
         Some(DIVISION_BY_ZERO) => CommitOutcome::Gone,
-        // A pooler reassigns the session when the transaction ends.
-        Some(UNKNOWN_STATEMENT) if statements.behind_pooler => CommitOutcome::Gone,
         Some(_) => CommitOutcome::FenceFailed(error),
     }
 }

@@ -39,7 +39,8 @@ pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: PostgresSql,
     pub(super) shared_sql: SharedSql,
-    /// The statements that give a session a worker's own settings, and those that undo them.
+    /// The statements that give a session a worker's own settings, and those that undo them. Behind a pooler, the
+    /// settings last for one transaction, and nothing needs to be undone.
     pub(super) set_for_worker: Vec<String>,
     pub(super) set_for_pool: Vec<String>,
     /// The statements that undo [`INDEX_PLANS`] for the rest of a transaction.
@@ -64,11 +65,9 @@ impl Statements {
     /// Returns `true` if COMMIT AND CHAIN can replace a BEGIN.
     ///
     /// After an unreleased savepoint, older servers may pass on the modes of another transaction. Citus forwards the
-    /// modes of a BEGIN to its worker nodes. Behind a pooler, the worker's settings precede each BEGIN.
+    /// modes of a BEGIN to its worker nodes.
     pub(super) const fn can_chain(&self) -> bool {
-        matches!(self.version, 150_005..=159_999 | 160_001..)
-            && self.citus.is_none()
-            && !self.behind_pooler
+        matches!(self.version, 150_005..=159_999 | 160_001..) && self.citus.is_none()
     }
 
     /// Returns `Some` if the claims are on the worker nodes of a Citus cluster.

@@ -69,7 +69,7 @@ impl Replicating for Postgres {
         conn: &mut PgConnection,
         statements: &Statements,
     ) -> sqlx::Result<Replication> {
-        // Planning takes longer than running it, but a pooler does not keep prepared statements.
+        // Planning takes longer than running it, but behind a pooler a `Query` needs a transaction.
         let rows = if statements.behind_pooler {
             all_rows::<Self>(conn, REPLICATION).await?
         } else {

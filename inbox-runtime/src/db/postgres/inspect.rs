@@ -13,7 +13,7 @@ use super::citus::objects;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
 use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements, timeouts};
 use super::literals::text;
-use super::{durability, partitions, pooler};
+use super::{durability, partitions};
 use crate::db::driver::begin::IDLE_MARGIN;
 use crate::db::driver::query::run;
 use crate::db::driver::table_names::TableNames;
@@ -45,8 +45,7 @@ pub(super) async fn inspect(
     tables: &Tables,
     options: &InspectOptions,
 ) -> sqlx::Result<Inspection<Postgres>> {
-    pooler::check(conn, options.behind_pooler).await?;
-    // Use one transaction, because behind a pooler the driver's prepared statements do not outlast it.
+    // Use one transaction, because behind a pooler a query with parameters needs one.
     let mut tx = conn.begin().await?;
     let schema = resolve_schema(&mut tx, tables).await?;
     let mut names = TableNames::new::<Postgres>(tables, &schema);
@@ -72,41 +71,61 @@ pub(super) async fn inspect(
     tx.rollback().await?;
 
     settings.check(options, layout.is_some(), &mut findings);
-    if options.behind_pooler {
-        findings.extend(pooler::cache_finding(conn));
-    }
     let idle = options.max_handler.saturating_add(IDLE_MARGIN);
     let worker_timeouts = timeouts(options.claim_timeout, idle.min(settings.idle_limit));
     let timeout_texts = worker_timeouts.map(|(name, ms)| (name, ms.to_string()));
-    let mut worker_settings = vec![READ_ONLY];
-    worker_settings.extend(timeout_texts.iter().map(|(name, ms)| (*name, &**ms)));
-    worker_settings.extend(probe.is_ok().then_some(CHECK_CONNECTION));
-
     let pool_value = |name| set_by_pool.get(name).map(String::as_str);
+    let restore_locally = |name| match pool_value(name) {
+        Some(value) => format!("SET LOCAL {name} = {}", text(value)),
+        None => format!("SET LOCAL {name} = DEFAULT"),
+    };
+    let limits = timeout_texts.iter().map(|(name, ms)| (*name, &**ms));
+    let limits = limits.chain(probe.is_ok().then_some(CHECK_CONNECTION));
+    let (set_for_worker, set_for_pool) = if options.behind_pooler {
+        // These also replace `guard`, because any client may have changed the session.
+        let citus = layout.is_some().then_some(GUARD);
+        let guarded = [("role", &*settings.role), ("client_encoding", "UTF8")];
+        let all = citus.into_iter().chain(guarded).chain(limits);
+        let set = all.map(|(name, value)| format!("SET LOCAL {name} = {}", text(value)));
+        let set = set.chain([restore_locally("synchronous_commit")]);
+        (set.collect(), Vec::new())
+    } else {
+        let set_and_restore = |(name, value)| {
+            let set = |value: &str| format!("SET {name} = {}", text(value));
+            let restore = pool_value(name).map_or_else(|| format!("RESET {name}"), set);
+            (set(value), restore)
+        };
+        [READ_ONLY]
+            .into_iter()
+            .chain(limits)
+            .map(set_and_restore)
+            .unzip()
+    };
+
     let role = text(&*settings.role).to_string();
     let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
     let functions = objects::functions(&names.plain);
     let and_process = probe.is_err().then_some(", pg_backend_pid()");
     let stronger_level = durability::stronger_level();
+    let is_local = options.behind_pooler.to_string();
+    let citus_guard = format!(", set_config('{}', '{}', {is_local})", GUARD.0, GUARD.1);
     let mut files = SqlFiles::new(SQL_FILES, &names)
         .with("role", &role)
+        .with("is_local", &is_local)
         .with("stronger_level", &stronger_level)
         .with("and_process", and_process.unwrap_or_default());
     for (name, value) in restored.iter().chain(&functions) {
         files = files.with(name, value);
     }
     files = match layout {
-        Some(_) => files.extended(CLUSTER_SQL).with("citus_guard", GUARD),
+        Some(_) => files
+            .extended(CLUSTER_SQL)
+            .with("citus_guard", &citus_guard),
         None => files.with("citus_guard", ""),
     };
     if is_distributed {
         files = files.extended(DISTRIBUTED_SQL);
     }
-    let set = |&(name, value): &(&str, &str)| format!("SET {name} = {}", text(value));
-    let restore = |&(name, _): &(&'static str, &str)| match pool_value(name) {
-        Some(value) => set(&(name, value)),
-        None => format!("RESET {name}"),
-    };
     Ok(Inspection {
         findings,
         statements: Arc::new(Statements {
@@ -114,17 +133,14 @@ pub(super) async fn inspect(
             shared_sql: SharedSql::load(&files)?,
             citus: layout.map(|_| Citus::load(&files)).transpose()?,
             tables: names,
-            set_for_worker: worker_settings.iter().map(set).collect(),
-            set_for_pool: worker_settings.iter().map(restore).collect(),
+            set_for_worker,
+            set_for_pool,
             checks_connection: probe.is_ok(),
             synchronous_commit: settings.synchronous_commit,
             idle_limit: settings.idle_limit,
             worker_timeouts,
             version: settings.version,
-            restore_plans: INDEX_PLANS.map(|(name, _)| match pool_value(name) {
-                Some(value) => format!("SET LOCAL {name} = {}", text(value)),
-                None => format!("SET LOCAL {name} = DEFAULT"),
-            }),
+            restore_plans: INDEX_PLANS.map(|(name, _)| restore_locally(name)),
             behind_pooler: options.behind_pooler,
             waits_for_standbys: options.waits_for_standbys.into(),
         }),

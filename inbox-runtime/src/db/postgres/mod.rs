@@ -9,6 +9,9 @@
 //! ```
 //!
 //! The SQL behind each EXECUTE is in `sql/postgres`. `pipeline.rs` and `literals.rs` assemble the round trip.
+//!
+//! Behind a transaction pooler, nothing may outlive a transaction. The worker's settings then follow each BEGIN as
+//! SET LOCAL, and each EXECUTE is replaced with its SQL (`prepared.rs`).
 
 mod citus;
 mod claim;
@@ -83,8 +86,8 @@ impl Storage for Postgres {
         sequences::check(conn, statements).await
     }
 
-    async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
-        pooler::share_sessions(pool).await
+    async fn check_pooler(pool: &PgPool, is_expected: bool) -> sqlx::Result<()> {
+        pooler::check(pool, is_expected).await
     }
 
     /// An INSERT locks the table before it takes an id. A prepared transaction has no process, and changes its name.

@@ -6,7 +6,7 @@ use sqlx::{PgConnection, Postgres, Row as _};
 
 use super::dialect::{INDEX_PLANS, Statements};
 use super::interrupt::{Interrupt, Target};
-use super::prepared::Prepared;
+use super::prepared::{Prepared, inline};
 use crate::db::database::Backend;
 use crate::db::driver::query::{QueryResults, Row, out_of_sync};
 use crate::db::worker::durability::Server;
@@ -91,10 +91,6 @@ impl<'s> Pipeline<'s> {
             statements,
             state,
         } = backend;
-        if statements.behind_pooler && !state.is_open {
-            // This round trip may reach a different server session.
-            *state = State::new(state.interrupt.take());
-        }
         Self {
             conn: tx.conn(),
             statements,
@@ -129,10 +125,11 @@ impl<'s> Pipeline<'s> {
         is_commit
     }
 
-    /// Adds a PREPARE, unless the session has the statement.
+    /// Adds a PREPARE, unless the session has the statement or belongs to a pooler.
     pub(super) fn prepare(&mut self, statement: Prepared) {
         let is_preparing = self.preparing.iter().any(|(_, it)| *it == statement);
-        if !is_preparing && !self.state.prepared.contains(&statement) {
+        let is_prepared = is_preparing || self.state.prepared.contains(&statement);
+        if !is_prepared && !self.statements.behind_pooler {
             let name = self.state.name_of(statement).to_string();
             let template = statement.template(&self.statements.sql);
             let position = self.push(template.fill(&[("name", &name)]));
@@ -140,8 +137,12 @@ impl<'s> Pipeline<'s> {
         }
     }
 
-    /// Adds an EXECUTE, preceded by its PREPARE if necessary.
+    /// Adds an EXECUTE, preceded by its PREPARE if necessary. Behind a pooler, adds the statement itself.
     pub(super) fn execute(&mut self, statement: Prepared, arguments: impl Display) -> usize {
+        if self.statements.behind_pooler {
+            let prepare = statement.template(&self.statements.sql).text();
+            return self.push(inline(&prepare, &arguments.to_string()));
+        }
         self.prepare(statement);
         let name = self.state.name_of(statement);
         self.push(format_args!("EXECUTE {name}({arguments})"))
@@ -149,6 +150,10 @@ impl<'s> Pipeline<'s> {
 
     /// Like [`execute`](Self::execute), for a statement without parameters.
     pub(super) fn call(&mut self, statement: Prepared) {
+        if self.statements.behind_pooler {
+            self.execute(statement, "");
+            return;
+        }
         self.prepare(statement);
         let name = self.state.name_of(statement);
         self.push(format_args!("EXECUTE {name}"));

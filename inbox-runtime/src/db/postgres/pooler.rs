@@ -1,85 +1,84 @@
 //! Detects poolers that give each transaction a different server session, as PgBouncer does in transaction mode.
+//!
+//! The probes leave nothing on a session, because it may be another program's next.
 
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
+use super::errors::{DUPLICATE_STATEMENT, sqlstate};
 use crate::db::driver::guard::ConnectionGuard;
-use crate::db::driver::query::{one_row, run};
-use crate::db::startup::inspect::Finding;
+use crate::db::driver::query::{Query, one_row};
 
-/// The maximum number of transactions to run while waiting to get the same session twice.
-const TRIES: usize = 10;
+/// Finds itself if the server knows it by the driver's name. Every connection uses the same names, so a pooler that
+/// supports prepared statements replaces them. Without a statement cache, the driver uses no names.
+const FIND_OWN_NAME: &str = "SELECT 1 FROM pg_prepared_statements \
+     WHERE starts_with(name, 'sqlx_') AND statement = current_query()";
 
-/// Fails unless the connection matches the pooler setting. A mismatch would work by accident or fail obscurely.
-pub(super) async fn check(conn: &mut PgConnection, behind_pooler: bool) -> sqlx::Result<()> {
-    let wrong = match (keeps_settings(conn).await?, behind_pooler) {
-        (true, false) | (false, true) => return Ok(()),
-        (false, false) => Finding::SHARED_SESSIONS,
-        (true, true) => {
-            "behind_transaction_pooler(): a setting from one transaction was still present in the next. If you use a \
-             pooler in transaction mode, it must reset its sessions (PgBouncer: server_reset_query = DISCARD ALL and \
-             server_reset_query_always = 1). Otherwise, remove this option"
-        }
-    };
-    Err(sqlx::Error::Configuration(wrong.into()))
-}
-
-/// Reports an enabled statement cache. The connection must already have run a statement with parameters.
-pub(super) fn cache_finding(conn: &PgConnection) -> Option<Finding> {
-    (conn.cached_statements_size() > 0).then(|| {
-        Finding::problem(
-            "behind_transaction_pooler(): the driver caches prepared statements, which the next transaction will not \
-             find; set `.statement_cache_capacity(0)` in the pool's connect options",
+pub(super) async fn check(pool: &PgPool, is_expected: bool) -> sqlx::Result<()> {
+    let mut conn = ConnectionGuard::new(pool.acquire().await?);
+    let problem = if !shares_sessions(&mut conn.conn, pool).await? {
+        None
+    } else if !is_expected {
+        Some(
+            "the pool's connections share server sessions, so they go through a pooler in transaction mode; add \
+             `.behind_transaction_pooler()`, connect directly, or use session mode",
         )
-    })
-}
-
-/// Returns `true` if a server session keeps a setting from one transaction to the next.
-async fn keeps_settings(conn: &mut PgConnection) -> sqlx::Result<bool> {
-    let value = fastrand::u64(..);
-    let probe = format!(
-        "SELECT pg_backend_pid() AS pid, (current_setting('inbox.session', true) = '{value}')::int AS is_kept; \
-         SET inbox.session = '{value}'"
-    );
-    let mut seen = Vec::<i64>::new();
-    for _ in 0..TRIES {
-        let row = one_row::<Postgres>(conn, &probe).await?;
-        let session = row.integer("pid")?;
-        if seen.contains(&session) {
-            run::<Postgres>(conn, "RESET inbox.session").await?;
-            return row.flag("is_kept");
-        }
-        seen.push(session);
-    }
-    Ok(false)
-}
-
-/// Returns `true` if a connection gets another connection's server session, or loses its own.
-pub(super) async fn share_sessions(pool: &PgPool) -> sqlx::Result<bool> {
-    if pool.options().get_max_connections() < 2 {
-        return Ok(false);
-    }
-    let mut one = pool.acquire().await?;
-    // The application may be using all other connections.
-    let Ok(mut other) = pool.acquire().await.map(ConnectionGuard::new) else {
-        return Ok(false);
+    } else {
+        leaks_statements(&mut conn.conn).await?.then_some(
+            "the pool caches prepared statements, which its transaction pooler does not support; set \
+             `.statement_cache_capacity(0)` in the pool's connect options, or `max_prepared_statements` in \
+             PgBouncer 1.21 or later",
+        )
     };
-    let own = session_of(&mut one).await?;
-    // Try several times, in case the pooler assigns sessions round-robin.
-    for _ in 0..3 {
-        let mut holding = other.conn.begin().await?;
-        let held = session_of(&mut holding).await?;
-        let after = session_of(&mut one).await?;
-        holding.rollback().await?;
-        let later = session_of(&mut one).await?;
-        if held == own || after != own || later != own {
+    conn.done();
+    problem.map_or(Ok(()), |text| Err(sqlx::Error::Configuration(text.into())))
+}
+
+/// Returns `true` if `conn` loses its server session, or another connection gets it.
+///
+/// It holds no session while it waits for another, because processes that start together could deadlock.
+async fn shares_sessions(conn: &mut PgConnection, pool: &PgPool) -> sqlx::Result<bool> {
+    let mut other = match pool.options().get_max_connections() {
+        1 => None,
+        // The application may be using all other connections.
+        _ => pool.acquire().await.ok(),
+    };
+    let own = session_of(conn).await?;
+    // Other clients can hide the sharing by chance.
+    for _ in 0..5 {
+        // This finds a pooler that rotates its sessions.
+        if session_of(conn).await? != own {
+            return Ok(true);
+        }
+        // This finds one that prefers the most recently used.
+        if let Some(other) = &mut other
+            && session_of(other).await? == own
+        {
             return Ok(true);
         }
     }
-    other.done();
     Ok(false)
 }
 
 async fn session_of(conn: &mut PgConnection) -> sqlx::Result<i64> {
     let row = one_row::<Postgres>(conn, "SELECT pg_backend_pid()").await?;
     row.integer(0)
+}
+
+/// Returns `true` if the driver's prepared statements would stay on the server session that first ran them.
+async fn leaks_statements(conn: &mut PgConnection) -> sqlx::Result<bool> {
+    let mut tx = conn.begin().await?;
+    let leaks = match Query::<Postgres>::new(FIND_OWN_NAME)
+        .optional(&mut tx)
+        .await
+    {
+        Ok(None) => false,
+        Ok(Some(_)) => {
+            tx.clear_cached_statements().await?;
+            true
+        }
+        Err(error) if sqlstate(&error) == Some(DUPLICATE_STATEMENT) => true,
+        Err(error) => return Err(error),
+    };
+    tx.rollback().await?;
+    Ok(leaks)
 }

@@ -1,5 +1,7 @@
 //! The statements that a session prepares with PREPARE. Their SQL is in `sql/postgres`.
 
+use std::iter::zip;
+
 use super::dialect::PostgresSql;
 use crate::db::driver::templates::Template;
 
@@ -59,6 +61,75 @@ impl Prepared {
             Self::LeaseSettings => &sql.lease_settings,
             Self::Lease => &sql.lease,
             Self::Done => &sql.done,
+        }
+    }
+}
+
+/// Returns the statement that `EXECUTE name(arguments)` would run after `prepare`.
+///
+/// A PREPARE and a DEALLOCATE in the same round trip would not do, because an error skips the DEALLOCATE.
+pub(super) fn inline(prepare: &str, arguments: &str) -> String {
+    let (header, body) = prepare.split_once(" AS ").unwrap_or_default();
+    let (_, types) = header
+        .trim_end_matches(')')
+        .split_once('(')
+        .unwrap_or_default();
+    let mut depth = 0;
+    let arguments = split_unquoted(arguments, |c| {
+        depth += i32::from(matches!(c, '(' | '[')) - i32::from(matches!(c, ')' | ']'));
+        c == ',' && depth == 0
+    });
+    let parameters = Vec::from_iter(zip(arguments, types.split(',')));
+
+    let mut pieces = split_unquoted(body, |c| c == '$');
+    let mut sql = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let rest = piece.trim_start_matches(|c: char| c.is_ascii_digit());
+        let number = piece[..piece.len() - rest.len()].parse::<usize>().ok();
+        match number.and_then(|number| parameters.get(number.checked_sub(1)?)) {
+            Some(&(value, kind)) => sql.extend(["((", value, ")::", kind.trim(), ")", rest]),
+            // The server rejects a parameter without a value.
+            None => sql.extend(["$", piece]),
+        }
+    }
+    sql
+}
+
+/// Splits SQL outside of literals and quoted names. It relies on `literals.rs`, which never writes a quote as `\'`.
+fn split_unquoted(
+    sql: &str,
+    mut is_separator: impl FnMut(char) -> bool,
+) -> impl Iterator<Item = &str> {
+    let mut quote = None;
+    sql.split(move |c: char| {
+        match quote {
+            None if matches!(c, '\'' | '"') => quote = Some(c),
+            None => return is_separator(c),
+            Some(open) if c == open => quote = None,
+            Some(_) => {}
+        }
+        false
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::db::postgres::literals::{text, texts};
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn any_argument_is_inlined_unchanged(value in r#"(['"\\,()\[\]]|\$1| AS |.){0,8}"#) {
+            let (one, many) = (text(&*value), texts([Some(&*value); 2].into_iter()));
+            let prepare = r#"PREPARE {name} (text[], text, bigint) AS SELECT $2 AS "it's $1", f($1, $2), '$1', $3"#;
+            let expected = format!(
+                r#"SELECT (({one})::text) AS "it's $1", f((({many})::text[]), (({one})::text)), '$1', ((-1)::bigint)"#
+            );
+            prop_assert_eq!(inline(prepare, &format!("{many},{one},-1")), expected);
         }
     }
 }

@@ -44,18 +44,22 @@ impl Sessions for Postgres {
             state: State::new(interrupt),
         };
         let mut pipeline = Pipeline::new(&mut backend);
-        pipeline.extend(["BEGIN", UNLESS_FROZEN]);
-        pipeline.extend(&pipeline.statements.set_for_worker);
-        pipeline.push(pipeline.statements.sql.guard.text());
         // The driver counts a transaction only if one stays open. The next round trip ends it.
-        pipeline.extend(["COMMIT", BEGIN_TO_READ]);
+        if pipeline.statements.behind_pooler {
+            pipeline.extend([BEGIN_TO_READ, UNLESS_FROZEN]);
+        } else {
+            pipeline.extend(["BEGIN", UNLESS_FROZEN]);
+            pipeline.extend(&pipeline.statements.set_for_worker);
+            pipeline.push(pipeline.statements.sql.guard.text());
+            pipeline.extend(["COMMIT", BEGIN_TO_READ]);
+        }
+        after_begin(&mut pipeline);
         let setup = pipeline.into_text();
         let begun = begin_counted::<Self>(backend.tx.conn(), setup).await;
         begun.map_err(|error| match sqlstate(&error) {
             Some(DIVISION_BY_ZERO) => io::Error::other("the database is read-only").into(),
             _ => error,
         })?;
-        backend.state.is_open = true;
         if backend.statements.waits_for_standbys.load(Relaxed) {
             backend.state.server = Some(Self::read_server(backend.tx.conn()).await?);
         }
@@ -111,7 +115,9 @@ impl Sessions for Postgres {
         }
         let mut pipeline = between_transactions(backend)?;
         // The handler may have ended the transaction itself, so that ROLLBACK does not undo its settings.
-        pipeline.push(pipeline.statements.sql.guard.text());
+        if !pipeline.statements.behind_pooler {
+            pipeline.push(pipeline.statements.sql.guard.text());
+        }
         // It may also have left a response unread, or dropped the prepared statements.
         let has_prepared = pipeline.state.prepared.contains(&Prepared::Fence);
         let if_intact = has_prepared.then(|| if_same_session(pipeline.state));
@@ -148,13 +154,13 @@ pub(super) fn between_transactions(backend: &mut Backend<Postgres>) -> sqlx::Res
 /// saves the server about 3% of a small message's cost.
 pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &Begin) {
     let statements = pipeline.statements;
-    before_begin(pipeline);
     let is_chainable = begin.isolation == Isolation::ReadCommitted && statements.can_chain();
     let was_chainable = std::mem::replace(&mut pipeline.state.is_chainable, is_chainable);
     if !(is_chainable && was_chainable && pipeline.chain_commit()) {
         let level = begin.isolation.as_sql();
         pipeline.push(format_args!("BEGIN ISOLATION LEVEL {level} READ WRITE"));
     }
+    after_begin(pipeline);
     let idle = begin.idle_timeout.min(statements.idle_limit);
     for (name, value) in timeouts(begin.lock_timeout, idle) {
         if !statements.worker_timeouts.contains(&(name, value)) {
@@ -166,15 +172,15 @@ pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &Begin) {
 /// Begins a read-only transaction with the worker's timeouts.
 pub(super) async fn begin_to_read(backend: &mut Backend<Postgres>) -> sqlx::Result<()> {
     let mut pipeline = between_transactions(backend)?;
-    before_begin(&mut pipeline);
     pipeline.state.is_chainable = false;
     pipeline.push(BEGIN_TO_READ);
+    after_begin(&mut pipeline);
     pipeline.run().await.map(drop)
 }
 
-fn before_begin(pipeline: &mut Pipeline<'_>) {
+fn after_begin(pipeline: &mut Pipeline<'_>) {
     pipeline.state.is_open = true;
-    // A pooler gives each transaction a session that it has reset.
+    // A pooler may give each transaction another session.
     if pipeline.statements.behind_pooler {
         pipeline.extend(&pipeline.statements.set_for_worker);
     }

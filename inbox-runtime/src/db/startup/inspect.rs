@@ -38,11 +38,6 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    /// The message for a transaction pooler that was detected but not configured.
-    pub(crate) const SHARED_SESSIONS: &str = "the pool's connections share server sessions, so they go through a \
-     pooler in transaction mode. Connect directly, use session mode, or add `.behind_transaction_pooler()`, whose \
-     documentation lists the required pooler settings (for an `Admin`, use `open_behind_transaction_pooler`)";
-
     /// Reports something that weakens the guarantee, but may be the operator's choice.
     pub(crate) fn warning(text: impl Into<String>) -> Self {
         Self {

@@ -110,3 +110,17 @@ impl<'a> Fence<'a> {
         }
     }
 }
+
+/// Explains [`CommitOutcome::Gone`] on a session that is not read-only between transactions. The message is rejected,
+/// because each retry could repeat the handler's writes.
+pub(super) fn gone_behind_pooler<Db: InboxDatabase>(group: &Group<'_, Db>) -> Failure {
+    let mut failure = Failure::bug(
+        "the handler ended the inbox transaction itself; leave that to the inbox, and review any writes that followed, \
+         because behind a transaction pooler they were committed",
+    );
+    // A caller that waits for a response would conclude from a rejection that nothing was written.
+    if group.first_message().options.response.is_none() {
+        failure.kind = FailureKind::Rejected;
+    }
+    failure
+}

@@ -624,7 +624,7 @@ async fn a_replay_works_behind_a_transaction_pooler() {
     done(&sandbox, ["a", "b"]).await;
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
     let pooler = pooler.database(sandbox.pool.connect_options().get_database().unwrap());
-    let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
+    let pool = PgPool::connect_lazy_with(pooler);
     let inbox = Inbox::builder(pool.clone())
         .source("orders", SourceConfig::without_broker())
         .behind_transaction_pooler()

@@ -21,7 +21,7 @@ fn behind_pgbouncer(fleet: &Fleet<Postgres>) -> InboxBuilder<Postgres> {
     let direct = fleet.sandbox.pool.connect_options();
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
     let pooler = pooler.database(direct.get_database().unwrap());
-    let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
+    let pool = PgPool::connect_lazy_with(pooler);
     let inbox = fleet.builder_on(pool, ORDERED);
     fleet.receiving(inbox).behind_transaction_pooler()
 }

@@ -1,5 +1,5 @@
-//! The inbox behind PgBouncer in transaction mode, with the documented settings. Each transaction can get either of two
-//! server sessions.
+//! The inbox behind PgBouncer in transaction mode. Each transaction can get either of two server sessions, which are
+//! never reset. `PGBOUNCER_URL` leaves the statement cache on if the pooler supports it.
 
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    AdminError, Attempt, HandlerError, Inbox, InboxBuilder, MessageId, PurgePolicy, Retention,
-    RetryPolicy, Steps, Tables, Tx, inbox_handler,
+    AdminError, Attempt, Batch, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, PurgePolicy,
+    Retention, RetryPolicy, Steps, Tables, Tx, inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgPool, Postgres, Row as _};
+use sqlx::{ConnectOptions as _, Executor as _, PgPool, Postgres, Row as _};
+use tokio::task::JoinSet;
 
 const CLIENTS: u32 = 8;
 
@@ -80,36 +81,65 @@ fn builder(pool: PgPool) -> InboxBuilder<Postgres> {
         .fast_retries()
 }
 
-/// Asserts that neither server session has leftover state.
-async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
+/// Describes what the inbox could leave on a server session. The pooler manages the statements that it has named.
+async fn session_state(conn: &mut sqlx::PgConnection) -> String {
     const STATE: &str = "SELECT concat_ws(' ', current_setting('lock_timeout'), current_setting('statement_timeout'), \
          current_setting('default_transaction_read_only'), current_setting('client_connection_check_interval', true), \
-         current_setting('idle_in_transaction_session_timeout'), current_setting('search_path'), \
-         (SELECT count(*) FROM pg_prepared_statements), pg_backend_pid())";
-    async fn state(conn: &mut sqlx::PgConnection) -> (String, String) {
-        let row = conn.fetch_one(sqlx::raw_sql(STATE)).await.unwrap();
-        let state: String = row.get(0);
-        let (settings, session) = state.rsplit_once(' ').unwrap();
-        (settings.to_owned(), session.to_owned())
-    }
+         current_setting('idle_in_transaction_session_timeout'), current_setting('search_path'), current_user, \
+         current_setting('synchronous_commit'), current_setting('enable_seqscan'), current_setting('plan_cache_mode'), \
+         ARRAY(SELECT name FROM pg_prepared_statements WHERE name NOT LIKE 'PGBOUNCER%'), \
+         ARRAY(SELECT pg_listening_channels()), \
+         ARRAY(SELECT objid FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()))";
+    conn.fetch_one(sqlx::raw_sql(STATE)).await.unwrap().get(0)
+}
+
+async fn default_state(sandbox: &Sandbox<Postgres>) -> String {
     let mut fresh = sandbox.pool.connect_options().connect().await.unwrap();
-    let (default, _) = state(&mut fresh).await;
-    let (mut one, mut other) = (pool.acquire().await.unwrap(), pool.acquire().await.unwrap());
-    let (mut one, mut other) = (one.begin().await.unwrap(), other.begin().await.unwrap());
-    let (of_one, of_other) = (state(&mut one).await, state(&mut other).await);
-    assert_ne!(
-        of_one.1, of_other.1,
-        "one session of the server for two transactions"
-    );
-    assert_eq!(of_one.0, default);
-    assert_eq!(of_other.0, default);
+    session_state(&mut fresh).await
+}
+
+async fn both_sessions(pool: &PgPool) -> [sqlx::PgTransaction<'static>; 2] {
+    [pool.begin().await.unwrap(), pool.begin().await.unwrap()]
+}
+
+/// Asserts that neither server session has leftover state.
+async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
+    let default = default_state(sandbox).await;
+    for mut session in both_sessions(pool).await {
+        assert_eq!(session_state(&mut session).await, default);
+        session.rollback().await.unwrap();
+    }
+}
+
+/// Other clients of the pooler, which keep checking their sessions. Each check also drops the unnamed statement, so a
+/// query fails if it is prepared and run outside a transaction.
+struct Neighbors(JoinSet<()>);
+
+impl Neighbors {
+    async fn start(sandbox: &Sandbox<Postgres>) -> Self {
+        let (mut tasks, default) = (JoinSet::new(), default_state(sandbox).await);
+        for default in [default.clone(), default] {
+            let mut conn = through_pooler(sandbox).connect().await.unwrap();
+            tasks.spawn(async move {
+                loop {
+                    assert_eq!(session_state(&mut conn).await, default);
+                }
+            });
+        }
+        Self(tasks)
+    }
+
+    fn assert_undisturbed(mut self) {
+        self.0.try_join_next().transpose().unwrap();
+    }
 }
 
 #[tokio::test]
 async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
     let (log, _guard) = EventLog::of_thread();
     let sandbox = Postgres::fresh(2).await;
-    let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
+    let neighbors = Neighbors::start(&sandbox).await;
+    let pool = pool(through_pooler(&sandbox));
     let old = "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at) \
                SELECT 'old-' || n, 'billing', now() - interval '20 days' FROM generate_series(1, 100) n";
     sandbox.run(old).await;
@@ -162,12 +192,14 @@ async fn messages_are_processed_once_and_the_sessions_stay_untouched() {
         None
     );
     assert_untouched(&pool, &sandbox).await;
+    neighbors.assert_undisturbed();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
     let sandbox = Postgres::fresh(2).await;
-    let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
+    let neighbors = Neighbors::start(&sandbox).await;
+    let pool = pool(through_pooler(&sandbox));
     // The broker has no delays, so failed messages are parked.
     let source = sandbox
         .broker
@@ -216,6 +248,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
         "{told}"
     );
     assert_untouched(&pool, &sandbox).await;
+    neighbors.assert_undisturbed();
 }
 
 /// Runs admin operations concurrently, so that clients switch between server sessions.
@@ -223,20 +256,7 @@ async fn a_failure_is_counted_and_a_handlers_commit_is_reported() {
 async fn dead_letters_are_inspected_replayed_and_discarded() {
     const LETTERS: usize = 12;
     let sandbox = Postgres::fresh(2).await;
-    let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
-    let refused = Admin::open(pool.clone(), &Tables::default()).await;
-    let refused = refused.unwrap_err().to_string();
-    assert!(
-        refused.contains("open_behind_transaction_pooler"),
-        "{refused}"
-    );
-    let tables = Tables::default();
-    let direct = Admin::open_behind_transaction_pooler(sandbox.pool.clone(), &tables).await;
-    let refused = direct.unwrap_err().to_string();
-    assert!(
-        refused.contains("server_reset_query_always = 1"),
-        "{refused}"
-    );
+    let pool = pool(through_pooler(&sandbox));
     let admin = Admin::open_behind_transaction_pooler(pool.clone(), &Tables::default())
         .await
         .unwrap();
@@ -312,85 +332,187 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
     assert_untouched(&pool, &sandbox).await;
 }
 
-/// Startup can miss a pooler, or one can be added later. That slows processing, but loses nothing.
+/// A pooler can be added after startup. That can stop processing, but loses and repeats nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undeclared_pooler_loses_no_message() {
-    let sandbox = Postgres::fresh(2).await;
-    let direct = PgConnectOptions::clone(&sandbox.pool.connect_options());
+    let sandbox = Postgres::fresh(CLIENTS).await;
     // Connections are never reused, so after the switch all of them go through the pooler.
     let pool = PgPoolOptions::new()
         .max_connections(CLIENTS)
         .after_release(|_, _| Box::pin(std::future::ready(Ok(false))))
-        .connect_lazy_with(direct.statement_cache_capacity(0));
-    let (source, record) = Recorded::new(sandbox.broker.queue("orders"));
-    let inbox = builder(pool.clone())
-        .source("orders", source)
-        .serve(charge::handler())
-        .build()
-        .await
-        .unwrap();
-    pool.set_connect_options(through_pooler(&sandbox).statement_cache_capacity(0));
-    let running = Running::start(inbox);
-    // A backlog, and then single messages for an idle worker that still has a session.
-    for n in 1..=40 {
-        sandbox
-            .broker
-            .publish_copies("orders", order(&format!("many-{n}")), 2);
+        .connect_lazy_with(PgConnectOptions::clone(&sandbox.pool.connect_options()));
+    let build = |pool: &PgPool| builder(pool.clone()).register(charge::handler()).build();
+    let (pooled, direct) = (
+        build(&pool).await.unwrap(),
+        build(&sandbox.pool).await.unwrap(),
+    );
+    pool.set_connect_options(through_pooler(&sandbox));
+    let deliveries = (0..12).map(async |n| {
+        let message = order(&format!("m-{}", n / 2));
+        if pooled.process(message.clone()).await.is_err() {
+            let _ = direct.process(message).await.unwrap();
+        }
+    });
+    futures_util::future::join_all(deliveries).await;
+    for n in 0..6 {
+        sandbox.assert_stored_once(&format!("m-{n}")).await;
     }
-    sandbox.until_acked().await;
-    for n in 1..=5 {
-        sandbox
-            .broker
-            .publish_copies("orders", order(&format!("one-{n}")), 2);
-        sandbox.until_acked().await;
-    }
-    running.stop().await;
-    assert_eq!(sandbox.ledger_total().await, 45);
-    assert_eq!(sandbox.claims_total().await, 45);
-    assert_eq!(sandbox.balance("acc-1").await, 4500);
-    assert_eq!(record.acks().len(), 90);
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_incompatible_with_a_pooler_are_rejected_with_a_fix() {
-    let sandbox = Postgres::fresh(CLIENTS).await;
-    let pooled = through_pooler(&sandbox);
-    let uncached = pooled.clone().statement_cache_capacity(0);
-    let build = |pool: PgPool| {
-        builder(pool)
-            .source("orders", sandbox.broker.queue("orders"))
-            .register(charge::handler())
-    };
-    for (refused, remedy) in [
-        (
-            build(pool(uncached.clone())),
-            ".behind_transaction_pooler()",
-        ),
-        (
-            build(pool(pooled)).behind_transaction_pooler(),
+    let sandbox = Postgres::fresh(2).await;
+    let cached = through_pooler(&sandbox).statement_cache_capacity(100);
+    let inbox = || builder(pool(cached.clone())).register(charge::handler());
+    let mut cases = vec![(inbox(), ".behind_transaction_pooler()")];
+    if environment("PGBOUNCER_URL").contains("statement-cache-capacity=0") {
+        cases.push((
+            inbox().behind_transaction_pooler(),
             ".statement_cache_capacity(0)",
-        ),
-        (
-            build(sandbox.pool.clone()).behind_transaction_pooler(),
-            "server_reset_query_always = 1",
-        ),
-        (
-            build(pool(uncached))
-                .behind_transaction_pooler()
-                .listen_notify(),
-            "listen_notify()",
-        ),
-    ] {
-        let refused = refused.build().await.unwrap_err();
-        assert_eq!(refused.problems().len(), 1, "{refused}");
-        assert!(
-            refused.problems()[0].contains(remedy),
-            "{remedy}: {refused}"
-        );
+        ));
     }
-    // Without a pooler, the same configuration is accepted.
-    assert!(build(sandbox.pool.clone()).build().await.is_ok());
+    for (inbox, remedy) in cases {
+        let refused = inbox.build().await.unwrap_err();
+        assert_eq!(refused.problems().len(), 1, "{refused}");
+        assert!(refused.problems()[0].contains(remedy), "{refused}");
+    }
+    assert_untouched(&pool(cached), &sandbox).await;
+}
+
+#[inbox_handler(consumer = "billing", on = "Escaping")]
+async fn roll_back_and_charge(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    (&mut **tx).execute(sqlx::raw_sql("ROLLBACK")).await?;
+    bill!(Postgres, order, id, tx);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_option_works_on_a_direct_connection_and_a_write_after_rollback_is_not_repeated() {
+    let sandbox = Postgres::fresh(CLIENTS).await;
+    let inbox = builder(sandbox.pool.clone())
+        .source("orders", sandbox.broker.queue("orders"))
+        .register(charge::handler())
+        .register(roll_back_and_charge::handler());
+    let running = inbox.behind_transaction_pooler().start().await;
+    for _ in 0..2 {
+        sandbox.deliver(order("m-1")).await;
+        sandbox.deliver(order("m-2").message_type("Escaping")).await;
+    }
+    running.stop().await;
+    sandbox.assert_stored_once("m-1").await;
+    assert_eq!(sandbox.ledger_total().await, 2);
+    assert_eq!(sandbox.dead_letters().await, ["rejected"]);
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn record_commit_level(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+) -> Result<(), HandlerError> {
+    let level: String = (&mut **tx)
+        .fetch_one("SHOW synchronous_commit")
+        .await?
+        .get(0);
+    bill!(Postgres, order, level, tx);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_neighbors_setting_is_neither_inherited_nor_reset() {
+    let sandbox = Postgres::fresh(2).await;
+    let pool = pool(through_pooler(&sandbox));
+    let inbox = builder(pool.clone()).register(record_commit_level::handler());
+    let inbox = inbox.behind_transaction_pooler().build().await.unwrap();
+    for mut session in both_sessions(&pool).await {
+        session
+            .execute("SET synchronous_commit = remote_write")
+            .await
+            .unwrap();
+        session.commit().await.unwrap();
+    }
+    assert_eq!(inbox.process(order("m-1")).await, Ok(Outcome::Processed));
+    assert_eq!(
+        sandbox.count("ledger WHERE msg_id <> 'remote_write'").await,
+        1
+    );
+    for mut session in both_sessions(&pool).await {
+        assert!(session_state(&mut session).await.contains("remote_write"));
+    }
+}
+
+#[inbox_handler(consumer = "batches", batch(max = 4))]
+async fn in_batches(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+    for order in &orders {
+        bill!(Postgres, **order, order.id(), tx);
+    }
+    Ok(())
+}
+
+#[inbox_handler(consumer = "shared", messages_per_transaction = 4)]
+async fn shared(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+#[inbox_handler(consumer = "stored", mode = "stored", order_by = "payload:/account")]
+async fn stored(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+#[inbox_handler(consumer = "timed", created_at = "header:created-at")]
+async fn timed(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_shared_transactions_stored_mode_and_creation_times_work_among_neighbors() {
+    let sandbox = Postgres::fresh(2).await;
+    let neighbors = Neighbors::start(&sandbox).await;
+    let pool = pool(through_pooler(&sandbox));
+    let now = sandbox
+        .pool
+        .fetch_one("SELECT to_json(now()) #>> '{}'")
+        .await;
+    let now: String = now.unwrap().get(0);
+    for n in 0..8 {
+        // The id has the characters that delimit a statement's arguments.
+        let message = order(&format!(r#"{n}',$1)"\]"#)).header("created-at", now.clone());
+        sandbox.broker.publish_copies("orders", message, 2);
+    }
+    let inbox = builder(pool.clone())
+        .concurrency(4)
+        .source("orders", sandbox.broker.queue("orders"))
+        .register(in_batches::handler())
+        .register(shared::handler())
+        .register(stored::handler())
+        .register(timed::handler())
+        .skip_slow_start()
+        .fast_polls();
+    let running = inbox.behind_transaction_pooler().start().await;
+    let monitor = running.monitor();
+    sandbox.until_acked().await;
+    sandbox.until_count(32, "inbox_processed_messages").await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger_total().await, 32);
+    assert_eq!(monitor.total().infrastructure, 0);
+    assert_untouched(&pool, &sandbox).await;
+    neighbors.assert_undisturbed();
 }
 
 #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 1)]
@@ -405,7 +527,7 @@ async fn statements_that_outlast_their_handlers_are_ended_and_counted() {
     for id in ["m-1", "m-2"] {
         sandbox.publish(order(id));
     }
-    let inbox = builder(pool(through_pooler(&sandbox).statement_cache_capacity(0)))
+    let inbox = builder(pool(through_pooler(&sandbox)))
         .source("orders", sandbox.broker.queue("orders"))
         .register(sleep_on_the_server::handler())
         .behind_transaction_pooler();
@@ -430,7 +552,8 @@ async fn call_and_publish(order: OrderPlaced, steps: Steps<Postgres>) -> Result<
 #[tokio::test]
 async fn steps_outbox_and_relay_work_and_leave_the_sessions_untouched() {
     let sandbox = Postgres::fresh(2).await;
-    let pool = pool(through_pooler(&sandbox).statement_cache_capacity(0));
+    let neighbors = Neighbors::start(&sandbox).await;
+    let pool = pool(through_pooler(&sandbox));
     let next = MemoryBroker::new();
     for n in 1..=10 {
         sandbox
@@ -456,4 +579,5 @@ async fn steps_outbox_and_relay_work_and_leave_the_sessions_untouched() {
         (10, vec![])
     );
     assert_untouched(&pool, &sandbox).await;
+    neighbors.assert_undisturbed();
 }

@@ -15,8 +15,8 @@ use crate::db::tables::claim::{Claim, ClaimKey};
 pub(in crate::db) const CLUSTER_SQL: &str = include_str!("../../../../sql/citus/cluster.sql");
 pub(in crate::db) const DISTRIBUTED_SQL: &str = include_str!("../../../../sql/citus/claim.sql");
 
-/// Extends the statements `fence` and `guard`. With this setting on, Citus would forward a whole pipeline for each SET.
-pub(in crate::db) const GUARD: &str = ", set_config('citus.propagate_set_commands', 'none', false)";
+/// A setting that `fence` and `guard` restore. With another value, Citus would forward a whole pipeline for each SET.
+pub(in crate::db) const GUARD: (&str, &str) = ("citus.propagate_set_commands", "none");
 
 /// How many failed commits are remembered. A message that was forgotten only fails once more.
 const MAX_UNEXPLAINED: usize = 256;

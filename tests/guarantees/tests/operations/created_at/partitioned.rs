@@ -561,7 +561,7 @@ async fn an_inbox_creates_and_drops_partitions_behind_a_transaction_pooler() {
             .get_database()
             .unwrap(),
     );
-    let pool = PgPool::connect_lazy_with(pooler.statement_cache_capacity(0));
+    let pool = PgPool::connect_lazy_with(pooler);
     let purge = PurgePolicy::default().interval(Duration::from_secs(1));
     let inbox = timeline
         .inbox_on(&pool)
