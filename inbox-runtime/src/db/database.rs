@@ -23,6 +23,7 @@ use super::startup::inspect::{Finding, InspectOptions, Inspection};
 use super::startup::migrate::MigrationError;
 use super::tables::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed};
 use super::tables::partitions::{Coverage, Partition};
+use super::tables::steps::{StepState, StepWrite};
 use super::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows};
 use super::worker::commit::{CommitOutcome, CommitRequest};
 use super::worker::durability::{Replication, Server};
@@ -142,6 +143,16 @@ pub(crate) trait Storage:
         None
     }
 
+    /// Begins a transaction, writes a step and commits, all in one round trip. If the database cannot do that, it sends
+    /// nothing and returns `None`.
+    fn commit_step(
+        _backend: &mut Backend<Self>,
+        _begin: &Begin,
+        _write: &StepWrite<'_>,
+    ) -> impl Future<Output = sqlx::Result<Option<StepState>>> + Send {
+        ready(Ok(None))
+    }
+
     /// Returns `true` if this error from COMMIT proves a rollback. Otherwise the commit is in doubt.
     fn is_known_rollback(error: &sqlx::Error) -> bool;
 
@@ -193,6 +204,11 @@ pub(crate) trait Sessions: Dialect {
 
     /// Rolls back any open transaction, including its savepoints.
     fn roll_back(backend: &mut Backend<Self>) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Like [`roll_back`](Self::roll_back), if only the inbox has used the transaction, so the session needs no checks.
+    fn roll_back_own(backend: &mut Backend<Self>) -> impl Future<Output = sqlx::Result<()>> + Send {
+        Self::roll_back(backend)
+    }
 
     /// Cancels a running statement, on databases where closing the connection does not. Takes a few seconds at most.
     fn interrupt(_state: &Self::State) -> Option<BoxFuture<'static, ()>> {

@@ -68,7 +68,7 @@ pub(crate) use tables::position::{FullPolls, Position};
 pub(crate) use tables::relay::{RelayRow, RelayRows};
 pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
-pub(crate) use tables::steps::{StepLease, StepState};
+pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 pub use tables::stored::{BlockedKey, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
     FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKey,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use inbox_core::__private::ErrorClass;
 
 use super::outcome::Retry;
-use super::report::{infrastructure, statement};
+use super::report::{commit_failed, infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
@@ -219,15 +219,8 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         has_found: bool,
     ) -> Result<(), Retry> {
         let limit = self.cx.settings.commit_timeout;
-        if let Err(error) = with_timeout(limit, "COMMIT", session.commit_with(has_found)).await {
-            let retry = infrastructure("COMMIT", &error);
-            let is_known = Db::is_known_rollback(&error);
-            return Err(if is_known {
-                retry
-            } else {
-                Retry::UNKNOWN_COMMIT
-            });
-        }
+        let committed = with_timeout(limit, "COMMIT", session.commit_with(has_found)).await;
+        committed.map_err(|error| commit_failed::<Db>("COMMIT", &error))?;
         self.keep_committed(session, None);
         Ok(())
     }

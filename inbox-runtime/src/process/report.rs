@@ -62,6 +62,16 @@ pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
     Retry::INFRASTRUCTURE
 }
 
+/// Like [`infrastructure`], for statements that end with COMMIT.
+pub(super) fn commit_failed<Db: InboxDatabase>(what: &str, error: &sqlx::Error) -> Retry {
+    let retry = infrastructure(what, error);
+    if Db::is_known_rollback(error) {
+        retry
+    } else {
+        Retry::UNKNOWN_COMMIT
+    }
+}
+
 /// Counts a second payload under one id, and logs an error unless the source is known to vary its retries.
 pub(super) fn report_collision<Db: InboxDatabase>(
     cx: &Context<Db>,

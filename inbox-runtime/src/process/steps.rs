@@ -8,16 +8,18 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use inbox_core::__private::StepResult;
+use inbox_core::PayloadHash;
 
 use super::connection::Connection;
 use super::failure::Abort;
 use super::group::Group;
 use super::message::Message;
 use super::outcome::Retry;
-use super::report::{report_collision, statement};
+use super::report::{commit_failed, infrastructure, report_collision, statement};
 use super::suspended::{Request, Suspended};
+use crate::connection::with_timeout;
 use crate::context::Permit;
-use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState};
+use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState, StepWrite};
 use crate::observe::FailPoint;
 
 /// How many times storing a result is tried while the database accepts connections.
@@ -98,17 +100,12 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
 
     /// Returns the step's stored result, or leases the step and returns `None`.
     async fn start(&mut self, step: String) -> Result<Option<StepResult>, Abort<Db>> {
-        let (mut session, _permit) = self.begin().await?;
-        let state = statement(
-            "leasing a step",
-            session.steps(self.key).lease(&step, self.lease),
-        )
-        .await?;
-        if matches!(state, StepState::Leased) {
+        let state = self.write("leasing a step", &step, None).await;
+        // A lease whose commit is in doubt must be released too.
+        if matches!(state, Ok(StepState::Leased) | Err(Retry::UNKNOWN_COMMIT)) {
             self.leased.insert(step);
         }
-        self.conn.commit(session).await?;
-        match state {
+        match state? {
             StepState::Completed {
                 result,
                 payload_hash,
@@ -166,16 +163,35 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     }
 
     async fn try_store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
-        let (mut session, _permit) = self.begin().await?;
         let (what, hash) = ("storing the result of a step", self.message.payload_hash());
-        let stored = statement(
-            what,
-            session
-                .steps(self.key)
-                .store(step, self.lease, result, &hash),
-        )
-        .await?;
-        self.conn.commit(session).await.and(Ok(stored))
+        match self.write(what, step, Some((result, &hash))).await? {
+            StepState::Completed { result, .. } => Ok(result),
+            _ => Err(infrastructure(what, &sqlx::Error::RowNotFound)),
+        }
+    }
+
+    /// Commits the lease of a step, or its result.
+    async fn write(
+        &mut self,
+        what: &'static str,
+        step: &str,
+        result: Option<(&StepResult, &PayloadHash)>,
+    ) -> Result<StepState, Retry> {
+        let (cx, key, lease) = (self.conn.cx, self.key, self.lease);
+        let write = StepWrite {
+            key,
+            step,
+            lease,
+            result,
+        };
+        let mut session = self.conn.try_session().await?;
+        let _permit = cx.write_permit().await;
+        let limit = cx.settings.claim_timeout + cx.settings.commit_timeout;
+        let writing = Box::pin(session.write_step(&cx.begin, &write));
+        let written = with_timeout(limit, what, writing).await;
+        let state = written.map_err(|error| commit_failed::<Db>(what, &error))?;
+        self.conn.keep_committed(session, None);
+        Ok(state)
     }
 
     async fn renew(&mut self) -> Result<(), Retry> {

@@ -28,6 +28,9 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// The statements that force index scans for the rest of a transaction, regardless of statistics.
     const BY_INDEX: &[&str] = &[];
 
+    /// Whether a cached statement keeps its plan, so that one made for a small table becomes slow as the table grows.
+    const KEEPS_PLANS: bool = false;
+
     /// The clause that locks the rows of a SELECT.
     const FOR_UPDATE: &str = "FOR UPDATE";
 

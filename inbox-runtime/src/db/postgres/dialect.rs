@@ -11,7 +11,10 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::{SharedSql, sql_files, templates};
 
 /// The statements on the delivery path.
-pub(super) const SQL_FILES: &str = sql_files!("postgres");
+pub(super) const SQL_FILES: &str = concat!(
+    sql_files!("postgres"),
+    include_str!("../../../sql/postgres/steps.sql")
+);
 
 /// The settings for prepared lookups. A session keeps their plans, and a plan made for a small table would scan it
 /// until the next ANALYZE, however large it has grown. After growing from 10 rows to 100,000, a lookup by id takes
@@ -28,7 +31,7 @@ templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
         claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, existing, response,
-        claim_timed, existing_timed, prepared_watermark, partitioned_response, adopt_claim,
+        claim_timed, existing_timed, prepared_watermark, partitioned_response, adopt_claim, lease_step, store_step,
         touch_attempts, forget_attempts, store, lease_settings, lease, done,
     }
 }
@@ -84,6 +87,7 @@ impl Dialect for Postgres {
     const TENANT_OF_ID: &str = r"substring(message_id FROM E'\x1F([^\x1F]+)\x1F$')";
     const BYTE_ORDER: &str = r#"COLLATE "C""#;
     const HAS_PARTITIONS: bool = true;
+    const KEEPS_PLANS: bool = true;
     const BY_INDEX: &[&str] = &[
         "SET LOCAL enable_seqscan = off",
         "SET LOCAL enable_bitmapscan = off",

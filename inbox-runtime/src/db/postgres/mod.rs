@@ -30,6 +30,7 @@ mod retention;
 mod schema;
 mod sequences;
 mod session;
+mod steps;
 mod stored;
 
 use inbox_core::__private::errors::postgres as errors;
@@ -37,9 +38,11 @@ use inbox_core::Tables;
 use sqlx::{PgConnection, PgPool, Postgres};
 
 use self::citus::objects;
-use crate::db::database::{InboxDatabase, Storage};
+use crate::db::database::{Backend, InboxDatabase, Storage};
+use crate::db::driver::begin::Begin;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
 use crate::db::startup::migrate::MigrationError;
+use crate::db::tables::steps::{StepState, StepWrite};
 
 impl InboxDatabase for Postgres {}
 
@@ -98,6 +101,14 @@ impl Storage for Postgres {
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
             literals::text(table)
         ))
+    }
+
+    async fn commit_step(
+        backend: &mut Backend<Self>,
+        begin: &Begin,
+        write: &StepWrite<'_>,
+    ) -> sqlx::Result<Option<StepState>> {
+        steps::commit_step(backend, begin, write).await
     }
 
     /// Citus can raise an internal error after it has committed, while it waits for the worker nodes.

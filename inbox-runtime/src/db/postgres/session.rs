@@ -132,6 +132,14 @@ impl Sessions for Postgres {
         Ok(())
     }
 
+    async fn roll_back_own(backend: &mut Backend<Self>) -> sqlx::Result<()> {
+        if backend.state.is_open {
+            between_transactions(backend)?.run().await?;
+            backend.state.is_open = false;
+        }
+        Ok(())
+    }
+
     fn interrupt(state: &State) -> Option<BoxFuture<'static, ()>> {
         let interrupt = state.interrupt.as_ref().filter(|_| state.is_open)?;
         interrupt.run()

@@ -9,11 +9,14 @@ use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
 
+/// The condition for a step that is leased with the token `$3`.
+const IS_HELD: &str = "result IS NULL AND leased_by = $3";
+
 /// The lease under which one attempt makes its external calls.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StepLease {
     token: u64,
-    duration: Duration,
+    pub(in crate::db) duration: Duration,
 }
 
 impl StepLease {
@@ -23,8 +26,8 @@ impl StepLease {
         Self { token, duration }
     }
 
-    fn token(self) -> String {
-        format!("'{:016x}'", self.token)
+    pub(in crate::db) fn token(self) -> String {
+        format!("{:016x}", self.token)
     }
 
     fn until<Db: Dialect>(self) -> String {
@@ -32,10 +35,20 @@ impl StepLease {
     }
 }
 
-/// The state in which an attempt finds a step.
+/// A request to lease a step, or to store its result.
+#[derive(Debug)]
+pub(crate) struct StepWrite<'a> {
+    pub(crate) key: ClaimKey<'a>,
+    pub(crate) step: &'a str,
+    pub(crate) lease: StepLease,
+    /// The result to store, with the hash of the message's payload.
+    pub(crate) result: Option<(&'a StepResult, &'a PayloadHash)>,
+}
+
+/// The state of a step after a [`StepWrite`].
 #[derive(Debug)]
 pub(crate) enum StepState {
-    /// An earlier attempt made the call.
+    /// An attempt has made the call. The first stored result wins.
     Completed {
         result: StepResult,
         /// The hash of that attempt's payload, which differs if the id was reused.
@@ -64,14 +77,6 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         Self { conn, table, key }
     }
 
-    /// Returns a step's stored result, if it has one.
-    async fn result(&mut self, step: &str) -> sqlx::Result<Option<StepResult>> {
-        Ok(match self.state(step).await? {
-            StepState::Completed { result, .. } => Some(result),
-            _ => None,
-        })
-    }
-
     /// Returns `true` if an external call for this message is in progress.
     pub(crate) async fn is_leased(&mut self, max_lease: Duration) -> sqlx::Result<bool> {
         let select = format!(
@@ -98,90 +103,96 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         })
     }
 
-    /// Leases a step, unless it has a result or another attempt holds its lease.
-    pub(crate) async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
+    /// Leases a step, unless it has a result or another attempt holds its lease. Stores a result even without the lease.
+    pub(in crate::db) async fn write(&mut self, write: &StepWrite<'_>) -> sqlx::Result<StepState> {
+        let StepWrite { step, lease, .. } = *write;
         self.lock(step, lease).await?;
-        let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
-        let is_free = format!(
-            "leased_by = {token} OR {}",
-            is_expired::<Db>(lease.duration)
-        );
-        let update = format!(
-            "UPDATE {} SET leased_by = {token}, leased_until = {until}, written_at = {now} \
-             WHERE {BY_KEY} AND step = $3 AND result IS NULL AND ({is_free})",
-            self.table
-        );
-        if self.query(update).id(step).execute(self.conn).await? > 0 {
-            return Ok(StepState::Leased);
+        let written = match write.result {
+            None => self.lease(step, lease).await?,
+            Some((result, payload_hash)) => self.store(step, result, payload_hash).await?,
+        };
+        match written {
+            Some(state) => Ok(state),
+            None => self.state(step).await,
         }
-        self.state(step).await
     }
 
-    /// Stores a result, even if the lease was lost. The first stored result wins, and is returned.
-    pub(crate) async fn store(
+    async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<Option<StepState>> {
+        let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
+        let update = format!(
+            "UPDATE {} SET leased_by = $4, leased_until = {until}, written_at = {now} \
+             WHERE {BY_KEY} AND step = $3 AND result IS NULL AND (leased_by = $4 OR {})",
+            self.table,
+            is_expired::<Db>(lease.duration)
+        );
+        let update = self.query(update).id(step).text(&*token);
+        Ok((update.execute(self.conn).await? > 0).then_some(StepState::Leased))
+    }
+
+    async fn store(
         &mut self,
         step: &str,
-        lease: StepLease,
         result: &StepResult,
         payload_hash: &PayloadHash,
-    ) -> sqlx::Result<StepResult> {
-        self.lock(step, lease).await?;
+    ) -> sqlx::Result<Option<StepState>> {
         let update = format!(
             "UPDATE {} SET result = $4, payload_hash = $5, written_at = {} \
              WHERE {BY_KEY} AND step = $3 AND result IS NULL",
             self.table,
             Db::CURRENT_TIME
         );
-        let update = self
-            .query(update)
-            .id(step)
-            .bytes(&result.json)
-            .bytes(payload_hash.as_bytes());
-        if update.execute(self.conn).await? > 0 {
-            return Ok(result.clone());
-        }
-        self.result(step).await?.ok_or(sqlx::Error::RowNotFound)
+        let hash = payload_hash.as_bytes();
+        let update = self.query(update).id(step).bytes(&result.json).bytes(hash);
+        let is_first = update.execute(self.conn).await? > 0;
+        Ok(is_first.then(|| StepState::Completed {
+            result: result.clone(),
+            payload_hash: Some(hash.to_vec()),
+        }))
     }
 
     /// Extends the lease of the steps that have no result yet.
     pub(crate) async fn renew(&mut self, lease: StepLease) -> sqlx::Result<()> {
         let update = format!(
-            "UPDATE {} SET leased_until = {}, written_at = {} WHERE {}",
+            "UPDATE {} SET leased_until = {}, written_at = {} WHERE {BY_KEY} AND {IS_HELD}",
             self.table,
             lease.until::<Db>(),
             Db::CURRENT_TIME,
-            are_incomplete(lease)
         );
-        self.query(update).execute(self.conn).await.map(drop)
+        let token = lease.token();
+        let update = self.query(update).text(&*token);
+        update.execute(self.conn).await.map(drop)
     }
 
     /// Releases the lease, so that the next attempt need not wait.
     pub(crate) async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
-        let delete = format!("DELETE FROM {} WHERE {}", self.table, are_incomplete(lease));
-        self.query(delete).execute(self.conn).await.map(drop)
+        let delete = format!("DELETE FROM {} WHERE {BY_KEY} AND {IS_HELD}", self.table);
+        let token = lease.token();
+        let delete = self.query(delete).text(&*token);
+        delete.execute(self.conn).await.map(drop)
     }
 
     /// Locks a step's row, and creates it under this lease if it is missing.
     async fn lock(&mut self, step: &str, lease: StepLease) -> sqlx::Result<()> {
         let key = format!("{KEY_COLUMNS}, step");
         let upsert = format!(
-            "INSERT INTO {} ({key}, leased_by, leased_until, written_at) VALUES ($1, $2, $3, {}, {}, {}) {}",
+            "INSERT INTO {} ({key}, leased_by, leased_until, written_at) VALUES ($1, $2, $3, $4, {}, {}) {}",
             self.table,
-            lease.token(),
             lease.until::<Db>(),
             Db::CURRENT_TIME,
             Db::on_conflict(self.table, &key, &[("step", "excluded.step")], "FALSE"),
         );
-        self.query(upsert)
-            .id(step)
-            .execute(self.conn)
-            .await
-            .map(drop)
+        let token = lease.token();
+        let upsert = self.query(upsert).id(step).text(&*token);
+        upsert.execute(self.conn).await.map(drop)
     }
 
-    /// Not cached, because a plan made for the empty table would become slow as it grows.
     fn query(&self, text: String) -> Query<'c, Db> {
-        self.key.query(text).uncached()
+        let query = self.key.query(text);
+        if Db::KEEPS_PLANS {
+            query.uncached()
+        } else {
+            query
+        }
     }
 }
 
@@ -190,11 +201,4 @@ fn is_expired<Db: Dialect>(max_lease: Duration) -> String {
     let future = Db::now_plus(&max_lease.as_micros().to_string());
     let is_over = Db::is_reached("leased_until", Db::CURRENT_TIME);
     format!("{is_over} OR written_at > {future}")
-}
-
-fn are_incomplete(lease: StepLease) -> String {
-    format!(
-        "{BY_KEY} AND result IS NULL AND leased_by = {}",
-        lease.token()
-    )
 }

@@ -27,7 +27,7 @@ use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::outbox::{OutboxRows, RELAY_LOCK};
 use crate::db::tables::relay::RelayRows;
-use crate::db::tables::steps::StepRows;
+use crate::db::tables::steps::{StepRows, StepState, StepWrite};
 use crate::db::tables::stored::{LeaseTerms, LeasedMessage, StoredRows};
 use crate::db::values::dead_letter::{DeadLetter, ExistingEntry};
 use crate::db::values::failure_text::FailureText;
@@ -146,6 +146,8 @@ pub struct Session<Db: InboxDatabase> {
     config: Arc<SessionConfig<Db>>,
     /// Whether the open transaction holds a claim that an earlier one committed.
     holds_committed_claim: bool,
+    /// Whether a handler may have used the open transaction.
+    was_lent: bool,
     is_interrupted: bool,
     /// When a commit began that may still be running on the server.
     commit_began: Option<Instant>,
@@ -163,6 +165,7 @@ impl<Db: InboxDatabase> Session<Db> {
             backend,
             config,
             holds_committed_claim: false,
+            was_lent: false,
             is_interrupted: false,
             commit_began: None,
         })
@@ -279,6 +282,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Returns the transaction to pass to the handler.
     pub const fn tx(&mut self) -> &mut Tx<Db> {
+        self.was_lent = true;
         self.backend.tx.for_handler()
     }
 
@@ -315,8 +319,13 @@ impl<Db: InboxDatabase> Session<Db> {
         self.commit_began = Some(Instant::now());
         let (outcome, claimed) = Db::fence_and_commit(&mut self.backend, done, ahead).await;
         self.end_commit(!matches!(outcome, CommitOutcome::Unknown(_)));
-        let next = next.filter(|_| matches!(outcome, CommitOutcome::Committed));
-        (outcome, self.claim_next(next, claimed).await)
+        let is_committed = matches!(outcome, CommitOutcome::Committed);
+        let claimed = self
+            .claim_next(next.filter(|_| is_committed), claimed)
+            .await;
+        // The handler's transaction may still need its rollback.
+        self.was_lent = !is_committed;
+        (outcome, claimed)
     }
 
     /// Returns `true` if a canceled [`fence_and_commit`](Self::fence_and_commit) may have sent COMMIT.
@@ -326,7 +335,11 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Rolls back any open transaction.
     pub async fn roll_back(&mut self) -> sqlx::Result<()> {
-        Db::roll_back(&mut self.backend).await
+        if self.was_lent {
+            Db::roll_back(&mut self.backend).await
+        } else {
+            Db::roll_back_own(&mut self.backend).await
+        }
     }
 
     /// Claims `next`, unless the database already did so in the round trip that ended the last transaction.
@@ -341,6 +354,7 @@ impl<Db: InboxDatabase> Session<Db> {
     fn forget_transaction(&mut self) {
         self.backend.tx.forget_transaction();
         self.holds_committed_claim = false;
+        self.was_lent = false;
     }
 }
 
@@ -529,6 +543,25 @@ impl<Db: InboxDatabase> Session<Db> {
         self.check_primary()?;
         self.forget_transaction();
         Db::begin_locked(&mut self.backend, begin, RELAY_LOCK).await
+    }
+
+    /// Leases a step or stores its result, in its own transaction. A result that it finds becomes durable too. The
+    /// transaction is in doubt in the same cases as a [`commit`](Self::commit).
+    pub(crate) async fn write_step(
+        &mut self,
+        begin: &Begin,
+        write: &StepWrite<'_>,
+    ) -> sqlx::Result<StepState> {
+        self.check_primary()?;
+        self.commit_began = Some(Instant::now());
+        let committed = Db::commit_step(&mut self.backend, begin, write).await;
+        self.end_commit(committed.as_ref().err().is_none_or(Db::is_known_rollback));
+        if let Some(state) = committed? {
+            return Ok(state);
+        }
+        self.begin(begin).await?;
+        let state = self.steps(write.key).write(write).await?;
+        self.commit().await.and(Ok(state))
     }
 
     /// Returns the steps of a message, in the open transaction.
