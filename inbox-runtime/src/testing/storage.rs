@@ -1,4 +1,4 @@
-//! The storage layer, for this repository's own tests and benchmark. Not covered by semantic versioning.
+//! The storage layer, for this repository's own tests. Not covered by semantic versioning.
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Measures how fast a durable backlog is consumed from a broker into PostgreSQL.
 
 mod kafka;
-mod lag;
 mod nats;
 mod rabbitmq;
 mod redis;
@@ -20,40 +19,38 @@ use inbox_runtime::adapter::{
     SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::Publisher;
-use sqlx::PgPool;
+use sqlx::{PgPool, Postgres};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 pub(crate) use self::kafka::Kafka;
-pub(crate) use self::lag::lag;
-pub(crate) use self::nats::Nats;
-pub(crate) use self::rabbitmq::RabbitMq;
-pub(crate) use self::redis::Redis;
-pub(crate) use self::sqs::Sqs;
+use self::nats::Nats;
+use self::rabbitmq::RabbitMq;
+use self::redis::Redis;
+use self::sqs::Sqs;
+use crate::Result;
 use crate::database::{Database, Path};
-use crate::messages::in_time;
-use crate::options::Options;
+use crate::document::{Part, Row};
+use crate::framework::{self, POOL, SOURCE};
+use crate::ledger::{self, Ledger as _, postgres};
+use crate::options::{Options, variable};
 use crate::preloaded::Acks;
-use crate::results::Table;
+use crate::results::{Comparison, Side, median};
 use crate::stopwatch::{Stopwatch, Taken};
-use crate::workload::{OrderPlaced, Work};
-use crate::{Result, by_hand, framework};
+use crate::workload::{OrderPlaced, WORKERS, Work};
 
-const WORKERS: usize = 4;
+const ABOUT: &str = "\
+The default handler consumes a durable backlog into PostgreSQL on loopback, timed from the first ack to the last. The
+ratios compare it with the hand-written loop on the broker's own client. Both have 4 workers and a prefetch of 128,
+except that on Kafka, each hand-written worker reads one partition and commits every offset asynchronously.";
 
-/// Twice the number of messages that shared transactions can have in flight. All variants use it.
-const PREFETCH: usize = 2 * WORKERS * framework::SHARED;
+const PREFETCH: usize = 128;
 
 /// The maximum number of unconfirmed publishes.
 const PUBLISHED_AT_ONCE: usize = 32;
 
 /// A broker, and the queue, topic or stream of one run.
 pub(crate) trait Broker: Sized {
-    /// Describes the source in the table's title.
-    const PLACE: &'static str;
-    /// The name of the hand-written consumer.
-    const BY_HAND: &'static str;
-
     /// The framework's source for this queue.
     type Source: Source;
 
@@ -78,60 +75,61 @@ pub(crate) trait Broker: Sized {
     async fn check_empty(&mut self) -> Result<()>;
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Variant {
-    ByHand,
-    /// The number of workers, and of messages per transaction.
-    Framework(usize, usize),
-}
-
-pub(crate) async fn table<B: Broker>(database: &mut Database, options: &Options) -> Result<Table> {
-    let mut broker = B::connect().await?;
-    let mut messages = 500;
-    for _ in 0..2 {
-        let taken = run(&mut broker, database, Variant::ByHand, messages).await?;
-        messages = taken.messages_in(options.seconds);
+pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
+    Part {
+        name: "brokers",
+        title: "From a broker",
+        about: ABOUT,
+        columns: "source | speed | database CPU".to_owned(),
+        rows: vec![
+            Row::new(
+                "rabbitmq",
+                "A quorum queue",
+                compare::<RabbitMq>(database, options),
+            ),
+            Row::new(
+                "kafka",
+                "Four partitions",
+                compare::<Kafka>(database, options),
+            ),
+            Row::new(
+                "nats",
+                "A JetStream stream",
+                compare::<Nats>(database, options),
+            ),
+            Row::new("redis", "A stream", compare::<Redis>(database, options)),
+            Row::new(
+                "sqs",
+                "An emulated queue",
+                compare::<Sqs>(database, options),
+            ),
+        ],
     }
-    let variants = [
-        (Variant::ByHand, B::BY_HAND),
-        (
-            Variant::Framework(WORKERS, 1),
-            "framework, one message per transaction",
-        ),
-        (
-            Variant::Framework(4 * WORKERS, 1),
-            "framework, one message per transaction, 16 workers",
-        ),
-        (
-            Variant::Framework(WORKERS, framework::SHARED),
-            "framework, shared transactions",
-        ),
-    ];
-    Table::of(
-        format!(
-            "From {}, concurrency {WORKERS}, prefetch {PREFETCH}",
-            B::PLACE
-        ),
-        options.rounds,
-        &variants,
-        async |variant| run(&mut broker, database, variant, messages).await,
-    )
-    .await
 }
 
-/// Runs one variant on a new queue and empty tables, then checks both.
+async fn compare<B: Broker>(database: &Database, options: &Options) -> Result<String> {
+    let mut broker = B::connect().await?;
+    let turn = async |side, messages| run(&mut broker, database, side, messages).await;
+    let comparison = Comparison::of(options.rounds, options.long_seconds(), turn).await?;
+    comparison.print_details(Path::Direct);
+    Ok([comparison.speed(), comparison.server_cpu()]
+        .map(median)
+        .join(" | "))
+}
+
+/// Runs one side on a new queue and empty tables, then checks both.
 async fn run<B: Broker>(
     broker: &mut B,
-    database: &mut Database,
-    variant: Variant,
+    database: &Database,
+    side: Side,
     messages: usize,
 ) -> Result<Taken> {
+    // Acks arrive in groups, so a backlog that fits in the prefetch could seem to take no time.
+    let messages = messages.max(4 * PREFETCH);
     let work = Work::of(messages)?;
     broker.fill(&work).await?;
     database.empty().await?;
-    let pool = database
-        .pool(Path::Direct, u32::try_from(4 * WORKERS)? + 1)
-        .await?;
+    let pool = database.pool(Path::Direct, POOL).await?;
     let server = database.server();
     let acks = Arc::new(Acks::of(messages));
     let (stop, done) = oneshot::channel();
@@ -144,34 +142,20 @@ async fn run<B: Broker>(
         drop(stop);
         Result::Ok(taken)
     };
-    let consuming = async {
-        match variant {
-            Variant::ByHand => broker.consume(&pool, &acks, done).await,
-            Variant::Framework(workers, together) => {
-                let source = Counted {
-                    source: broker.source(),
-                    acks: Arc::clone(&acks),
-                };
-                let inbox = framework::inbox(&pool, source, workers, together)
-                    .prefetch(PREFETCH)
-                    .build()
-                    .await?;
-                let stopped = async {
-                    let _ = done.await;
-                };
-                // Run on the runtime's worker threads, as an application would.
-                tokio::spawn(inbox.run_until(stopped)).await?;
-                Ok(())
-            }
+    let taken = match side {
+        Side::ByHand => tokio::try_join!(timing, broker.consume(&pool, &acks, done))?.0,
+        Side::Contender => {
+            let source = Counted {
+                source: broker.source(),
+                acks: Arc::clone(&acks),
+            };
+            let builder = framework::builder(&pool)
+                .source(SOURCE, source)
+                .register(postgres::charge::handler());
+            framework::run(builder.prefetch(PREFETCH).build().await?, &pool, timing).await?
         }
     };
-    let taken = in_time(async {
-        let (taken, ()) = tokio::try_join!(timing, consuming)?;
-        Ok(taken)
-    })
-    .await?;
-    pool.close().await;
-    database.check(messages).await?;
+    ledger::check(&pool, messages, messages).await?;
     broker.check_empty().await?;
     Ok(taken)
 }
@@ -179,7 +163,7 @@ async fn run<B: Broker>(
 /// Processes one message by hand.
 async fn process(pool: &PgPool, id: &str, payload: &[u8]) -> Result<()> {
     let order: OrderPlaced = serde_json::from_slice(payload)?;
-    by_hand::process(pool, id, &order).await
+    Postgres::by_hand(pool, id, &order).await
 }
 
 /// Publishes all messages and waits for their confirms.
@@ -202,13 +186,6 @@ async fn until(done: oneshot::Receiver<()>, workers: &mut JoinSet<Result<()>>) -
         _ = done => Ok(()),
         Some(ended) = workers.join_next() => ended?,
     }
-}
-
-fn address(variable: &str) -> Result<String> {
-    let address = std::env::var(variable);
-    address.map_err(|_| {
-        format!("{variable} is not set: run `tests/bench/run`, which starts a server").into()
-    })
 }
 
 /// Returns a name that no process has used.
@@ -268,13 +245,13 @@ struct CountedSettle {
 impl Settle for CountedSettle {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<std::result::Result<(), SettleError>> {
-        let acks: Vec<bool> = verdicts
+        let acks: Vec<bool> = dispositions
             .iter()
-            .map(|(_, verdict)| *verdict == Disposition::Ack)
+            .map(|(_, disposition)| *disposition == Disposition::Ack)
             .collect();
-        let answers = self.settle.settle(verdicts).await;
+        let answers = self.settle.settle(dispositions).await;
         for (ack, answer) in acks.into_iter().zip(&answers) {
             if ack && answer.is_ok() {
                 self.acks.one();

@@ -1,23 +1,36 @@
-//! The benchmark's PostgreSQL database: its tables, its pools, and the check after each run.
+//! The benchmark's PostgreSQL database: its tables, and the paths to it.
 
 use std::time::{Duration, Instant};
 
-use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use sqlx::postgres::PgConnectOptions;
 use sqlx::{
     AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _, PgConnection, PgPool,
 };
 
 use crate::Result;
+use crate::ledger::{connect, insert_accounts};
 use crate::network::DelayProxy;
+use crate::options::variable;
 use crate::results::Spread;
 use crate::stopwatch::Pid;
-use crate::workload::ACCOUNTS;
 
 pub(crate) const DATABASE: &str = "inbox_bench";
 const TABLES: &str = "
     CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL);
     CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
         account BIGINT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
+
+/// Ends the sessions first, because those of a failed measurement can still hold locks.
+const EMPTY: &str = "
+    DO $$ DECLARE part regclass; BEGIN
+        PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
+            WHERE datname = current_database() AND usename <> current_user;
+        FOR part IN SELECT inhrelid FROM pg_inherits WHERE inhparent = 'inbox_partitioned_claims'::regclass LOOP
+            EXECUTE format('DROP TABLE %s', part);
+        END LOOP;
+        EXECUTE (SELECT 'TRUNCATE ledger, accounts, ' || string_agg(tablename, ', ') FROM pg_tables
+            WHERE tablename LIKE 'inbox%' AND tablename <> 'inbox_namespace');
+    END $$";
 
 /// How the clients reach the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,10 +41,12 @@ pub(crate) enum Path {
 }
 
 impl Path {
+    pub(crate) const ALL: [Self; 2] = [Self::Direct, Self::Delayed];
+
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Direct => "loopback",
-            Self::Delayed => "0.25 ms added each way",
+            Self::Delayed => "0.5 ms",
         }
     }
 }
@@ -39,6 +54,7 @@ impl Path {
 #[derive(Debug)]
 pub(crate) struct Database {
     admin: PgConnection,
+    admin_options: PgConnectOptions,
     options: PgConnectOptions,
     proxy: DelayProxy,
     server: Pid,
@@ -64,8 +80,10 @@ impl Database {
         .fetch_one(&mut server)
         .await?;
         server.close().await?;
+        let admin_options = admin.database(DATABASE);
         let database = Self {
-            admin: admin.database(DATABASE).connect().await?,
+            admin: admin_options.connect().await?,
+            admin_options,
             proxy: DelayProxy::to(options.get_host(), options.get_port()).await?,
             options,
             server: Pid(postmaster.trim().parse()?),
@@ -105,16 +123,7 @@ impl Database {
 
     /// Returns a pool with all of its connections open.
     pub(crate) async fn pool(&self, path: Path, connections: u32) -> Result<PgPool> {
-        let pool = PgPoolOptions::new()
-            .max_connections(connections)
-            .connect_with(self.place(path))
-            .await?;
-        let mut open = Vec::new();
-        for _ in 0..connections {
-            open.push(pool.acquire().await?);
-        }
-        drop(open);
-        Ok(pool)
+        connect(self.place(path), connections).await
     }
 
     /// Returns the median round-trip time of `SELECT 1`.
@@ -132,18 +141,14 @@ impl Database {
         ))
     }
 
-    /// Resets the tables and flushes the server's pending writes.
-    pub(crate) async fn empty(&mut self) -> Result<()> {
-        let fill = format!(
-            "TRUNCATE ledger, accounts, inbox_processed_messages, inbox_attempts, inbox_dead_letters, inbox_messages, \
-             inbox_outbox, inbox_consumers, inbox_relay; \
-             INSERT INTO accounts SELECT n, 0 FROM generate_series(0, {ACCOUNTS} - 1) n"
-        );
-        self.admin
-            .execute(sqlx::raw_sql(AssertSqlSafe(fill)))
-            .await?;
-        self.admin.execute("VACUUM ANALYZE accounts").await?;
-        self.checkpoint().await
+    /// Ends all clients' sessions, resets the tables and flushes the server's pending writes.
+    pub(crate) async fn empty(&self) -> Result<()> {
+        let mut admin = self.admin_options.connect().await?;
+        admin.execute(EMPTY).await?;
+        admin.execute(insert_accounts()).await?;
+        admin.execute("VACUUM ANALYZE accounts").await?;
+        admin.execute("CHECKPOINT").await?;
+        Ok(admin.close().await?)
     }
 
     /// Flushes pending writes, so that they do not slow down the next run.
@@ -151,40 +156,8 @@ impl Database {
         self.admin.execute("CHECKPOINT").await?;
         Ok(())
     }
-
-    /// Checks that each message has exactly one ledger row and one claim, and that the balances agree.
-    pub(crate) async fn check(&mut self, messages: usize) -> Result<()> {
-        self.check_with_claims(messages, messages).await
-    }
-
-    /// Runs the same check for a variant that claims only `claimed` of the messages.
-    pub(crate) async fn check_with_claims(
-        &mut self,
-        messages: usize,
-        claimed: usize,
-    ) -> Result<()> {
-        let (rows, ids, claims, failed, booked, balances): (i64, i64, i64, i64, i64, i64) =
-            sqlx::query_as(
-                "SELECT count(*), count(DISTINCT msg_id), \
-             (SELECT count(*) FROM inbox_processed_messages), (SELECT count(*) FROM inbox_dead_letters), \
-             coalesce(sum(amount), 0)::bigint, (SELECT sum(balance)::bigint FROM accounts) FROM ledger",
-            )
-            .fetch_one(&mut self.admin)
-            .await?;
-        let (expected, claimed) = (i64::try_from(messages)?, i64::try_from(claimed)?);
-        if (rows, ids, claims, failed) != (expected, expected, claimed, 0) || booked != balances {
-            return Err(format!(
-                "not exactly once: {expected} messages, {rows} ledger rows, {ids} distinct ids, {claims} claims, \
-                 {failed} dead letters, {booked} booked, {balances} in the accounts"
-            )
-            .into());
-        }
-        Ok(())
-    }
 }
 
 pub(crate) fn address(name: &str) -> Result<PgConnectOptions> {
-    let url = std::env::var(name)
-        .map_err(|_| format!("{name} is not set: run `tests/bench/run`, which starts a server"))?;
-    Ok(url.parse()?)
+    Ok(variable(name)?.parse()?)
 }

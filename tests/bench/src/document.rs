@@ -1,172 +1,109 @@
-//! Generates `docs/benchmark.md` and its chart.
+//! Measures the selected rows, and generates `docs/benchmark.md`.
 
-use std::path::Path as FilePath;
+use std::time::Duration;
 
-use crate::Result;
-use crate::chart::{self, Bars};
-use crate::database::Path;
-use crate::results::Table;
-use crate::variant::Variant;
+use futures_util::future::LocalBoxFuture;
 
-const HEADING: &str = "\n## ";
+use crate::options::Options;
+use crate::results::in_time;
+use crate::{Result, progress};
 
-/// The rows of the summary: each way of using the framework, after its hand-written equivalent.
-const SUMMARY: [Variant; 6] = [
-    Variant::Pooled,
-    Variant::FrameworkAlone,
-    Variant::Shared,
-    Variant::FrameworkInOrder,
-    Variant::SetBased,
-    Variant::FrameworkBatches,
-];
-
-/// The results of one run of the benchmark.
-#[derive(Debug, Default)]
-pub(crate) struct Document {
-    conditions: Vec<String>,
-    sections: Vec<Section>,
-    /// The data for the summary and the chart: new messages over each network path.
-    charted: Vec<(Path, Table)>,
-    charted_concurrency: usize,
+/// A section of the document, with one table.
+pub(crate) struct Part<'a> {
+    /// Selects all rows in `--only`.
+    pub(crate) name: &'static str,
+    pub(crate) title: &'static str,
+    pub(crate) about: &'static str,
+    /// The headings of the description and of the measured cells, separated by `|`.
+    pub(crate) columns: String,
+    pub(crate) rows: Vec<Row<'a>>,
 }
 
-#[derive(Debug)]
-struct Section {
-    title: &'static str,
-    about: &'static str,
-    tables: Vec<String>,
+impl Part<'_> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.name).chain(self.rows.iter().map(|row| row.name))
+    }
+}
+
+pub(crate) struct Row<'a> {
+    /// Identifies the row in `--only` and in the document. `tests/bench/run` chooses the servers by its prefix.
+    name: &'static str,
+    description: &'static str,
+    cells: LocalBoxFuture<'a, Result<String>>,
+}
+
+impl<'a> Row<'a> {
+    /// Creates a row. `cells` is awaited only if the row is selected.
+    pub(crate) fn new(
+        name: &'static str,
+        description: &'static str,
+        cells: impl Future<Output = Result<String>> + 'a,
+    ) -> Self {
+        Self {
+            name,
+            description,
+            cells: Box::pin(cells),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Document {
+    sections: String,
+    failures: Vec<String>,
 }
 
 impl Document {
-    /// Adds and prints a condition that applies to all tables.
-    pub(crate) fn condition(&mut self, condition: String) {
-        println!("{condition}");
-        self.conditions.push(condition);
-    }
-
-    /// Begins a section and prints its introduction.
-    pub(crate) fn section(&mut self, title: &'static str, about: &'static str) {
-        println!("\n## {title}\n\n{about}");
-        self.sections.push(Section {
-            title,
-            about,
-            tables: Vec::new(),
-        });
-    }
-
-    /// Adds a table to the last section and prints it.
-    pub(crate) fn table(&mut self, table: &impl std::fmt::Display) {
-        println!("\n{table}");
-        if let Some(section) = self.sections.last_mut() {
-            section.tables.push(table.to_string());
+    /// Measures and prints the selected rows, continuing after a failure. Copies the others from the `previous` page.
+    pub(crate) async fn measure(&mut self, part: Part<'_>, options: &Options, previous: &str) {
+        let limit = Duration::from_secs_f64(120.0 + 30.0 * options.seconds * options.rounds as f64);
+        let rule = "---|".repeat(part.columns.split('|').count());
+        let head = format!("| row | {} |\n|---|{rule}", part.columns);
+        if part.names().any(|name| options.selects(name)) {
+            println!("\n## {}\n\n{head}", part.title);
         }
-    }
-
-    /// Adds a table to the summary and the chart.
-    pub(crate) fn chart(&mut self, path: Path, concurrency: usize, table: Table) {
-        self.charted_concurrency = concurrency;
-        self.charted.push((path, table));
-    }
-
-    /// Writes the files to `docs`. After a partial run, the sections that were not measured are kept.
-    pub(crate) fn write(&self, is_whole: bool) -> Result<()> {
-        let folder = FilePath::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs"));
-        let file = folder.join("benchmark.md");
-        if let Some(svg) = self.svg() {
-            std::fs::write(folder.join("benchmark.svg"), svg)?;
-        }
-        let mut text = if is_whole {
-            let method = format!(
-                "\n{}{}",
-                include_str!("introduction.md"),
-                self.condition_list()
-            );
-            self.put_into(&method, "")
-        } else {
-            let apart = format!("\nMeasured in a separate run:\n\n{}", self.condition_list());
-            self.put_into(&std::fs::read_to_string(&file)?, &apart)
-        };
-        if !self.charted.is_empty() {
-            text.replace_range(..text.find(HEADING).unwrap_or(0), &self.summary());
-        }
-        Ok(std::fs::write(file, text)?)
-    }
-
-    fn condition_list(&self) -> String {
-        format!("- {}\n", self.conditions.join("\n- "))
-    }
-
-    /// Returns everything above the first section: the title, the summary table and the chart.
-    fn summary(&self) -> String {
-        let paths = Vec::from_iter(self.charted.iter().map(|(path, _)| path.name()));
-        let rows = SUMMARY.map(|variant| {
-            let cells = self.charted.iter().map(|(_, table)| {
-                let row = table.rows.iter().find(|row| row.name == variant.name());
-                row.map_or_else(String::new, |row| {
-                    format!("{:.0} ({:.2})", row.per_second(), table.ratio(row).median)
-                })
+        let mut lines = Vec::new();
+        for row in part.rows {
+            let start = format!("| `{}` |", row.name);
+            if !options.selects(part.name) && !options.selects(row.name) {
+                let kept = previous.lines().find(|line| line.starts_with(&start));
+                lines.extend(kept.map(str::to_owned));
+                continue;
+            }
+            progress::tell(format_args!("{}", row.name));
+            let cells = in_time(limit, row.cells).await.unwrap_or_else(|error| {
+                progress::tell(format_args!("  failed: {error}"));
+                self.failures.push(format!("{}: {error}", row.name));
+                "**failed**".to_owned()
             });
-            format!(
-                "| {} | {} |\n",
-                variant.name(),
-                Vec::from_iter(cells).join(" | ")
-            )
-        });
+            let line = format!("{start} {} | {cells} |", row.description);
+            println!("{line}");
+            lines.push(line);
+        }
+        if !lines.is_empty() {
+            self.sections += &format!(
+                "## {}\n\n{}\n\n{head}\n{}\n\n",
+                part.title,
+                part.about,
+                lines.join("\n")
+            );
+        }
+    }
+
+    pub(crate) fn page(&self, conditions: &str) -> String {
+        let method = include_str!("method.md");
         format!(
-            "# Benchmark\n\n\
-             New messages per second on PostgreSQL at concurrency {}, for the framework and for hand-written code \
-             that does the\nsame work. The number in parentheses is the median ratio to the first row.\n\n\
-             | variant | {} |\n|---|{}\n{}\n\
-             ![Messages per second relative to the hand-written loop](benchmark.svg)\n",
-            self.charted_concurrency,
-            paths.join(" | "),
-            "---|".repeat(paths.len()),
-            rows.concat()
+            "# Benchmark\n\n{}## Method\n\n{method}\n{conditions}",
+            self.sections
         )
     }
 
-    /// Replaces each section of the same title in `text`, or appends it. `remark` follows its introduction.
-    fn put_into(&self, text: &str, remark: &str) -> String {
-        let mut parts: Vec<String> = text.split(HEADING).map(str::to_owned).collect();
-        for Section {
-            title,
-            about,
-            tables,
-        } in &self.sections
-        {
-            let new = format!("{title}\n\n{about}\n{remark}\n{}", tables.join("\n"));
-            match parts
-                .iter_mut()
-                .find(|old| old.lines().next() == Some(title))
-            {
-                Some(old) => *old = new,
-                None => parts.push(new),
-            }
+    /// Returns an error that lists the failed rows, if there are any.
+    pub(crate) fn result(&self) -> Result<()> {
+        if self.failures.is_empty() {
+            return Ok(());
         }
-        parts.join(HEADING)
-    }
-
-    fn svg(&self) -> Option<String> {
-        let (_, first) = self.charted.first()?;
-        let legend: Vec<&str> = self.charted.iter().map(|(path, _)| path.name()).collect();
-        let variants: Vec<Bars> = first
-            .rows
-            .iter()
-            .map(|row| Bars {
-                name: row.name,
-                ours: row.name.starts_with("framework"),
-                ratios: self
-                    .charted
-                    .iter()
-                    .map(|(_, table)| {
-                        let same = table.rows.iter().find(|other| other.name == row.name)?;
-                        Some(table.ratio(same))
-                    })
-                    .collect(),
-            })
-            .collect();
-        let title = format!("New messages, concurrency {}", self.charted_concurrency);
-        Some(chart::svg(&title, &legend, &variants))
+        Err(format!("these rows failed:\n  {}", self.failures.join("\n  ")).into())
     }
 }
 
@@ -175,39 +112,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_summary_shows_rates_and_ratios_before_the_chart() {
-        let variants = [
-            (100, Variant::Pooled.name()),
-            (250, Variant::FrameworkAlone.name()),
-        ];
-        let table = Table::of("t".into(), 1, &variants, async |messages| {
-            Ok(crate::stopwatch::Taken {
-                messages,
-                elapsed: std::time::Duration::from_secs(1),
-                client: std::time::Duration::ZERO,
-                server: None,
-                allocations: None,
-            })
-        });
+    async fn a_failed_row_is_reported_and_unselected_rows_keep_their_figures() {
+        let part = Part {
+            name: "all",
+            title: "Title",
+            about: "About.",
+            columns: "handler | speed".to_owned(),
+            rows: vec![
+                Row::new("a", "A", async { Err("no server".into()) }),
+                Row::new("bc", "BC", async { Ok("2".to_owned()) }),
+                Row::new("b", "B", async { Ok("2".to_owned()) }),
+            ],
+        };
+        let options = Options::from_arguments(["--only", "a,bc"].map(str::to_owned).into_iter());
+        let previous = "| `a` | A | 1 |\n| `bc` | BC | 1 |\n| `b` | B | 1 |\n";
         let mut document = Document::default();
-        document.chart(Path::Direct, 4, table.await.unwrap());
-        let summary = document.summary();
-        let table = "| variant | loopback |\n|---|---|\n| by hand, pool | 100 (1.00) |\n\
-                     | framework, one message per transaction | 250 (2.50) |\n";
-        assert!(summary.contains(table), "{summary}");
-        assert!(summary.ends_with("(benchmark.svg)\n"), "{summary}");
-    }
+        document.measure(part, &options.unwrap(), previous).await;
 
-    #[test]
-    fn sections_that_were_not_measured_stay() {
-        let mut document = Document::default();
-        for title in ["A", "C"] {
-            document.section(title, "new");
-            document.table(&"### T\n");
-        }
-        assert_eq!(
-            document.put_into("# Head\n\n## AB\n\nkept\n\n## A\n\n### old\n", ""),
-            "# Head\n\n## AB\n\nkept\n\n## A\n\nnew\n\n### T\n\n## C\n\nnew\n\n### T\n"
-        );
+        let page = document.page("");
+        let table = "|---|---|---|\n| `a` | A | **failed** |\n| `bc` | BC | 2 |\n| `b` | B | 1 |\n";
+        assert!(page.contains(table), "{page}");
+        let error = document.result().unwrap_err().to_string();
+        assert!(error.contains("a: no server"), "{error}");
     }
 }

@@ -3,6 +3,8 @@
 mod claims;
 mod consumer;
 mod dropping;
+mod latencies;
+mod line;
 mod plot;
 mod report;
 mod table;
@@ -13,6 +15,7 @@ use std::process::ExitCode;
 use crate::Result;
 use crate::database::Database;
 use crate::options::within;
+use crate::stopwatch::bytes_in;
 use report::Report;
 
 /// The first argument, which selects this benchmark.
@@ -93,14 +96,6 @@ async fn bench() -> Result<()> {
         std::fs::write(folder.join("growth.svg"), plot::svg(&report.layouts))?;
     }
     Ok(())
-}
-
-/// Reads an amount of memory from a file in `/proc`.
-fn bytes_in(file: &str, field: &str) -> Result<f64> {
-    let text = std::fs::read_to_string(file)?;
-    let value = text.lines().find_map(|line| line.strip_prefix(field));
-    let value = value.ok_or_else(|| format!("{file} has no `{field}`"))?;
-    Ok(value.trim_end_matches("kB").trim().parse::<f64>()? * 1024.0)
 }
 
 /// Formats a number of rows, which is a multiple of 1,000.

@@ -22,21 +22,18 @@ pub(crate) struct Preloaded {
 }
 
 impl Preloaded {
-    pub(crate) fn new(work: &Arc<Work>) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
-            work: watch::Sender::new(Arc::clone(work)),
-            acks: Arc::new(Acks::of(work.count())),
+            work: watch::Sender::default(),
+            acks: Arc::new(Acks::of(0)),
         }
     }
 
-    /// Delivers more messages. The earlier ones must have been acked.
-    pub(crate) fn refill(&self, work: Arc<Work>) {
+    /// Delivers the messages and waits for their acks.
+    pub(crate) async fn deliver(&self, work: Arc<Work>) {
         self.acks.missing.store(work.count(), Ordering::Relaxed);
         self.work.send_replace(work);
-    }
-
-    pub(crate) fn acks(&self) -> Arc<Acks> {
-        Arc::clone(&self.acks)
+        self.acks.all().await;
     }
 }
 
@@ -121,14 +118,14 @@ impl Deliveries for InOrder {
 impl Settle for Acks {
     async fn settle(
         &self,
-        verdicts: Vec<(SettleToken, Disposition)>,
+        dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
-        for (_, verdict) in &verdicts {
+        for (_, disposition) in &dispositions {
             // Any other disposition means that the message was not processed, and the run times out.
-            if *verdict == Disposition::Ack {
+            if *disposition == Disposition::Ack {
                 self.one();
             }
         }
-        verdicts.iter().map(|_| Ok(())).collect()
+        dispositions.iter().map(|_| Ok(())).collect()
     }
 }

@@ -1,141 +1,129 @@
-//! Throughput ratios and their tables.
+//! Compares a contender with the hand-written loop.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
+use std::time::Duration;
 
-use crate::Result;
-use crate::progress;
+use crate::database::Path;
+use crate::options::Options;
 use crate::stopwatch::Taken;
+use crate::{Result, progress};
 
-/// One comparison of several variants.
-#[derive(Debug)]
-pub(crate) struct Table {
-    pub(crate) title: String,
-    /// The first row is the baseline.
-    pub(crate) rows: Vec<Row>,
+/// The headings of the cells that [`on_each_path`] returns.
+pub(crate) const RATIOS: &str =
+    "speed, loopback | speed, 0.5 ms | server CPU, loopback | server CPU, 0.5 ms";
+
+/// The number of messages in the first turn, which prepares the statements.
+const FIRST_TURN: usize = 100;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Side {
+    ByHand,
+    Contender,
 }
 
-/// The runs of one variant, by round.
+/// The turns of both sides, by round.
 #[derive(Debug)]
-pub(crate) struct Row {
-    pub(crate) name: &'static str,
-    runs: Vec<Taken>,
-}
+pub(crate) struct Comparison(Vec<[Taken; 2]>);
 
-impl Table {
-    /// Runs all variants in each round, rotating which one starts.
-    pub(crate) async fn of<V: Copy>(
-        title: String,
+impl Comparison {
+    /// Lets the sides take turns of about `seconds` each, so that a drift in the machine's speed affects both.
+    ///
+    /// `turn` processes the given number of messages, which follows from that side's speed in its previous turn.
+    pub(crate) async fn of(
         rounds: usize,
-        variants: &[(V, &'static str)],
-        mut run: impl AsyncFnMut(V) -> Result<Taken>,
+        seconds: f64,
+        mut turn: impl AsyncFnMut(Side, usize) -> Result<Taken>,
     ) -> Result<Self> {
-        progress::tell(format_args!("{title}"));
-        let mut rows: Vec<Row> = variants
-            .iter()
-            .map(|(_, name)| Row {
-                name,
-                runs: Vec::new(),
-            })
-            .collect();
-        for round in 0..rounds {
-            for place in 0..variants.len() {
-                let index = (round + place) % variants.len();
-                let (variant, name) = variants[index];
-                let taken = run(variant)
-                    .await
-                    .map_err(|error| format!("{title}: {name}: {error}"))?;
+        let limit = Duration::from_secs_f64(30.0 + 4.0 * seconds);
+        let mut previous: [Option<Taken>; 2] = [None; 2];
+        let mut run = async |side: Side, seconds: f64| {
+            let previous = &mut previous[side as usize];
+            let messages = previous.map_or(FIRST_TURN, |taken| taken.messages_in(seconds));
+            let taken = in_time(limit, turn(side, messages)).await;
+            let taken = taken.map_err(|error| format!("{side:?}, {messages} messages: {error}"))?;
+            Result::Ok(*previous.insert(taken))
+        };
+        for warm_up in [Side::Contender, Side::ByHand].repeat(2) {
+            run(warm_up, seconds / 4.0).await?;
+        }
+        let mut turns = Vec::new();
+        for _ in 0..rounds {
+            let contender = run(Side::Contender, seconds).await?;
+            turns.push([run(Side::ByHand, seconds).await?, contender]);
+        }
+        Ok(Self(turns))
+    }
+
+    pub(crate) fn speed(&self) -> Option<Spread> {
+        self.spread(|[by_hand, contender]| Some(contender.per_second() / by_hand.per_second()))
+    }
+
+    /// Returns the ratio of the server's CPU time per message, if there is a server.
+    pub(crate) fn server_cpu(&self) -> Option<Spread> {
+        let cost = |turn: &Taken| Some(turn.server?.as_secs_f64() / turn.messages as f64);
+        self.spread(|[by_hand, contender]| Some(cost(contender)? / cost(by_hand)?))
+    }
+
+    fn spread(&self, value: impl Fn(&[Taken; 2]) -> Option<f64>) -> Option<Spread> {
+        let values: Option<Vec<f64>> = self.0.iter().map(value).collect();
+        Some(Spread::of(values?.into_iter()))
+    }
+
+    /// Prints the figures that the tables leave out.
+    pub(crate) fn print_details(&self, path: Path) {
+        for (name, ratio) in [("speed", self.speed()), ("server CPU", self.server_cpu())] {
+            if let Some(ratio) = ratio {
                 progress::tell(format_args!(
-                    "  round {} of {rounds}, {name}: {} messages, {:.0}/s",
-                    round + 1,
-                    taken.messages,
-                    taken.per_second()
+                    "  {}: {name} {ratio} (min / median / max)",
+                    path.name()
                 ));
-                rows[index].runs.push(taken);
             }
         }
-        Ok(Self { title, rows })
-    }
-
-    /// Adds up every `count` consecutive rounds.
-    pub(crate) fn merge_rounds(mut self, count: usize) -> Self {
-        for row in &mut self.rows {
-            row.runs = row.runs.chunks(count).map(Taken::total).collect();
+        for side in [Side::ByHand, Side::Contender] {
+            let per_message = |value: fn(&Taken) -> Option<f64>| {
+                median(self.spread(|round| {
+                    let turn = &round[side as usize];
+                    Some(value(turn)? / turn.messages as f64)
+                }))
+            };
+            progress::tell(format_args!(
+                "    {side:?}: {} messages/s; each takes {} µs on the server, {} µs on the client, {} allocations",
+                median(self.spread(|round| Some(round[side as usize].per_second()))),
+                per_message(|turn| Some(turn.server?.as_secs_f64() * 1e6)),
+                per_message(|turn| Some(turn.client.as_secs_f64() * 1e6)),
+                per_message(|turn| Some(turn.allocations? as f64)),
+            ));
         }
-        self
-    }
-
-    /// Returns the row's throughput relative to the baseline, computed within each round.
-    pub(crate) fn ratio(&self, row: &Row) -> Spread {
-        let base = self.rows[0].runs.iter();
-        Spread::of(
-            base.zip(&row.runs)
-                .map(|(base, run)| run.per_second() / base.per_second()),
-        )
-    }
-
-    /// Returns the server's CPU time per message relative to the baseline, computed within each round.
-    fn server_ratio(&self, row: &Row) -> Option<Spread> {
-        let cost = |run: &Taken| Some(run.server?.as_secs_f64() / run.messages as f64);
-        let rounds = self.rows[0].runs.iter().zip(&row.runs);
-        let ratios: Option<Vec<f64>> = rounds
-            .map(|(base, run)| Some(cost(run)? / cost(base)?))
-            .collect();
-        Some(Spread::of(ratios?.into_iter()))
     }
 }
 
-impl Row {
-    /// Returns the median throughput.
-    pub(crate) fn per_second(&self) -> f64 {
-        Spread::of(self.runs.iter().map(Taken::per_second)).median
-    }
-
-    /// Returns the median of a per-message value, or `None` if it was not measured.
-    fn per_message(&self, count: impl Fn(&Taken) -> Option<f64>) -> Option<f64> {
-        let values: Option<Vec<f64>> = self
-            .runs
-            .iter()
-            .map(|run| Some(count(run)? / run.messages as f64))
-            .collect();
-        Some(Spread::of(values?.into_iter()).median)
-    }
-}
-
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "### {}\n", self.title)?;
-        writeln!(
-            f,
-            "| variant | ratio min / median / max | messages/s | client µs/message | allocations/message | server µs/message (ratio) |"
-        )?;
-        writeln!(f, "|---|---|---|---|---|---|")?;
-        for row in &self.rows {
-            let micros = |time: std::time::Duration| time.as_secs_f64() * 1e6;
-            let server_ratio = self.server_ratio(row);
-            let server_ratio = server_ratio.map_or_else(String::new, |it| format!(" ({it})"));
-            writeln!(
-                f,
-                "| {} | {} | {:.0} | {} | {} | {}{server_ratio} |",
-                row.name,
-                self.ratio(row),
-                row.per_second(),
-                figure(row.per_message(|run| Some(micros(run.client)))),
-                figure(row.per_message(|run| Some(run.allocations? as f64))),
-                figure(row.per_message(|run| Some(micros(run.server?)))),
-            )?;
+/// Compares on each selected path, and returns the cells for [`RATIOS`]. `compare` can skip a path with `None`.
+pub(crate) async fn on_each_path(
+    options: &Options,
+    mut compare: impl AsyncFnMut(Path) -> Result<Option<Comparison>>,
+) -> Result<String> {
+    let (mut speed, mut server_cpu) = ([None; 2], [None; 2]);
+    for &path in &options.paths {
+        let comparison = compare(path).await;
+        if let Some(comparison) = comparison.map_err(|error| format!("{}: {error}", path.name()))? {
+            comparison.print_details(path);
+            speed[path as usize] = comparison.speed();
+            server_cpu[path as usize] = comparison.server_cpu();
         }
-        Ok(())
     }
+    Ok([speed.map(median), server_cpu.map(median)]
+        .concat()
+        .join(" | "))
 }
 
-/// Formats a number, or a dash if there is none.
-fn figure(value: Option<f64>) -> String {
-    let mut text = String::new();
-    let _ = match value {
-        Some(value) => write!(text, "{value:.1}"),
-        None => write!(text, "–"),
-    };
-    text
+/// Formats the median, or a dash if nothing was measured.
+pub(crate) fn median(spread: Option<Spread>) -> String {
+    spread.map_or_else(|| "–".to_owned(), |spread| format!("{:.2}", spread.median))
+}
+
+pub(crate) async fn in_time<T>(limit: Duration, run: impl Future<Output = Result<T>>) -> Result<T> {
+    let ended = tokio::time::timeout(limit, run).await;
+    ended.map_err(|_| format!("not done after {limit:.0?}"))?
 }
 
 /// The minimum, median and maximum of some values.
@@ -172,42 +160,25 @@ impl fmt::Display for Spread {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
-    fn taken(messages: usize, millis: u64) -> Taken {
-        Taken {
-            messages,
-            elapsed: Duration::from_millis(millis),
-            client: Duration::from_millis(10),
-            server: None,
-            allocations: Some(40),
-        }
-    }
-
     #[tokio::test]
-    async fn a_ratio_is_computed_inside_its_round_and_per_message() {
-        let mut runs = vec![
-            // In round 1 the baseline runs first, and in round 2 the other variant, which is twice as fast.
-            taken(10, 100),
-            taken(20, 100),
-            taken(20, 50),
-            taken(10, 50),
-        ]
-        .into_iter();
-        let table = Table::of("t".into(), 2, &[(1, "base"), (2, "other")], async |_| {
-            Ok(runs.next().unwrap())
-        })
-        .await
-        .unwrap();
-        let ratio = table.ratio(&table.rows[1]);
-        assert_eq!((ratio.least, ratio.median, ratio.most), (2.0, 2.0, 2.0));
-        let text = table.to_string();
-        assert!(
-            text.contains("| base | 1.00 / 1.00 / 1.00 | 150 | 1000.0 | 4.0 | – |"),
-            "{text}"
-        );
+    async fn each_side_is_sized_by_its_own_speed_and_compared_per_message() {
+        let comparison = Comparison::of(1, 2.0, async |side, messages| {
+            let millis = if side == Side::ByHand { 1 } else { 4 };
+            let elapsed = Duration::from_millis(millis * messages as u64);
+            Ok(Taken {
+                messages,
+                elapsed,
+                client: elapsed,
+                server: Some(elapsed),
+                allocations: None,
+            })
+        });
+        let comparison = comparison.await.unwrap();
+        assert_eq!(comparison.0[0].map(|turn| turn.messages), [2_000, 500]);
+        assert_eq!(median(comparison.speed()), "0.25");
+        assert_eq!(median(comparison.server_cpu()), "4.00");
     }
 
     #[test]

@@ -31,16 +31,6 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
-    pub(crate) fn total(runs: &[Self]) -> Self {
-        Self {
-            messages: runs.iter().map(|run| run.messages).sum(),
-            elapsed: runs.iter().map(|run| run.elapsed).sum(),
-            client: runs.iter().map(|run| run.client).sum(),
-            server: runs.iter().map(|run| run.server).sum(),
-            allocations: runs.iter().map(|run| run.allocations).sum(),
-        }
-    }
-
     pub(crate) fn per_second(&self) -> f64 {
         self.messages as f64 / self.elapsed.as_secs_f64()
     }
@@ -129,10 +119,12 @@ fn own_time() -> Duration {
     )
 }
 
-/// Returns the CPU time of this process's children that have exited.
-pub(crate) fn time_of_ended_programs() -> Result<Duration> {
-    let stat = Stat::parse(&fs::read_to_string("/proc/self/stat")?);
-    Ok(TICK * stat.ok_or("/proc/self/stat cannot be read")?.ended)
+/// Reads an amount of memory from a file in `/proc`.
+pub(crate) fn bytes_in(file: &str, field: &str) -> Result<f64> {
+    let text = std::fs::read_to_string(file)?;
+    let value = text.lines().find_map(|line| line.strip_prefix(field));
+    let value = value.ok_or_else(|| format!("{file} has no `{field}`"))?;
+    Ok(value.trim_end_matches("kB").trim().parse::<f64>()? * 1024.0)
 }
 
 /// Returns the CPU time of a process and its children. PostgreSQL has one child per connection.

@@ -15,7 +15,7 @@ use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Broker, WORKERS, address, process, publish, unique, until};
+use super::{Broker, WORKERS, process, publish, unique, until, variable};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -48,9 +48,9 @@ impl Kafka {
     }
 
     /// Creates a new topic with no committed offsets.
-    pub(super) async fn make_topic(&mut self) -> Result<()> {
+    pub(crate) async fn make_topic(&mut self, partitions: usize) -> Result<()> {
         self.topic = unique();
-        let partitions = i32::try_from(WORKERS)?;
+        let partitions = i32::try_from(partitions)?;
         let topic = NewTopic::new(&self.topic, partitions, TopicReplication::Fixed(1));
         let made = self
             .admin
@@ -62,30 +62,19 @@ impl Kafka {
         Ok(())
     }
 
-    pub(super) fn topic(&self) -> &str {
+    pub(crate) fn topic(&self) -> &str {
         &self.topic
     }
 
-    pub(super) fn publisher(&self) -> KafkaPublisher {
+    pub(crate) fn publisher(&self) -> KafkaPublisher {
         Cluster::new(&self.brokers).publisher()
     }
 
-    /// Returns the number of records that the group has committed. Blocks the calling thread.
-    pub(super) fn done(&self) -> Result<impl FnMut() -> Result<usize> + Send + 'static> {
-        let group: BaseConsumer = Self::config(&self.brokers, &self.topic).create()?;
-        let mut asked = TopicPartitionList::new();
-        for partition in self.partitions() {
-            asked.add_partition(&self.topic, partition);
-        }
-        Ok(move || {
-            let committed = group.committed_offsets(asked.clone(), LIMIT)?;
-            let offsets = committed.elements().into_iter();
-            let done = offsets.map(|place| match place.offset() {
-                Offset::Offset(offset) => usize::try_from(offset).unwrap_or_default(),
-                _ => 0,
-            });
-            Ok(done.sum())
-        })
+    pub(crate) async fn delete_topic(&self) -> Result<()> {
+        self.admin
+            .delete_topics(&[&self.topic], &AdminOptions::new())
+            .await?;
+        Ok(())
     }
 
     /// Creates a consumer that reads one partition from its beginning.
@@ -99,13 +88,10 @@ impl Kafka {
 }
 
 impl Broker for Kafka {
-    const PLACE: &'static str = "four Kafka partitions";
-    const BY_HAND: &'static str = "by hand: rdkafka, pool, one message per transaction";
-
     type Source = KafkaSource;
 
     async fn connect() -> Result<Self> {
-        let brokers = address("KAFKA_BROKERS")?;
+        let brokers = variable("KAFKA_BROKERS")?;
         Ok(Self {
             admin: Self::config(&brokers, "").create()?,
             topic: String::new(),
@@ -114,7 +100,7 @@ impl Broker for Kafka {
     }
 
     async fn fill(&mut self, work: &Work) -> Result<()> {
-        self.make_topic().await?;
+        self.make_topic(WORKERS).await?;
         let publisher = self.publisher();
         // Distribute the messages over the workers' partitions.
         let keyed = work.messages().iter().map(|message| {
@@ -187,10 +173,7 @@ impl Broker for Kafka {
             Result::Ok(())
         };
         tokio::task::spawn_blocking(check).await??;
-        self.admin
-            .delete_topics(&[&self.topic], &AdminOptions::new())
-            .await?;
-        Ok(())
+        self.delete_topic().await
     }
 }
 

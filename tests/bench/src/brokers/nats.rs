@@ -12,7 +12,7 @@ use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Broker, PREFETCH, WORKERS, address, process, publish, unique, until};
+use super::{Broker, PREFETCH, WORKERS, process, publish, unique, until, variable};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -44,13 +44,10 @@ async fn connected(url: &str) -> Result<jetstream::Context> {
 }
 
 impl Broker for Nats {
-    const PLACE: &'static str = "a NATS JetStream stream";
-    const BY_HAND: &'static str = "by hand: async-nats, pool, one message per transaction";
-
     type Source = JetStreamSource;
 
     async fn connect() -> Result<Self> {
-        let url = address("NATS_URL")?;
+        let url = variable("NATS_URL")?;
         Ok(Self {
             jetstream: connected(&url).await?,
             stream: String::new(),

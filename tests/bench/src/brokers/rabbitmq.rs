@@ -4,62 +4,30 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::stream::TryStreamExt as _;
-use inbox_runtime::brokers::{RabbitMq as Server, RabbitMqPublisher, RabbitMqSource};
+use inbox_runtime::brokers::{RabbitMq as Server, RabbitMqSource};
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::uri::AMQPUri;
 use lapin::{Channel, Connection, ConnectionProperties};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Broker, PREFETCH, WORKERS, address, process, publish, unique, until};
+use super::{Broker, PREFETCH, WORKERS, process, publish, unique, until, variable};
 use crate::Result;
-use crate::database::Path;
-use crate::network::DelayProxy;
 use crate::preloaded::Acks;
 use crate::workload::Work;
 
 /// The server, and a queue on it.
 pub(crate) struct RabbitMq {
     url: String,
-    delayed_url: String,
-    _proxy: DelayProxy,
     queue: String,
     channel: Channel,
     _connection: Connection,
 }
 
 impl RabbitMq {
-    /// Creates an empty queue and a connected publisher with open channels.
-    pub(crate) async fn publisher(&mut self, path: Path) -> Result<(RabbitMqPublisher, String)> {
-        let url = match path {
-            Path::Direct => &self.url,
-            Path::Delayed => &self.delayed_url,
-        };
-        let publisher = Server::new(url).publisher();
-        self.fill(&*Work::of(0)?).await?;
-        let warm_up = Work::of(200)?;
-        publish(
-            &publisher,
-            &self.queue,
-            warm_up.messages().iter().map(Cow::Borrowed),
-        )
-        .await?;
-        self.fill(&*Work::of(0)?).await?;
-        Ok((publisher, self.queue.clone()))
-    }
-
-    /// Deletes the queue and checks that it held `expected` messages.
-    pub(crate) async fn check_holds(&mut self, expected: usize) -> Result<()> {
-        match self.delete().await? as usize {
-            found if found == expected => Ok(()),
-            found => Err(format!("{found} messages are in the queue, not {expected}").into()),
-        }
-    }
-
     /// Returns the number of messages that the queue held.
     async fn delete(&mut self) -> Result<u32> {
         Ok(self
@@ -70,20 +38,12 @@ impl RabbitMq {
 }
 
 impl Broker for RabbitMq {
-    const PLACE: &'static str = "a RabbitMQ quorum queue";
-    const BY_HAND: &'static str = "by hand: lapin, pool, one message per transaction";
-
     type Source = RabbitMqSource;
 
     async fn connect() -> Result<Self> {
-        let url = address("AMQP_URL")?;
+        let url = variable("AMQP_URL")?;
         let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
-        let server = url.parse::<AMQPUri>()?.authority;
-        let proxy = DelayProxy::to(&server.host, server.port).await?;
-        let [direct, delayed] = [server.port, proxy.port()].map(|port| format!(":{port}"));
         Ok(Self {
-            delayed_url: url.replace(&direct, &delayed),
-            _proxy: proxy,
             channel: connection.create_channel().await?,
             queue: unique(),
             url,
@@ -157,6 +117,9 @@ impl Broker for RabbitMq {
     }
 
     async fn check_empty(&mut self) -> Result<()> {
-        self.check_holds(0).await
+        match self.delete().await? {
+            0 => Ok(()),
+            left => Err(format!("{left} messages are left in the queue").into()),
+        }
     }
 }

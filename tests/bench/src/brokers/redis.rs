@@ -11,7 +11,7 @@ use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Broker, PREFETCH, WORKERS, address, process, publish, unique, until};
+use super::{Broker, PREFETCH, WORKERS, process, publish, unique, until, variable};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -35,14 +35,11 @@ impl Redis {
 }
 
 impl Broker for Redis {
-    const PLACE: &'static str = "a Redis stream";
-    const BY_HAND: &'static str = "by hand: redis, pool, one message per transaction";
-
     type Source = RedisSource;
 
     async fn connect() -> Result<Self> {
         Ok(Self {
-            url: address("REDIS_URL")?,
+            url: variable("REDIS_URL")?,
             stream: String::new(),
         })
     }

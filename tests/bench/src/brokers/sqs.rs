@@ -10,7 +10,7 @@ use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Broker, WORKERS, address, process, unique};
+use super::{Broker, WORKERS, process, unique, variable};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -52,10 +52,6 @@ impl Sqs {
 }
 
 impl Broker for Sqs {
-    const PLACE: &'static str = "an emulated SQS queue";
-    const BY_HAND: &'static str =
-        "by hand: aws-sdk-sqs in batches of 10, pool, one message per transaction";
-
     type Source = SqsSource;
 
     async fn connect() -> Result<Self> {
@@ -64,7 +60,7 @@ impl Broker for Sqs {
             .http_client(aws_smithy_http_client::Builder::new().build_http())
             .credentials_provider(Credentials::new("test", "test", None, None, "bench"))
             .region(Region::new("us-east-1"))
-            .endpoint_url(address("SQS_ENDPOINT")?);
+            .endpoint_url(variable("SQS_ENDPOINT")?);
         Ok(Self {
             client: Client::from_conf(config.build()),
             url: String::new(),

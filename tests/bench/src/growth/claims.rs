@@ -10,12 +10,12 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::oneshot;
 
 use super::consumer::{self, Layout, SPACING};
+use super::line::WorkersEnd;
 use super::table::Table;
-use super::{COMMAND, Options, bytes_in, size_name};
+use super::{COMMAND, Options, size_name};
 use crate::database::Database;
-use crate::line::WorkersEnd;
 use crate::results::Spread;
-use crate::stopwatch::{Pid, Stopwatch};
+use crate::stopwatch::{Pid, Stopwatch, bytes_in};
 use crate::{Result, progress};
 
 /// The environment variable that passes a [`Job`] to a child process.

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, Postgres};
 
+use super::line::{OneByOne, WorkersEnd};
 use crate::Result;
 use crate::database::address;
-use crate::line::{OneByOne, WorkersEnd};
 use crate::workload::{OrderPlaced, Work};
 
 pub(super) const WORKERS: usize = 4;

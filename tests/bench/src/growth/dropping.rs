@@ -12,10 +12,10 @@ use tokio::time::sleep;
 
 use super::Options;
 use super::consumer::{self, Layout, WORKERS};
+use super::latencies::Latencies;
+use super::line::Line;
 use super::table::Table;
 use crate::database::Database;
-use crate::latencies::Latencies;
-use crate::line::Line;
 use crate::workload::OrderPlaced;
 use crate::{Result, progress};
 

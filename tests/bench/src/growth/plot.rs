@@ -2,7 +2,19 @@
 
 use super::claims::{Layouts, Run};
 use super::size_name;
-use crate::chart::STYLE;
+
+/// Works in light and dark themes.
+const STYLE: &str = "
+  text { font: 12px system-ui, sans-serif; fill: #1f2328; }
+  .title { font-size: 15px; font-weight: 600; }
+  .figure, .tick { font-size: 10.5px; }
+  .ours { fill: #1f6feb; } .other { fill: #818b98; }
+  .spread { stroke: #1f2328; }
+  @media (prefers-color-scheme: dark) {
+    text { fill: #e6edf3; }
+    .ours { fill: #58a6ff; } .other { fill: #8b949e; }
+    .spread { stroke: #e6edf3; }
+  }";
 
 const LEFT: f64 = 90.0;
 const TOP: f64 = 66.0;

@@ -6,9 +6,9 @@ use inbox_runtime::{Admin, Tables};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _, PgConnection};
 
 use super::consumer::{self, Layout};
+use super::line::Line;
 use super::size_name;
 use crate::database::{Database, Path, address};
-use crate::line::Line;
 use crate::workload::CONSUMER;
 use crate::{Result, progress};
 

@@ -16,19 +16,19 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::Result;
 
 /// Sends messages and receives the times of their acks.
-pub(crate) struct Line {
+pub(super) struct Line {
     messages: UnboundedSender<Envelope>,
     acks: UnboundedReceiver<Instant>,
 }
 
 /// The consumer's end.
-pub(crate) struct WorkersEnd {
-    pub(crate) messages: UnboundedReceiver<Envelope>,
-    pub(crate) acks: UnboundedSender<Instant>,
+pub(super) struct WorkersEnd {
+    pub(super) messages: UnboundedReceiver<Envelope>,
+    pub(super) acks: UnboundedSender<Instant>,
 }
 
 impl Line {
-    pub(crate) fn new() -> (Self, WorkersEnd) {
+    pub(super) fn new() -> (Self, WorkersEnd) {
         let (send_message, messages) = unbounded_channel();
         let (send_ack, acks) = unbounded_channel();
         let line = Self {
@@ -43,7 +43,7 @@ impl Line {
     }
 
     /// Returns the time from sending the message to its ack.
-    pub(crate) async fn send(&mut self, message: Envelope) -> Result<Duration> {
+    pub(super) async fn send(&mut self, message: Envelope) -> Result<Duration> {
         let sent = Instant::now();
         self.messages.send(message)?;
         let ack = tokio::time::timeout(Duration::from_secs(10), self.acks.recv()).await;
@@ -53,13 +53,13 @@ impl Line {
 }
 
 /// The consumer's end as a source. It can be opened only once.
-pub(crate) struct OneByOne {
+pub(super) struct OneByOne {
     messages: Mutex<Option<UnboundedReceiver<Envelope>>>,
     acks: UnboundedSender<Instant>,
 }
 
 impl OneByOne {
-    pub(crate) fn of(end: WorkersEnd) -> Self {
+    pub(super) fn of(end: WorkersEnd) -> Self {
         Self {
             messages: Mutex::new(Some(end.messages)),
             acks: end.acks,

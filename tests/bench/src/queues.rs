@@ -1,0 +1,137 @@
+//! Compares job queues with the hand-written loop. The program in `tests/bench/queues` runs them.
+
+use std::process::Stdio;
+
+use serde_json::json;
+use sqlx::ConnectOptions as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::Command;
+
+use crate::Result;
+use crate::database::{Database, Path};
+use crate::document::{Part, Row};
+use crate::ledger::{self, LOOP_POOL};
+use crate::options::{Options, variable};
+use crate::results::{Comparison, RATIOS, Side, on_each_path};
+use crate::stopwatch::{Pid, Stopwatch, Taken, family_time};
+use crate::workload::{WORKERS, Work, read};
+
+const ABOUT: &str = "\
+Compare these rows with `stored` in the first table. They run apalis-postgres 1.0.0, graphile_worker 0.14.1 and sqlxmq
+0.6.0 with 4 handlers, from enqueuing the first job to committing the last effect. The queues are tuned: they fetch 100
+jobs at a time, and do not ping connections. Unlike in the first table, each turn starts with new connections. Without a
+claim, a message that is delivered twice takes effect twice.";
+
+/// How a queue is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Usage {
+    /// Each job is enqueued separately.
+    OneByOne,
+    /// Many jobs are enqueued with one statement, and the handler claims each message first.
+    Claiming,
+}
+
+pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
+    let row = |name, queue, usage| {
+        let description = match usage {
+            Usage::OneByOne => "Enqueued one by one, without a claim",
+            Usage::Claiming => "Enqueued 100 at a time, with a claim",
+        };
+        Row::new(name, description, compare(database, options, queue, usage))
+    };
+    Part {
+        name: "queues",
+        title: "Job queues",
+        about: ABOUT,
+        columns: format!("jobs | {RATIOS}"),
+        rows: vec![
+            row("apalis", "apalis-postgres", Usage::OneByOne),
+            row("apalis-bulk", "apalis-postgres", Usage::Claiming),
+            row("graphile", "graphile_worker", Usage::OneByOne),
+            row("graphile-bulk", "graphile_worker", Usage::Claiming),
+            row("sqlxmq", "sqlxmq", Usage::OneByOne),
+            row("sqlxmq-bulk", "sqlxmq", Usage::Claiming),
+        ],
+    }
+}
+
+async fn compare(
+    database: &Database,
+    options: &Options,
+    queue: &str,
+    usage: Usage,
+) -> Result<String> {
+    on_each_path(options, async |path| {
+        let turn = async |side, messages| {
+            database.empty().await?;
+            let pool = database.pool(path, LOOP_POOL).await?;
+            let work = Work::of(messages)?;
+            let taken = match side {
+                Side::ByHand => ledger::run_loop(&pool, work, Some(database.server())).await?,
+                Side::Contender => run(database, path, &work, queue, usage).await?,
+            };
+            let has_claims = side == Side::ByHand || usage == Usage::Claiming;
+            ledger::check(&pool, messages, if has_claims { messages } else { 0 }).await?;
+            Ok(taken)
+        };
+        Comparison::of(options.rounds, options.long_seconds(), turn)
+            .await
+            .map(Some)
+    })
+    .await
+}
+
+async fn run(
+    database: &Database,
+    path: Path,
+    work: &Work,
+    queue: &str,
+    usage: Usage,
+) -> Result<Taken> {
+    let program = variable("INBOX_BENCH_QUEUES")?;
+    let messages = work.messages().iter();
+    let jobs = messages
+        .map(|message| read(message).map(|(id, order)| json!({ "id": id, "order": order })))
+        .collect::<Result<Vec<_>>>()?;
+    let run = json!({
+        "queue": queue,
+        "url": database.place(path).to_url_lossy().as_str(),
+        "concurrency": WORKERS,
+        "claims": usage == Usage::Claiming,
+        "one_by_one": usage == Usage::OneByOne,
+        "jobs": jobs,
+    });
+    let mut process = Command::new(&program)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| format!("{program}: {error}"))?;
+    let client = Pid(process.id().ok_or("the queue's process has exited")?);
+    let mut input = process
+        .stdin
+        .take()
+        .ok_or("the queue's process has no stdin")?;
+    input.write_all(&serde_json::to_vec(&run)?).await?;
+    drop(input);
+    let mut lines = BufReader::new(
+        process
+            .stdout
+            .take()
+            .ok_or("the queue's process has no stdout")?,
+    )
+    .lines();
+
+    lines.next_line().await?.ok_or("the queue did not start")?;
+    let stopwatch = Stopwatch::start(Some(database.server()))?;
+    let before = family_time(client)?;
+    lines.next_line().await?.ok_or("the queue did not finish")?;
+    let taken = stopwatch.stop(work.count())?;
+    let client = family_time(client)?.saturating_sub(before);
+    process.kill().await?;
+    Ok(Taken {
+        client,
+        allocations: None,
+        ..taken
+    })
+}
