@@ -111,8 +111,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// - The message is never [parked](crate::guide::glossary). Until every consumer has finished, the outcome is
     ///   `Retry`, even when the database is unavailable. Consumers that have finished skip the message on the next
     ///   call.
-    /// - The caller controls concurrency and order. Each call holds one connection of the pool, and on SQLite calls
-    ///   take turns. The [circuit breaker](crate::CircuitBreaker) does not apply. While a consumer is
+    /// - The caller controls concurrency and order. Calls share the inbox's [connections](Self::builder), and the
+    ///   outcome is `Retry` if none becomes free within the pool's `acquire_timeout`. On SQLite, calls take turns.
+    /// - The [circuit breaker](crate::CircuitBreaker) does not apply. While a consumer is
     ///   [paused](Admin::pause), the outcome of its messages is `Retry`.
     /// - The purge, replays of dead letters and the relay need [`run_until`](Self::run_until) in some process, or the
     ///   [CLI](crate::guide::operating) for the purge. To call `process` while this inbox runs, use a
@@ -305,6 +306,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             for task in tasks {
                 joined(task).await;
             }
+            cx.sessions.close().await;
             dispatcher.replicating.close();
             dispatcher.replicating.wait().await;
             aborted

@@ -5,12 +5,12 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
-use crate::context::{Context, Exclusive};
+use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
     Backlog, Breaker, BrokerReceiver, Cursor, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
@@ -23,7 +23,7 @@ use crate::observe::{
     Subject,
 };
 use crate::outbox::Relay;
-use crate::process::{Attempts, Registered, Sharing, listens_to};
+use crate::process::{Attempts, Registered, Sharing, Turnstiles, listens_to};
 use crate::settings::{SourceConfig, SubscriptionCounter};
 use crate::stored::Poller;
 
@@ -38,6 +38,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     inspected: Vec<(BrokerInfo, SourceChecks)>,
 ) -> Option<Inbox<Db>> {
     let concurrency = NonZeroUsize::new(config.concurrency())?;
+    let session_limits = config.session_limits();
     let consumers = config.consumers();
     let records = ConsumerRecords::new(
         config.routing_table(),
@@ -111,6 +112,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
             .filter(|receiver| receiver.route.capabilities.retries_vary)
             .map(|receiver| receiver.route.source.clone())
             .collect(),
+        sessions: Sessions::new(
+            config.pool.clone(),
+            Arc::clone(&session_config),
+            session_limits,
+        ),
         pool: config.pool,
         begin: Begin {
             isolation: Isolation::ReadCommitted,
@@ -274,6 +280,7 @@ fn register<Db: InboxDatabase>(
         lock_timeout,
         idle_timeout: spec.timeout.saturating_add(IDLE_MARGIN),
     };
+    let workers = config.workers_of(spec.consumer);
     let mut hooks = candidate.hooks;
     hooks
         .middleware
@@ -300,6 +307,8 @@ fn register<Db: InboxDatabase>(
                 deliveries: 0.into(),
             })
             .collect(),
+        turnstiles: Turnstiles::default(),
+        session_share: (workers < config.concurrency()).then(|| Semaphore::new(workers)),
         sharing: Sharing::new(
             spec.messages_per_transaction.unwrap_or(1),
             config.skip_slow_start,

@@ -26,8 +26,10 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// The pool needs one connection for each [worker](InboxBuilder::concurrency) and one for maintenance. Add two if
     /// any handler uses stored mode, and one for a [relay](InboxBuilder::relay).
     ///
-    /// Your application can keep using the pool. A worker holds a connection while it has messages. It returns the
-    /// connection when it is idle, or after a tenth of the pool's `max_lifetime`.
+    /// Your application can keep using the pool. Steps and [`process`](Self::process) share the workers' connections,
+    /// and take at most half of those beyond this minimum, rounded up. One of these is reserved for steps, which
+    /// otherwise wait for a handler's transaction to end. A connection returns to the pool when it has been idle for
+    /// 5 seconds, or after a tenth of the pool's `max_lifetime`.
     ///
     /// Handlers see the settings from the pool's `after_connect`, and returned connections keep them. As with any use
     /// of the pool, a handler's own changes to its session stay on the connection. See
@@ -416,7 +418,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// Sets the number of workers. Defaults to 4. On SQLite, the default and the maximum are 1.
     ///
-    /// Each worker runs one transaction at a time, and holds a connection from the pool while it has messages.
+    /// Each worker runs one transaction at a time, and holds a connection only for that.
     ///
     /// # Examples
     ///
@@ -456,8 +458,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// 10,000.
     ///
     /// These handlers then occupy none of the [workers](Self::concurrency), and need a connection only for their
-    /// transactions. The limit applies to each process, and not to [`Inbox::process`]. A [prefetch](Self::prefetch) that
-    /// you set limits the calls too.
+    /// transactions, which count toward the concurrency. The limit applies to each process, and not to
+    /// [`Inbox::process`]. A [prefetch](Self::prefetch) that you set limits the calls too.
     ///
     /// Defaults to 16. If you set [`concurrency`](Self::concurrency), or this consumer's
     /// [`consumer_concurrency`](Self::consumer_concurrency), there is no default: the handlers run on those workers, so

@@ -11,6 +11,7 @@ use inbox_core::{
 use sqlx::Pool;
 
 use crate::context::Classifiers;
+use crate::context::SessionLimits;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
 use crate::process::listens_to;
@@ -185,6 +186,34 @@ impl<Db: InboxDatabase> Config<Db> {
 
     pub(super) fn concurrency(&self) -> usize {
         self.concurrency.or(Db::MAX_CONCURRENCY).unwrap_or(4)
+    }
+
+    /// Returns the tasks that each need a connection, in addition to the workers.
+    pub(super) fn background_tasks(&self) -> Vec<&'static str> {
+        let mut tasks = Vec::new();
+        if self.specs().any(|spec| spec.is_stored()) {
+            tasks.extend(["storing", "leases"]);
+        }
+        if !self.publishers.is_empty() {
+            tasks.push("the relay");
+        }
+        tasks.push("maintenance");
+        tasks
+    }
+
+    /// Gives steps and `process` half of the pool's spare connections, and leaves the others to the application.
+    pub(super) fn session_limits(&self) -> SessionLimits {
+        let available = Db::pool_size(&self.pool).saturating_sub(self.background_tasks().len());
+        // The pool of an inbox that only relays need not have room for workers.
+        let workers = self.concurrency().min(available).max(1);
+        let spare = available.saturating_sub(workers);
+        let total = Db::MAX_CONCURRENCY.unwrap_or(workers + spare.div_ceil(2));
+        let for_steps = usize::from(self.specs().any(|spec| spec.has_steps));
+        SessionLimits {
+            workers,
+            handlers: workers.max(total - for_steps),
+            total,
+        }
     }
 
     /// Returns the distinct consumer names, sorted.

@@ -2,6 +2,8 @@
 
 mod classifiers;
 mod exclusive;
+mod sessions;
+mod write_pause;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -15,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
+pub(crate) use self::sessions::{Purpose, SessionLimits, Sessions, Slot};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout};
 use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};
@@ -37,6 +40,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) varying_sources: BTreeSet<String>,
 
     pub(crate) pool: Pool<Db>,
+    pub(crate) sessions: Sessions<Db>,
     pub(crate) session_config: Arc<SessionConfig<Db>>,
     /// The options of a transaction in which no handler runs.
     pub(crate) begin: Begin,
@@ -82,14 +86,15 @@ impl<Db: InboxDatabase> Context<Db> {
         const WHAT: &str = "the trial commit";
         self.update_commit_alert();
         let limit = self.settings.claim_timeout + self.settings.commit_timeout;
-        let aborted = async {
-            self.abort.cancelled().await;
-            tokio::time::sleep(MIN_TRIAL_TIME).await;
-        };
-        let committed = tokio::select! {
-            committed = with_timeout(limit.max(MIN_TRIAL_TIME), WHAT, try_commit(session, &self.begin)) => committed,
-            () = aborted => Err(timed_out(WHAT)),
-        };
+        let committing = with_timeout(
+            limit.max(MIN_TRIAL_TIME),
+            WHAT,
+            try_commit(session, &self.begin),
+        );
+        let committed = self
+            .unless_aborted(MIN_TRIAL_TIME, Box::pin(committing))
+            .await;
+        let committed = committed.unwrap_or_else(|| Err(timed_out(WHAT)));
         if committed.is_ok() {
             self.session_config.set_stalled_commit(false);
         }
@@ -171,6 +176,23 @@ impl<Db: InboxDatabase> Context<Db> {
             biased;
             () = self.stop.cancelled() => None,
             output = future => Some(output),
+        }
+    }
+
+    /// Returns the output of `future`, or `None` once it has run for `extra_time` after the shutdown timeout.
+    pub(crate) async fn unless_aborted<T>(
+        &self,
+        extra_time: Duration,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        let aborted = async {
+            self.abort.cancelled().await;
+            tokio::time::sleep(extra_time).await;
+        };
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = aborted => None,
         }
     }
 

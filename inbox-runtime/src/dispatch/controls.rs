@@ -8,9 +8,10 @@ use std::time::Instant;
 use super::dispatcher::Dispatcher;
 use super::route::Route;
 use crate::barrier::Records;
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
 use crate::observe::{AlertKind, Subject};
-use crate::process::{Connection, Retry};
+use crate::process::Retry;
 
 impl<Db: InboxDatabase> Dispatcher<Db> {
     /// Applies the result of a query that began at `read_at`, unless a later one has overtaken it.
@@ -50,19 +51,26 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
     }
 
     /// Reads the records unless that has happened within the poll interval.
-    pub(super) async fn refresh_controls(
-        &self,
-        conn: &mut Connection<'_, Db>,
-    ) -> Result<(), Retry> {
-        let (cx, read_at) = (&self.cx, *self.controls.read_at());
-        if read_at.is_some_and(|at| at.elapsed() < cx.settings.poll_interval) {
+    pub(super) async fn refresh_controls(&self) -> Result<(), Retry> {
+        let (cx, now) = (&self.cx, Instant::now());
+        let is_fresh = || {
+            self.controls
+                .read_at()
+                .is_some_and(|at| now < at + cx.settings.poll_interval)
+        };
+        if is_fresh() {
             return Ok(());
         }
-        // The pool may have no other connection.
-        conn.release().await;
-        let began = Instant::now();
-        match cx.unless_stopped(Box::pin(cx.consumer_records())).await {
-            Some(Ok(records)) => self.apply_records(records, began),
+        let refreshing = with_timeout(STATEMENT_LIMIT, "reading the consumer records", async {
+            let _reading = self.controls.reading.lock().await;
+            if !is_fresh() {
+                let began = Instant::now();
+                self.apply_records(Box::pin(cx.consumer_records()).await?, began);
+            }
+            Ok(())
+        });
+        match cx.unless_stopped(Box::pin(refreshing)).await {
+            Some(Ok(())) => {}
             Some(Err(error)) => {
                 cx.monitor.database().record_down(&error);
                 let error = &error as &dyn std::error::Error;

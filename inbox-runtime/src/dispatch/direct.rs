@@ -19,7 +19,7 @@ use super::job::Unrouted;
 use super::route::{Route, Subscriber};
 use super::routing::without_handler;
 use crate::backoff;
-use crate::context::Context;
+use crate::context::{Context, Purpose};
 use crate::db::{Content, InboxDatabase, Received};
 use crate::process::{
     self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Recorder,
@@ -57,9 +57,8 @@ struct Shared<Db: InboxDatabase> {
     in_flight: InFlight,
     /// The failures that the database has not recorded, kept for the message's next call.
     histories: Mutex<HashMap<Identity, History>>,
-    /// Makes calls take turns on a database with one writer. Otherwise, calls that wait to write could exhaust the
-    /// pool.
-    single_writer: tokio::sync::Mutex<()>,
+    /// Lets one call at a time wait for the write permit, so that many calls do not starve the other writers.
+    write_turnstile: tokio::sync::Mutex<()>,
 }
 
 /// A message for [`Inbox::process`](crate::Inbox::process), with details about its delivery.
@@ -221,7 +220,7 @@ impl<Db: InboxDatabase> Processor<Db> {
             calls: TaskTracker::new(),
             in_flight: InFlight::default(),
             histories: Mutex::default(),
-            single_writer: tokio::sync::Mutex::default(),
+            write_turnstile: tokio::sync::Mutex::default(),
         }))
     }
 
@@ -289,13 +288,10 @@ impl<Db: InboxDatabase> Shared<Db> {
                 None => (Vec::new(), Some(Unrouted::Untransformed(Box::new(error)))),
             },
         };
-        let _turn = match Db::MAX_CONCURRENCY {
-            Some(1) => Some(self.single_writer.lock().await),
-            _ => None,
-        };
         let mut call = Call {
             dispatcher: &self.dispatcher,
-            conn: Connection::new(&self.cx).without_waiting(),
+            conn: Connection::new(&self.cx, Purpose::Direct),
+            write_turnstile: &self.write_turnstile,
             route,
             content: received.content(),
             is_redelivered: request.is_redelivered,
@@ -308,7 +304,6 @@ impl<Db: InboxDatabase> Shared<Db> {
         for subscriber in subscribers {
             outcome = outcome.max(self.run_handler(&mut call, subscriber).await);
         }
-        call.conn.release().await;
         let limit = self.cx.settings.commit_timeout;
         if !matches!(outcome, Outcome::Retry(_)) && !call.conn.is_replicated(limit).await {
             outcome = Outcome::Retry(backoff::temporary(1));
@@ -326,7 +321,7 @@ impl<Db: InboxDatabase> Shared<Db> {
             }
         };
         let identity = (handler.consumer.clone(), id.clone());
-        let _in_flight = self.in_flight.enter(identity.clone(), &mut call.conn).await;
+        let _in_flight = self.in_flight.enter(identity.clone()).await;
         let mut history = self.histories().remove(&identity).unwrap_or_default();
         let outcome = call.run(Ok((handler, id, created_at)), &mut history).await;
         match outcome {
@@ -392,12 +387,8 @@ struct InFlight(Mutex<HashMap<Identity, CancellationToken>>);
 struct InFlightGuard<'a>(&'a InFlight, Identity);
 
 impl InFlight {
-    /// Waits until no other call has this message. The connection is released meanwhile, since that call may need it.
-    async fn enter<Db: InboxDatabase>(
-        &self,
-        identity: Identity,
-        conn: &mut Connection<'_, Db>,
-    ) -> InFlightGuard<'_> {
+    /// Waits until no other call has this message.
+    async fn enter(&self, identity: Identity) -> InFlightGuard<'_> {
         loop {
             let other_call = match self.lock().entry(identity.clone()) {
                 Entry::Occupied(other) => other.get().clone(),
@@ -406,7 +397,6 @@ impl InFlight {
                     return InFlightGuard(self, identity);
                 }
             };
-            conn.release().await;
             other_call.cancelled().await;
         }
     }
@@ -433,6 +423,7 @@ type Target<'h, Db> = Result<
 struct Call<'a, Db: InboxDatabase> {
     dispatcher: &'a Dispatcher<Db>,
     conn: Connection<'a, Db>,
+    write_turnstile: &'a tokio::sync::Mutex<()>,
     route: &'a Route<Db>,
     content: Content<'a>,
     is_redelivered: bool,
@@ -446,7 +437,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             .map_or_else(|(handler, _)| *handler, |(handler, ..)| Some(*handler));
         let mut repeats = 0;
         loop {
-            if let Err(why) = self.dispatcher.refresh_controls(&mut self.conn).await {
+            if let Err(why) = self.dispatcher.refresh_controls().await {
                 return Outcome::Retry(history.next_delay(why));
             }
             if handler.is_some_and(|handler| self.dispatcher.is_paused(handler.spec.consumer)) {
@@ -463,10 +454,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             let delay = history.next_delay(why);
             match why.cause {
                 // The retry policy limits these.
-                Cause::Fault(Fault::Conflict) => {
-                    self.conn.release().await;
-                    self.conn.cx.sleep(delay).await;
-                }
+                Cause::Fault(Fault::Conflict) => _ = self.conn.cx.sleep(delay).await,
                 Cause::Regroup(_) if repeats < MAX_REPEATS => repeats += 1,
                 _ => return Outcome::Retry(delay),
             }
@@ -481,7 +469,9 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         };
         let mut message = route.message(content, handler, history);
         message.is_redelivered = self.is_redelivered;
+        let first = self.write_turnstile.lock().await;
         let permit = conn.cx.write_permit().await;
+        drop(first);
         let outcome = match target {
             Ok((handler, id, created_at)) => {
                 message.created_at = *created_at;
@@ -495,6 +485,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 dead_letter_invalid(conn, &message, id, tenant, invalid, &route.recipients).await
             }
         };
+        conn.release();
         route.message(content, handler, history).report(id, outcome);
         outcome
     }

@@ -79,6 +79,8 @@ pub(super) struct Controls {
     pub(super) paused: watch::Sender<BTreeSet<String>>,
     /// When the query for the current values began.
     read_at: Mutex<Option<Instant>>,
+    /// Makes concurrent calls of `process` share one query.
+    pub(super) reading: tokio::sync::Mutex<()>,
 }
 
 impl Controls {

@@ -18,7 +18,7 @@ use super::request;
 use super::route::Route;
 use super::wait::{DeliveryFacts, Wait, wait_for, wait_for_breaker};
 use crate::barrier::Records;
-use crate::context::Context;
+use crate::context::{Context, Purpose};
 use crate::db::{InboxDatabase, Server};
 use crate::observe::FailPoint;
 use crate::process::{
@@ -38,10 +38,10 @@ pub(crate) struct Settler<'d, Db: InboxDatabase> {
 }
 
 impl<'d, Db: InboxDatabase> Settler<'d, Db> {
-    pub(crate) fn new(dispatcher: &'d Dispatcher<Db>) -> Self {
+    pub(crate) fn new(dispatcher: &'d Dispatcher<Db>, purpose: Purpose) -> Self {
         Self {
             dispatcher,
-            conn: Connection::new(&dispatcher.cx),
+            conn: Connection::new(&dispatcher.cx, purpose),
             finished: Vec::new(),
         }
     }

@@ -2,7 +2,6 @@
 //!
 //! A worker is never aborted, because the shutdown waits for it.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +11,7 @@ use super::job::Job;
 use super::queue::Taken;
 use super::request;
 use super::settle::Settler;
-use crate::connection::RELEASE_AFTER;
+use crate::context::Purpose;
 use crate::db::InboxDatabase;
 use crate::process::{Group, GroupClaims, Lookahead, Recorder, claims, process};
 
@@ -24,20 +23,20 @@ pub(crate) async fn run_worker<Db: InboxDatabase>(
     let mut worker = Worker {
         dispatcher: &dispatcher,
         number,
-        settler: Settler::new(&dispatcher),
+        settler: Settler::new(&dispatcher, Purpose::Worker),
         next: None,
     };
     while let Some(work) = worker.take_work().await {
         match work {
             Work::Group(mut group) => {
                 worker.run(&mut group).await;
+                worker.settler.conn.release();
                 worker.settler.settle(group.into_jobs()).await;
             }
             Work::Invalid(job, why) => Box::pin(worker.settler.settle_invalid(job, why)).await,
             Work::Settle(job) => Box::pin(worker.settler.settle([job])).await,
         }
     }
-    worker.settler.conn.release().await;
     worker.settler.conn.aborted
 }
 
@@ -111,26 +110,17 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         }
     }
 
-    /// Waits for a job. An idle worker releases its session.
+    /// Waits for a job, without a session.
     async fn take_job(&mut self) -> Option<Taken<Job<Db>>> {
-        let (Dispatcher { cx, queue, .. }, settler) = (self.dispatcher, &mut self.settler);
-        if settler.conn.time_left().is_zero() {
-            Box::pin(settler.conn.release()).await;
-        }
+        let Dispatcher { cx, queue, .. } = self.dispatcher;
+        self.settler.conn.release();
         if cx.stop.is_cancelled() {
             return None;
         }
         if let Some(job) = queue.try_take(self.number) {
             return Some(job);
         }
-        // Reuse one future, so that the worker keeps its place among the waiters.
-        let mut taking = pin!(cx.unless_stopped(queue.take(self.number)));
-        let release_after = RELEASE_AFTER.min(settler.conn.time_left());
-        if let Ok(job) = tokio::time::timeout(release_after, &mut taking).await {
-            return job;
-        }
-        settler.conn.release().await;
-        taking.await
+        cx.unless_stopped(queue.take(self.number)).await
     }
 }
 

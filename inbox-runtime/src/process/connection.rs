@@ -1,25 +1,35 @@
-//! A database session that is reused from one pass to the next.
+//! One task's access to the shared sessions. It holds one from its first use until [`Connection::release`].
 //!
 //! A stage takes the session out, and returns it only in a known state. Every other exit, such as `?` or a panic, drops
 //! it. That closes the connection, and the server rolls back.
 
-use std::time::{Duration, Instant};
+use std::pin::pin;
+use std::time::Duration;
 
 use inbox_core::__private::ErrorClass;
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use super::outcome::Retry;
 use super::report::{commit_failed, infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
-use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
-use crate::context::Context;
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
+use crate::context::{Context, Permit, Purpose, Slot};
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
 };
 use crate::observe::AlertKind;
 
-/// The time limit for releasing a session.
-const RELEASE_LIMIT: Duration = Duration::from_secs(5);
+/// How long a task still waits for a slot after the shutdown timeout, to record that its attempt has ended.
+const WAIT_AFTER_ABORT: Duration = Duration::from_secs(5);
+
+/// Lets only one new message of a handler wait for a slot, and one more from `process`. Work that has begun passes the
+/// others, and so do other handlers.
+#[derive(Default)]
+pub(crate) struct Turnstiles {
+    workers: Mutex<()>,
+    direct: Mutex<()>,
+}
 
 /// The results of a group's claims, in the order of the claims.
 type ClaimResults = Result<Vec<ClaimOutcome>, sqlx::Error>;
@@ -28,9 +38,8 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
     pub(crate) cx: &'cx Context<Db>,
     /// `Some` only between transactions.
     session: Option<Session<Db>>,
-    /// When the session returns to the pool, even if it is busy.
-    release_at: Option<Instant>,
-    waits_for_database: bool,
+    purpose: Purpose,
+    slot: Option<Slot<'cx>>,
     /// The open transaction of the next group, if it began in the round trip that ended the previous one.
     pub(super) claimed_ahead: Option<(Session<Db>, ClaimResults)>,
     /// The server of the commits since the last [`take_server`](Self::take_server), if they must wait for standbys.
@@ -40,33 +49,52 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
 }
 
 impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
-    /// Creates a connection that waits out an outage until the shutdown. The session is opened on first use.
-    pub(crate) const fn new(cx: &'cx Context<Db>) -> Self {
+    pub(crate) const fn new(cx: &'cx Context<Db>, purpose: Purpose) -> Self {
         Self {
             cx,
             session: None,
-            release_at: None,
-            waits_for_database: true,
+            purpose,
+            slot: None,
             claimed_ahead: None,
             server: None,
             aborted: 0,
         }
     }
 
-    /// Makes passes end with a retry when the database is unavailable, instead of waiting for it.
-    pub(crate) const fn without_waiting(mut self) -> Self {
-        self.waits_for_database = false;
-        self
+    /// Waits until a new message may have a session. `process` waits only as long as it would for the pool.
+    pub(super) async fn admit(&mut self, turnstiles: &Turnstiles) -> Result<(), Retry> {
+        if self.slot.is_some() {
+            return Ok(());
+        }
+        let (cx, purpose) = (self.cx, self.purpose);
+        let (turnstile, limit) = match purpose {
+            Purpose::Direct => (&turnstiles.direct, cx.pool.options().get_acquire_timeout()),
+            _ => (&turnstiles.workers, Duration::MAX),
+        };
+        let waiting = tokio::time::timeout(limit, async {
+            let _first = turnstile.lock().await;
+            cx.sessions.slot(purpose).await
+        });
+        let slot = cx.unless_stopped(pin!(waiting)).await.and_then(Result::ok);
+        self.slot = Some(slot.ok_or(Retry::REQUEUE)?);
+        Ok(())
     }
 
-    /// Returns how much longer the session may be kept.
-    pub(crate) fn time_left(&self) -> Duration {
-        self.release_at.map_or(Duration::MAX, |at| {
-            at.saturating_duration_since(Instant::now())
-        })
+    /// Makes a worker wait until its handler's share of the sessions has room for the transaction after its steps.
+    pub(super) async fn wait_for_share<'s>(
+        &mut self,
+        share: Option<&'s Semaphore>,
+    ) -> Option<SemaphorePermit<'s>> {
+        self.release();
+        let share = share.filter(|_| self.purpose == Purpose::Worker)?;
+        self.cx
+            .abort
+            .run_until_cancelled(share.acquire())
+            .await?
+            .ok()
     }
 
-    /// Takes the session, or opens one.
+    /// Takes a session. Waits out an outage until the shutdown, except for `process`.
     pub(crate) async fn session(&mut self) -> Result<Session<Db>, Retry> {
         if let Some(session) = self.session.take() {
             return Ok(session);
@@ -76,9 +104,10 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         loop {
             let opened = cx.unless_stopped(self.try_session()).await;
             let opened = opened.ok_or(Retry::REQUEUE)?;
-            if opened.is_ok() || !self.waits_for_database {
+            if opened.is_ok() || self.purpose == Purpose::Direct {
                 return opened;
             }
+            self.release();
             failures = failures.saturating_add(1);
             cx.sleep(backoff::reconnect(failures)).await;
         }
@@ -87,28 +116,47 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     /// Like [`session`](Self::session), but tries once even after the shutdown has begun.
     pub(super) async fn session_despite_shutdown(&mut self) -> Result<Session<Db>, Retry> {
         match self.try_session().await {
-            Err(_) if self.waits_for_database => self.session().await,
+            Err(_) if self.purpose != Purpose::Direct => self.session().await,
             session => session,
         }
     }
 
-    /// Takes the session, or tries once to open one.
+    /// Takes a session, and tries only once to open one.
     pub(super) async fn try_session(&mut self) -> Result<Session<Db>, Retry> {
-        let session = self.take_or_open().await;
-        session.map_err(|error| infrastructure("taking a connection from the pool", &error))
+        self.try_session_for(self.purpose).await
     }
 
-    /// Like [`try_session`](Self::try_session), but returns the database's error.
-    pub(super) async fn take_or_open(&mut self) -> sqlx::Result<Session<Db>> {
+    /// Like [`try_session`](Self::try_session), for the lease or the result of a step. Also takes the write permit.
+    pub(super) async fn step_session(&mut self) -> Result<(Session<Db>, Option<Permit>), Retry> {
+        if Db::MAX_CONCURRENCY == Some(1) {
+            self.release();
+        }
+        let permit = self.cx.write_permit().await;
+        Ok((self.try_session_for(Purpose::Step).await?, permit))
+    }
+
+    async fn try_session_for(&mut self, purpose: Purpose) -> Result<Session<Db>, Retry> {
         if let Some(session) = self.session.take() {
             return Ok(session);
         }
-        let opened = Box::pin(self.cx.open_session()).await;
-        self.release_at = release_at(&self.cx.pool);
-        let database = self.cx.monitor.database();
+        let cx = self.cx;
+        if self.slot.is_none() {
+            self.slot =
+                Box::pin(cx.unless_aborted(WAIT_AFTER_ABORT, cx.sessions.slot(purpose))).await;
+        }
+        let slot = self.slot.as_mut().ok_or(Retry::REQUEUE)?;
+        if let Some(session) = cx.sessions.take_idle(slot) {
+            return Ok(session);
+        }
+        let opened = cx
+            .sessions
+            .take_new(slot, Box::pin(cx.open_session()))
+            .await;
+        let database = cx.monitor.database();
         opened
             .inspect(|_| database.record_up())
             .inspect_err(|error| database.record_down(error))
+            .map_err(|error| infrastructure("taking a connection from the pool", &error))
     }
 
     /// Takes back a session that has no open transaction.
@@ -133,7 +181,8 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     pub(super) fn may_claim_ahead(&self) -> bool {
         // Others are waiting for a pooler's session, and for the lock of a database with one writer.
         let is_shared = self.cx.settings.behind_pooler || Db::MAX_CONCURRENCY == Some(1);
-        !is_shared && !self.time_left().is_zero() && !self.cx.stop.is_cancelled()
+        let may_keep = |slot| self.cx.sessions.may_keep(slot);
+        !is_shared && self.slot.as_ref().is_some_and(may_keep) && !self.cx.stop.is_cancelled()
     }
 
     /// Returns how much longer a round trip may take if it also makes these claims.
@@ -225,10 +274,17 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         Ok(())
     }
 
-    /// Returns the session to the pool.
-    pub(crate) async fn release(&mut self) {
-        if let Some(session) = self.session.take() {
-            let _ = tokio::time::timeout(RELEASE_LIMIT, session.release()).await;
+    /// Lets other tasks use the session, unless it holds the next claims. Call this before waiting for anything else.
+    pub(crate) fn release(&mut self) {
+        if let Some(slot) = self.slot.take_if(|_| self.claimed_ahead.is_none()) {
+            self.cx.sessions.release(slot, self.session.take());
+        }
+    }
+
+    /// Returns the session to the application's pool.
+    pub(crate) fn return_to_pool(&mut self) {
+        if let (Some(slot), Some(session)) = (&mut self.slot, self.session.take()) {
+            self.cx.sessions.return_to_pool(slot, session);
         }
     }
 }
@@ -257,10 +313,7 @@ impl<Db: InboxDatabase> Connection<'_, Db> {
         let Some(server) = self.server else {
             return true;
         };
-        // Unlike workers, direct calls can take every connection of the pool, and the barrier needs one.
-        if !self.waits_for_database {
-            Box::pin(self.release()).await;
-        }
+        self.release();
         self.cx
             .barrier
             .is_replicated(Records::Own, server, limit)

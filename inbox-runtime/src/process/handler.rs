@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, Hooks, MessageId};
 
 use super::attempts::Attempts;
+use super::connection::Turnstiles;
 use super::sharing::Sharing;
 use crate::db::{Begin, ClaimKey, InboxDatabase};
 use crate::observe::Counters;
@@ -28,6 +29,9 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) retry: RetryPolicy,
     pub(crate) attempts: Attempts,
     pub(crate) sharing: Sharing,
+    pub(crate) turnstiles: Turnstiles,
+    /// Applies the consumer's concurrency to the transactions after steps, for which the queue counts only calls.
+    pub(crate) session_share: Option<tokio::sync::Semaphore>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) subscriptions: Vec<SubscriptionCounter>,
 }

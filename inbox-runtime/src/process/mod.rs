@@ -22,7 +22,7 @@ mod suspended;
 mod transform;
 
 pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
-pub(crate) use connection::Connection;
+pub(crate) use connection::{Connection, Turnstiles};
 pub(crate) use failure::Blocked;
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
 pub(crate) use handler::{Registered, listens_to, takes_type};

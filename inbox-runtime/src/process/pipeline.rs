@@ -47,6 +47,9 @@ async fn continue_with_steps<Db: InboxDatabase>(
     lookahead: &mut dyn Lookahead,
 ) -> Result<Finished, Abort<Db>> {
     let suspended = Box::pin(run_steps(conn, group, session)).await?;
+    let _share = conn
+        .wait_for_share(group.handler.session_share.as_ref())
+        .await;
     let session = after_steps::claim(conn, group).await?;
     if group.has_no_claim() {
         return skip(conn, group, session, lookahead).await;

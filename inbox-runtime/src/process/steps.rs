@@ -1,4 +1,4 @@
-//! Runs a handler's external calls between a trial claim and the real one. No transaction is open during a call.
+//! Runs a handler's external calls between a trial claim and the real one. No session is held during a call.
 //!
 //! Each step is leased, then called, and then its result is committed. After a crash before that commit, the lease
 //! expires and the call is repeated with the same idempotency key. The handler's return value is evaluated after the
@@ -33,6 +33,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
 ) -> Result<Box<Suspended<Db>>, Abort<Db>> {
     let cx = conn.cx;
     conn.roll_back(session).await;
+    conn.release();
     // Other writers should not wait for an external service.
     if Db::MAX_CONCURRENCY == Some(1) {
         group.permit = None;
@@ -49,6 +50,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     let served = calls.serve(&mut suspended).await;
     // If this fails, the next attempt waits until the lease expires.
     let _ = calls.release().await;
+    conn.release();
     if suspended.is_aborted() {
         tracing::warn!(
             handler = handler.spec.name,
@@ -94,6 +96,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                     renew_at = next_renewal();
                 }
             }
+            self.conn.release();
         }
         Ok(())
     }
@@ -184,8 +187,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
             lease,
             result,
         };
-        let mut session = self.conn.try_session().await?;
-        let _permit = cx.write_permit().await;
+        let (mut session, _permit) = self.conn.step_session().await?;
         let limit = cx.settings.claim_timeout + cx.settings.commit_timeout;
         let writing = Box::pin(session.write_step(&cx.begin, &write));
         let written = with_timeout(limit, what, writing).await;
@@ -221,8 +223,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
     }
 
     async fn begin(&mut self) -> Result<(Session<Db>, Option<Permit>), Retry> {
-        let mut session = self.conn.try_session().await?;
-        let permit = self.conn.cx.write_permit().await;
+        let (mut session, permit) = self.conn.step_session().await?;
         statement("BEGIN", session.begin(&self.conn.cx.begin)).await?;
         Ok((session, permit))
     }

@@ -12,8 +12,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::backoff::PERSISTENT_AFTER;
-use crate::connection::{RELEASE_AFTER, STATEMENT_LIMIT, with_timeout};
-use crate::context::Context;
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
+use crate::context::{Context, Purpose};
 use crate::db::{InboxDatabase, Position, Session, StoreOutcome, StoredKey};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
@@ -31,7 +31,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
     mut arrivals: UnboundedReceiver<Job<Db>>,
 ) {
     let _when_it_panics = dispatcher.cx.stop.clone().drop_guard();
-    let settler = &mut Settler::new(&dispatcher);
+    let settler = &mut Settler::new(&dispatcher, Purpose::Storing);
     let mut queues: Vec<_> = dispatcher
         .backlog
         .lanes
@@ -61,16 +61,17 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
                 may_have_more |= !queue.is_empty();
             }
         }
-        drop(permit);
         // Without a stored handler, the pool has no connection reserved for this task.
-        if settler.conn.time_left().is_zero() || !dispatcher.backlog.has_stored() {
-            settler.conn.release().await;
+        if !dispatcher.backlog.has_stored() {
+            settler.conn.return_to_pool();
         }
+        settler.conn.release();
+        drop(permit);
         if !may_have_more {
             let next_try = queues.iter().filter_map(Arrivals::next_try).min();
             arrived = dispatcher
                 .cx
-                .unless_stopped(next(settler, &mut arrivals, next_try))
+                .unless_stopped(next(&mut arrivals, next_try))
                 .await
                 .flatten();
         }
@@ -86,23 +87,18 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
     while let Some(job) = arrivals.recv().await {
         dispatcher.queue.push(job);
     }
-    settler.conn.release().await;
 }
 
 /// Waits for the next arrival, but not beyond the next try.
 async fn next<Db: InboxDatabase>(
-    settler: &mut Settler<'_, Db>,
     arrivals: &mut UnboundedReceiver<Job<Db>>,
     next_try: Option<Instant>,
 ) -> Option<Job<Db>> {
-    let until = next_try.unwrap_or(Instant::now() + RELEASE_AFTER);
-    match tokio::time::timeout_at(until.into(), arrivals.recv()).await {
-        Ok(job) => job,
-        Err(_) if next_try.is_some() => None,
-        Err(_) => {
-            settler.conn.release().await;
-            arrivals.recv().await
-        }
+    match next_try {
+        Some(until) => tokio::time::timeout_at(until.into(), arrivals.recv())
+            .await
+            .ok()?,
+        None => arrivals.recv().await,
     }
 }
 

@@ -124,14 +124,7 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
 
 /// The pool needs a connection for each worker and each background task.
 fn check_pool<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
-    let mut tasks = Vec::new();
-    if config.specs().any(|spec| spec.is_stored()) {
-        tasks.extend(["storing", "leases"]);
-    }
-    if !config.publishers.is_empty() {
-        tasks.push("the relay");
-    }
-    tasks.push("maintenance");
+    let tasks = config.background_tasks();
     let workers = if config.is_relay_only() {
         0
     } else {

@@ -25,6 +25,8 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
                 .await,
         );
     }
+    let session = conn.session_despite_shutdown().await?;
+    conn.keep(session);
     let mut session = insert_claims(conn, group, Start::Ordinary).await?;
     group.reach(conn.cx, FailPoint::AfterClaim);
     if let Some(blocked) = group.members[0].blocked() {

@@ -48,7 +48,8 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     Ok(session)
 }
 
-/// Waits while another message runs exclusively. Nothing starts after the shutdown, or for a revoked delivery.
+/// Waits while another message runs exclusively, or all sessions are in use. Nothing starts after the shutdown, or for
+/// a revoked delivery.
 async fn wait_for_permit<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -57,12 +58,10 @@ async fn wait_for_permit<Db: InboxDatabase>(
     let exclusive = cx.exclusive_among(group.handler.spec.mode);
     group.permit = group.permit.take().or_else(|| exclusive.try_shared());
     if group.permit.is_none() {
-        // A single worker only waits briefly for the write permit, so it keeps its connection.
-        if cx.concurrency.get() > 1 {
-            Box::pin(conn.release()).await;
-        }
+        conn.release();
         group.permit = cx.unless_stopped(exclusive.shared()).await;
     }
+    conn.admit(&group.handler.turnstiles).await?;
     if cx.stop.is_cancelled() || group.members[0].message.is_revoked() {
         if let Some((session, _)) = conn.claimed_ahead.take() {
             conn.roll_back(session).await;

@@ -54,7 +54,7 @@ pub(super) async fn count_exclusively<Db: InboxDatabase>(
 ) -> Result<(), Retry> {
     let cx = conn.cx;
     group.permit = None;
-    conn.release().await;
+    conn.release();
     let permit = cx
         .unless_stopped(cx.exclusive_among(group.handler.spec.mode).exclusive())
         .await;

@@ -25,6 +25,8 @@ mod round_trips;
 #[cfg(feature = "servers")]
 mod sessions;
 #[cfg(feature = "servers")]
+mod shared_sessions;
+#[cfg(feature = "servers")]
 mod unit_test;
 #[cfg(feature = "servers")]
 mod versions;
