@@ -15,20 +15,20 @@ VALUES {rows};
 -- name: history
 -- Finds the failed attempts, the blocking dead letter and the parked copy of a claimed message.
 SELECT
-    (SELECT attempts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
-    (SELECT starts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
-    EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2
+    (SELECT attempts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
+    (SELECT starts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
+    EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = {id} AND consumer_name = {consumer}
         AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
-    EXISTS (SELECT 1 FROM {messages} WHERE message_id = $1 AND consumer_name = $2
+    EXISTS (SELECT 1 FROM {messages} WHERE message_id = {id} AND consumer_name = {consumer}
         AND status IN ('waiting', 'pending', 'processing'));
 
 -- name: leased_history
 -- Like `history`, for a message that was leased from the database and so is known to have a row. At SERIALIZABLE,
 -- looking for that row would lock the gap before it and block inserts until the handler ends.
 SELECT
-    (SELECT attempts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
-    (SELECT starts FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
-    EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2
+    (SELECT attempts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
+    (SELECT starts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
+    EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = {id} AND consumer_name = {consumer}
         AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
     1;
 
@@ -46,3 +46,7 @@ SELECT CAST(claim_nonce AS SIGNED) FROM {processed} WHERE message_id = $1 AND co
 -- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
 -- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
 SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', watermark) FROM {consumers} WHERE consumer_name = $1;
+
+-- name: claim_watermark
+-- Like `watermark`, but it can share a round trip with the claim, and always returns a row.
+SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', MAX(watermark)) FROM {consumers} WHERE consumer_name = {consumer};

@@ -3,21 +3,24 @@
 use std::slice;
 use std::time::Duration;
 
-use sqlx::{MySql, MySqlConnection};
+use sqlx::MySql;
 
 use super::dialect::{Statements, binary};
 use super::errors::{ER_DUP_ENTRY, number};
 use super::session::Xid;
 use crate::db::database::{Backend, Claiming};
 use crate::db::driver::dialect::{list, time_literal};
-use crate::db::driver::query::{QueryResults, out_of_sync, run};
+use crate::db::driver::query::{QueryResults, all_rows, out_of_sync, run};
 use crate::db::tables::claim::{
     Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup, read_history,
-    watermark,
+    read_watermark,
 };
 
 /// How many seconds reading a claim waits for the transaction that holds it.
 const FIND_WAIT: u64 = 5;
+
+/// Keeps a query well below the smallest usual `max_allowed_packet`.
+const LOOKUPS_PER_QUERY: usize = 256;
 
 impl Claiming for MySql {
     async fn claim(
@@ -32,10 +35,18 @@ impl Claiming for MySql {
         let end_wait = set_lock_wait(&backend.state.settings.lock_wait);
         let (conn, statements) = backend.parts();
         let all = insert(statements, claims.claims, mark);
-        let sent = QueryResults::to(conn, format!("{begin}; {all}; {end_wait}")).await;
-        let has_dead_letter = !sent.rows.is_empty();
+        let mut text = format!("{begin}; {all}; {end_wait}");
+        let mut are_won = vec![true; count];
+        // The lookups follow all inserts. An earlier snapshot would miss a transaction that one of them waited for.
+        let mut lookups = select_lookups(statements, claims, &are_won);
+        let are_lookups_sent = lookups.len() <= LOOKUPS_PER_QUERY;
+        if are_lookups_sent {
+            text.extend(lookups.iter().flat_map(|lookup| ["; ", lookup.as_str()]));
+        }
+        let mut sent = QueryResults::to(conn, text).await;
+        let mut rows = std::mem::take(&mut sent.rows);
         let are_all_won = is_inserted(sent, count)?;
-        let mut are_won = vec![are_all_won; count];
+        are_won.fill(are_all_won);
         // A duplicate fails the whole statement, so find out which messages are new.
         if !are_all_won && count > 1 {
             for (claim, is_won) in claims.claims.iter().zip(&mut are_won) {
@@ -44,16 +55,27 @@ impl Claiming for MySql {
             }
             run::<Self>(conn, end_wait).await?;
         }
-        // Read the history after all inserts. An earlier snapshot would miss a transaction that one of them waited for.
+        // The server runs nothing after a failed statement.
+        if !(are_all_won && are_lookups_sent) {
+            lookups = select_lookups(statements, claims, &are_won);
+            for lookups in lookups.chunks(LOOKUPS_PER_QUERY) {
+                rows.extend(all_rows::<Self>(conn, lookups.join("; ")).await?);
+            }
+        }
+        let dead_letters = rows
+            .len()
+            .checked_sub(lookups.len())
+            .ok_or_else(out_of_sync)?;
+        let mut found = rows[dead_letters..].iter();
         let mut results = Vec::with_capacity(count);
-        for (claim, is_won) in claims.claims.iter().zip(are_won) {
+        for is_won in are_won {
             results.push(match is_won {
-                true if reads_history => history(conn, statements, claim, mark).await?,
-                true => ClaimOutcome::without_history(mark, has_dead_letter),
+                true if reads_history => read_history(found.next().ok_or_else(out_of_sync)?, mark)?,
+                true => ClaimOutcome::without_history(mark, dead_letters > 0),
                 false => ClaimOutcome::Duplicate,
             });
         }
-        let watermark = watermark::<Self>(conn, statements, claims.timed()).await?;
+        let watermark = read_watermark(found.as_slice())?;
         claims.apply_watermark(watermark, &mut results);
         Ok(results)
     }
@@ -146,19 +168,33 @@ fn is_inserted(results: QueryResults<MySql>, count: usize) -> sqlx::Result<bool>
     }
 }
 
-/// Returns the outcome of a claim that was won, with the history that it asks for.
-async fn history(
-    conn: &mut MySqlConnection,
-    statements: &Statements,
-    claim: &Claim<'_>,
-    mark: ClaimMark,
-) -> sqlx::Result<ClaimOutcome> {
-    let history = match claim.lookup {
-        HistoryLookup::Failures => &statements.sql.leased_history,
-        HistoryLookup::AnyDeadLetter | HistoryLookup::All => &statements.sql.history,
-    };
-    let select = claim.key.query::<MySql>(history.text());
-    read_history(&select.one(conn).await?, mark)
+/// Returns the statements that read the history of each claim that was won, and then the watermark, if the group needs
+/// them. Each returns exactly one row.
+fn select_lookups(statements: &Statements, claims: &Claims<'_>, are_won: &[bool]) -> Vec<String> {
+    let sql = &statements.sql;
+    let mut lookups = Vec::new();
+    if claims.reads_history() {
+        let won = claims
+            .claims
+            .iter()
+            .zip(are_won)
+            .filter(|(_, is_won)| **is_won);
+        lookups.extend(won.map(|(claim, _)| {
+            let history = match claim.lookup {
+                HistoryLookup::Failures => &sql.leased_history,
+                HistoryLookup::AnyDeadLetter | HistoryLookup::All => &sql.history,
+            };
+            let (id, consumer) = (claim.key.message_id.encoded(), claim.key.consumer);
+            history.fill(&[("id", &binary(id)), ("consumer", &binary(consumer))])
+        }));
+    }
+    if let Some(key) = claims.timed() {
+        lookups.push(
+            sql.claim_watermark
+                .fill(&[("consumer", &binary(key.consumer))]),
+        );
+    }
+    lookups
 }
 
 fn set_lock_wait(seconds: &str) -> String {
