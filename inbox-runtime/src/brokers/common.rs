@@ -10,13 +10,28 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use inbox_core::{
-    BoxError, Disposition, Headers, Place, PublishError, Purpose, Reservation, SettleToken,
+    BoxError, Disposition, Envelope, Headers, Place, PublishError, Purpose, Reservation,
+    SettleToken,
 };
 
 /// How long a publisher waits for the broker's confirmation, by default.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) const NACK: Disposition = Disposition::Nack { delay: None };
+
+/// A source stops delivering once its unsettled messages reach this size, even if the prefetch has room.
+pub(super) const MAX_UNSETTLED_BYTES: usize = 64 << 20;
+
+/// Estimates the memory that a message occupies. Its properties are short, or copies of headers.
+pub(super) fn size_in_memory(envelope: &Envelope) -> usize {
+    /// A header's entry in the list, and the overhead of its two allocations.
+    const PER_HEADER: usize = 96;
+    let headers = envelope.headers.entries();
+    let headers =
+        headers.map(|(name, value)| PER_HEADER + name.len() + value.map_or(0, <[u8]>::len));
+    let key = envelope.key.as_ref().map_or(0, String::len);
+    size_of::<Envelope>() + headers.sum::<usize>() + key + envelope.payload.len()
+}
 
 /// Returns a token that is unique in the process. Brokers' own numbers restart with each connection, so a stale one
 /// would settle a different message.

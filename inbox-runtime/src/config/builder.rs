@@ -486,7 +486,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// at 4,096 or two full transactions, whichever is more. It is then raised to twice the
     /// [calls in flight](Self::calls_in_flight) of any inline consumer of the source.
     ///
-    /// The prefetch must be at least as large as every handler's batch size.
+    /// The prefetch must be at least as large as every handler's batch size. Kafka, NATS, Redis and SQS sources also stop
+    /// at 64 MiB of unacknowledged messages.
     ///
     /// # Examples
     ///

@@ -1,20 +1,20 @@
-//! Moves records from librdkafka's queues to the deliveries, within the prefetch.
+//! Moves records from librdkafka's queue to the deliveries, within the prefetch.
 //!
-//! Each partition has its own queue, so records can wait there while the main queue is still polled. This keeps a
-//! member with slow handlers in its group.
+//! The queue is always drained, which keeps a member with slow handlers in its group. Records wait in a [`Buffer`] for
+//! each partition, and a partition is paused while its buffer is full. librdkafka could keep a queue for each partition
+//! instead, but it would apply its size limit to each of them separately.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::Envelope;
-use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
-use rdkafka::consumer::base_consumer::PartitionQueue;
+use rdkafka::error::KafkaError;
 use rdkafka::message::{BorrowedMessage, Message as _};
+use rdkafka::{Offset, TopicPartitionList};
 
-use super::context::Context;
-use super::member::{Member, Options};
+use super::buffer::{Buffer, Record};
+use super::member::{Member, Options, is_unreadable};
 use super::message;
 use super::state::WindowId;
 use super::window::{Inherited, Window};
@@ -27,38 +27,27 @@ pub(super) struct Fetcher {
     /// Read round-robin.
     partitions: VecDeque<Partition>,
     positions_due: Option<Instant>,
+    /// Why some records cannot be read. This ends the assignment, once the records before them are delivered.
+    unreadable: Option<KafkaError>,
 }
 
 struct Partition {
     topic: Arc<str>,
     number: i32,
     window: WindowId,
-    queue: PartitionQueue<Context>,
-    /// Records that arrived on the main queue before this one was split off, or that may not start yet.
-    buffered: VecDeque<Record>,
-}
-
-struct Record {
-    offset: i64,
-    /// `None` for a record that is skipped.
-    envelope: Option<Envelope>,
+    buffer: Buffer,
+    is_paused: bool,
 }
 
 impl Fetcher {
     pub(super) fn add(&mut self, member: &Member, topic: &str, number: i32, inherited: Inherited) {
-        let Some(mut queue) = member.client.split_partition_queue(topic, number) else {
-            let why = format!("librdkafka has no queue for partition {number} of `{topic}`");
-            return member.shared.lose(why);
-        };
-        let waking = Arc::clone(&member.shared);
-        queue.set_nonempty_callback(move || waking.wake_poller());
         let window = Window::new(topic.into(), number, inherited, member.options.prefetch);
         self.partitions.push_back(Partition {
             topic: Arc::clone(&window.topic),
             number,
             window: member.shared.lock().open_window(window),
-            queue,
-            buffered: VecDeque::new(),
+            buffer: Buffer::default(),
+            is_paused: false,
         });
     }
 
@@ -69,17 +58,59 @@ impl Fetcher {
         Some(window)
     }
 
-    /// Buffers a record from the main queue, unless its partition was revoked.
-    pub(super) fn buffer(&mut self, record: &BorrowedMessage<'_>, options: &Options) {
-        if let Some(partition) = self.find(record.topic(), record.partition()) {
-            partition.buffered.push_back(Record::new(record, options));
+    /// Buffers a record, unless its partition was revoked.
+    pub(super) fn buffer(&mut self, member: &Member, record: &BorrowedMessage<'_>) {
+        // Committing this record could skip the unreadable ones.
+        if self.unreadable.is_some() {
+            return;
         }
+        let (total, partitions) = (self.buffered_bytes(), self.partitions.len());
+        if let Some(partition) = self.find(record.topic(), record.partition()) {
+            let others = total - partition.buffer.bytes();
+            partition.buffer.push(copy(record, &member.options));
+            if partition
+                .buffer
+                .is_full(others + partition.buffer.bytes(), partitions)
+            {
+                partition.set_paused(member, true);
+            }
+        }
+    }
+
+    pub(super) fn on_error(&mut self, member: &Member, error: KafkaError) {
+        if !is_unreadable(&error) {
+            member.on_error(&error);
+        } else if self.unreadable.is_none() {
+            tracing::warn!(%error, "Kafka records cannot be read; delivering those that were already fetched");
+            self.unreadable = Some(error);
+        }
+    }
+
+    /// Resumes the partitions whose buffers are low, unless records were unreadable.
+    pub(super) fn refill(&mut self, member: &Member) {
+        let total = self.buffered_bytes();
+        for partition in &mut self.partitions {
+            if self.unreadable.is_some() {
+                partition.set_paused(member, true);
+            } else if partition.buffer.is_low(total) {
+                partition.set_paused(member, false);
+            }
+        }
+        if let Some(error) = &self.unreadable
+            && total == 0
+        {
+            member.on_error(error);
+        }
+    }
+
+    fn buffered_bytes(&self) -> usize {
+        self.partitions.iter().map(|one| one.buffer.bytes()).sum()
     }
 
     fn find(&mut self, topic: &str, number: i32) -> Option<&mut Partition> {
         self.partitions
             .iter_mut()
-            .find(|partition| *partition.topic == *topic && partition.number == number)
+            .find(|partition| partition.number == number && *partition.topic == *topic)
     }
 
     /// Delivers as many records as the prefetch allows. Returns `true` if there were any.
@@ -90,6 +121,9 @@ impl Fetcher {
             let mut state = member.shared.lock();
             state.deliver(window, record.offset, record.envelope);
             has_delivered = true;
+            if state.is_full() {
+                break;
+            }
         }
         if has_delivered {
             member.end_outage();
@@ -118,14 +152,14 @@ impl Fetcher {
             return;
         };
         let mut state = member.shared.lock();
-        // Stopping discards records that were read, and those must not be committed.
-        if state.is_stopping {
+        // In both cases, records that were read are discarded, and those must not be committed.
+        if state.is_stopping || self.unreadable.is_some() {
             return;
         }
         for position in positions.elements() {
             if let Offset::Offset(offset) = position.offset()
                 && let Some(partition) = self.find(position.topic(), position.partition())
-                && partition.buffered.is_empty()
+                && partition.buffer.is_empty()
                 && let Some(window) = state.windows.get_mut(&partition.window)
             {
                 window.skip_to(offset);
@@ -147,17 +181,9 @@ impl Fetcher {
 impl Partition {
     /// Returns the next record, if it may start.
     fn next(&mut self, member: &Member) -> Option<Record> {
-        let record = match self.buffered.pop_front() {
-            Some(record) => record,
-            None => {
-                let polled = self.queue.poll(Duration::ZERO)?;
-                let record = polled.inspect_err(|error| member.on_error(error)).ok()?;
-                Record::new(&record, &member.options)
-            }
-        };
+        let offset = self.buffer.next_offset()?;
         let mut state = member.shared.lock();
         let window = state.windows.get_mut(&self.window)?;
-        let offset = record.offset;
         if window.is_past(offset) {
             // The topic was recreated or its log truncated, so the old offsets now refer to different records.
             let from = window.first_open().map_or(offset, |open| open.min(offset));
@@ -174,16 +200,35 @@ impl Partition {
             self.seek(member, from);
             None
         } else if window.may_start(offset) {
-            Some(record)
+            self.buffer.pop()
         } else {
-            self.buffered.push_front(record);
             None
+        }
+    }
+
+    /// A pause discards the records that the client has not returned yet. It fetches them again after the pause.
+    fn set_paused(&mut self, member: &Member, is_paused: bool) {
+        if std::mem::replace(&mut self.is_paused, is_paused) == is_paused {
+            return;
+        }
+        let mut partition = TopicPartitionList::new();
+        partition.add_partition(&self.topic, self.number);
+        let changed = match is_paused {
+            true => member.client.pause(&partition),
+            false => member.client.resume(&partition),
+        };
+        if let Err(error) = changed {
+            let why = format!(
+                "cannot pause or resume the topic `{}` ({error})",
+                self.topic
+            );
+            member.shared.lose(why);
         }
     }
 
     fn seek(&mut self, member: &Member, offset: i64) {
         let Member { client, shared, .. } = member;
-        self.buffered.clear();
+        self.buffer = Buffer::default();
         shared.with_window(self.window, |window| window.seek(offset));
         let offset = Offset::Offset(offset);
         if let Err(error) = client.seek(&self.topic, self.number, offset, Duration::ZERO) {
@@ -195,12 +240,11 @@ impl Partition {
     }
 }
 
-impl Record {
-    fn new(record: &BorrowedMessage<'_>, options: &Options) -> Self {
-        let is_skipped = options.skips_null_bodies && record.payload().is_none();
-        Self {
-            offset: record.offset(),
-            envelope: (!is_skipped).then(|| message::envelope(record, options.ordered_by)),
-        }
+/// Copies a record, because a borrowed one keeps the broker's whole response in memory.
+fn copy(record: &BorrowedMessage<'_>, options: &Options) -> Record {
+    let is_skipped = options.skips_null_bodies && record.payload().is_none();
+    Record {
+        offset: record.offset(),
+        envelope: (!is_skipped).then(|| message::envelope(record, options.ordered_by)),
     }
 }

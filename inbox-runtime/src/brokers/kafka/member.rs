@@ -169,6 +169,19 @@ impl Member {
     }
 }
 
+/// Returns `true` if the error stands for records at some position in a partition.
+pub(super) const fn is_unreadable(error: &KafkaError) -> bool {
+    matches!(
+        error,
+        KafkaError::MessageConsumption(
+            Code::NotImplemented
+                | Code::BadCompression
+                | Code::BadMessage
+                | Code::MessageSizeTooLarge
+        )
+    )
+}
+
 fn check_topic(config: &ClientConfig, client: &Client, topic: &str) -> Result<(), SourceError> {
     let metadata = client
         .fetch_metadata(Some(topic), METADATA_TIMEOUT)

@@ -6,6 +6,7 @@
 
 mod assignment;
 mod broker;
+mod buffer;
 mod committer;
 mod context;
 mod fetcher;

@@ -70,6 +70,7 @@ impl Poller {
             is_busy |= self.fetcher.fetch(&self.member);
             self.fetcher.skip_gaps(&self.member);
             self.fetcher.rewind(&self.member);
+            self.fetcher.refill(&self.member);
             self.committer.send(&self.member);
             self.finish_revocation();
             self.member.check_outage();
@@ -89,7 +90,7 @@ impl Poller {
         std::thread::park_timeout(if is_pending { SHORT_TICK } else { TICK });
     }
 
-    /// Drains the main queue. Returns `true` if it was not empty.
+    /// Drains the client's queue. Returns `true` if it was not empty.
     fn poll(&mut self) -> bool {
         let mut is_busy = false;
         // A poll that only served a callback looks empty, so it takes two to be sure.
@@ -98,8 +99,8 @@ impl Poller {
             if let Some(polled) = self.member.client.poll(Duration::ZERO) {
                 is_busy = true;
                 match polled {
-                    Ok(record) => self.fetcher.buffer(&record, &self.member.options),
-                    Err(error) => self.member.on_error(&error),
+                    Ok(record) => self.fetcher.buffer(&self.member, &record),
+                    Err(error) => self.fetcher.on_error(&self.member, error),
                 }
             } else {
                 empty_polls += 1;
@@ -119,7 +120,9 @@ impl Poller {
 
     fn on_assigned(&mut self, partitions: &TopicPartitionList) {
         let committed = self.committed(partitions);
-        if let Err(error) = assign(&self.member.client, partitions) {
+        // A partition is still paused if it was when this member last owned it. The call writes to its list.
+        let resumed = self.member.client.resume(&partitions.clone());
+        if let Err(error) = assign(&self.member.client, partitions).and(resumed) {
             let why = format!("cannot accept the partitions that the group assigned ({error})");
             return self.member.shared.lose(why);
         }

@@ -33,9 +33,10 @@ const DEFAULTS: [(&str, &str); 8] = [
     ("enable.auto.offset.store", "false"),
     ("auto.offset.reset", "earliest"),
     ("partition.assignment.strategy", "cooperative-sticky"),
-    // librdkafka buffers on top of our prefetch, by default 100,000 messages.
-    ("queued.min.messages", "1000"),
-    ("queued.max.messages.kbytes", "8192"),
+    // Records only pass through librdkafka's queue. This also limits the size of a broker's response.
+    ("queued.max.messages.kbytes", "4096"),
+    // Pausing a partition discards what was just fetched for it. A larger record still arrives.
+    ("max.partition.fetch.bytes", "262144"),
     // The default of one second after a full buffer would starve a busy partition.
     ("fetch.queue.backoff.ms", "10"),
     ("max.poll.interval.ms", "300000"),
@@ -282,6 +283,10 @@ impl KafkaSource {
         let is_static = self.setting(&["group.instance.id"]).is_some();
         if brokers_assign || is_static {
             defaults.retain(|(name, _)| *name != "partition.assignment.strategy");
+        }
+        // The client would apply a setting and its alias in no particular order.
+        if self.setting(&["fetch.message.max.bytes"]).is_some() {
+            defaults.retain(|(name, _)| *name != "max.partition.fetch.bytes");
         }
         self.cluster.config(&defaults, &self.settings)
     }

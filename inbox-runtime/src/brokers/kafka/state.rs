@@ -10,7 +10,7 @@ use inbox_core::{Delivery, Disposition, Envelope, SettleToken};
 use tokio::sync::Notify;
 
 use super::window::{Taken, Window};
-use crate::brokers::common::{NACK, lock, next_token};
+use crate::brokers::common::{MAX_UNSETTLED_BYTES, NACK, lock, next_token, size_in_memory};
 
 pub(super) type WindowId = u64;
 
@@ -28,8 +28,9 @@ pub(super) struct Shared {
 pub(super) struct State {
     pub(super) windows: HashMap<WindowId, Window>,
     last_window: WindowId,
-    /// By token, including those that are still in `ready`.
-    unsettled: HashMap<u64, Location>,
+    /// The location and size of each token's record, including those that are still in `ready`.
+    unsettled: HashMap<u64, (Location, usize)>,
+    unsettled_bytes: usize,
     /// Deliveries that the inbox has not taken yet.
     pub(super) ready: VecDeque<Delivery>,
     /// Deliveries have stopped, but those already taken can still be settled.
@@ -137,17 +138,22 @@ impl State {
     /// Removes these windows, so that their deliveries can no longer be settled.
     pub(super) fn close_windows(&mut self, ids: &[WindowId]) {
         self.windows.retain(|id, _| !ids.contains(id));
-        self.unsettled.retain(|_, (id, _)| !ids.contains(id));
+        self.unsettled.retain(|_, ((id, _), _)| !ids.contains(id));
+        self.unsettled_bytes = self.unsettled.values().map(|(_, bytes)| bytes).sum();
         self.ready
             .retain(|delivery| self.unsettled.contains_key(&delivery.token.number()));
     }
 
     /// How many more records may be delivered.
     pub(super) fn room(&self, prefetch: NonZeroUsize) -> usize {
-        if self.is_stopping {
+        if self.is_stopping || self.is_full() {
             return 0;
         }
         prefetch.get().saturating_sub(self.unsettled.len())
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.unsettled_bytes >= MAX_UNSETTLED_BYTES
     }
 
     /// Delivers a record, unless it is in flight or done. A record without an envelope is acked immediately.
@@ -167,8 +173,9 @@ impl State {
         let Some(envelope) = envelope else {
             return window.settle(offset, Disposition::Ack);
         };
-        let token = next_token();
-        self.unsettled.insert(token.number(), (id, offset));
+        let (token, bytes) = (next_token(), size_in_memory(&envelope));
+        self.unsettled.insert(token.number(), ((id, offset), bytes));
+        self.unsettled_bytes += bytes;
         self.ready
             .push_back(Delivery::new(envelope, token).redelivered(redelivered));
     }
@@ -179,7 +186,8 @@ impl State {
         token: &SettleToken,
         disposition: Disposition,
     ) -> Option<Location> {
-        let (id, offset) = self.unsettled.remove(&token.number())?;
+        let ((id, offset), bytes) = self.unsettled.remove(&token.number())?;
+        self.unsettled_bytes -= bytes;
         self.windows.get_mut(&id)?.settle(offset, disposition);
         Some((id, offset))
     }
@@ -187,7 +195,7 @@ impl State {
     /// Returns `true` if the delivery was revoked, and nacks it so that the rebalance does not wait for it.
     pub(super) fn discard_if_revoked(&mut self, token: &SettleToken) -> bool {
         let location = self.unsettled.get(&token.number());
-        let window = location.and_then(|(id, _)| self.windows.get(id));
+        let window = location.and_then(|((id, _), _)| self.windows.get(id));
         let is_revoked = window.is_none_or(|window| window.is_revoked);
         if is_revoked {
             self.settle(token, NACK);

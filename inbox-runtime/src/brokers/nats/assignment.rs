@@ -73,7 +73,7 @@ pub(super) async fn open(
         id,
         info,
         inbox,
-        min_request: prefetch.get().div_ceil(2),
+        min_request: prefetch.get().min(pull::MAX_BATCH).div_ceil(2),
         subscription: Mutex::new(Subscription {
             subscriber,
             requested: 0,
@@ -128,6 +128,12 @@ impl PullBroker for Consumer {
             (reply, delivery.redelivered(true))
         };
         Ok(subscription.recovered.drain(..).map(deliver).collect())
+    }
+
+    fn outstanding(&self) -> usize {
+        // If it is locked, a fetch is already receiving them.
+        let subscription = self.subscription.try_lock();
+        subscription.map_or(0, |subscription| subscription.requested)
     }
 
     async fn ack(&self, replies: Vec<Subject>) -> SettleResults {

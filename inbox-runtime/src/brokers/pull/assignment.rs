@@ -54,8 +54,11 @@ async fn fetch<B: PullBroker>(
     let (mut requested, mut max_fetches) = (0, 1);
     let mut linger_until = Instant::now();
     while !state.stopped.is_cancelled() {
-        let limit = state.room().saturating_sub(requested);
-        let limit = limit.min(options.max_batch);
+        let room = match state.is_full() {
+            true => broker.outstanding(),
+            false => state.room(),
+        };
+        let limit = room.saturating_sub(requested).min(options.max_batch);
         let may_fetch_few = limit > 0 && fetches.is_empty();
         if (limit >= options.min_batch && fetches.len() < max_fetches)
             || (may_fetch_few && linger_until <= Instant::now())
@@ -81,7 +84,7 @@ async fn fetch<B: PullBroker>(
         let now = Instant::now();
         for (handle, delivery) in messages {
             linger_until = now + options.linger;
-            state.insert(&delivery.token, handle, now);
+            state.insert(&delivery, handle, now);
             let _ = sender.send(delivery);
         }
     }

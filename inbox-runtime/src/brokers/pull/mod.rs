@@ -17,6 +17,9 @@ use inbox_core::{Delivery, SettleError};
 pub(super) use assignment::open;
 pub(super) use state::PullState;
 
+/// Sizes are unknown until messages arrive, so this is how far one fetch can exceed the limit on unsettled bytes.
+pub(super) const MAX_BATCH: usize = 128;
+
 /// Fetched messages, in delivery order.
 pub(super) type Fetched<H> = Vec<(H, Delivery)>;
 
@@ -33,6 +36,12 @@ pub(super) trait PullBroker: Send + Sync + 'static {
     ///
     /// The loop never drops this future. If the broker can cancel a request, return early on [`PullState::stopped`].
     async fn fetch(&self, limit: usize) -> Result<Fetched<Self::Handle>, String>;
+
+    /// Returns how many messages may still arrive for fetches that have returned. The loop fetches them even if it is
+    /// full, so that their leases are extended.
+    fn outstanding(&self) -> usize {
+        0
+    }
 
     /// Acknowledges messages.
     async fn ack(&self, handles: Vec<Self::Handle>) -> SettleResults;
@@ -71,11 +80,11 @@ pub(super) struct PullOptions {
 }
 
 impl Default for PullOptions {
-    /// Runs one fetch at a time, for all free slots in the prefetch.
+    /// Runs one fetch at a time.
     fn default() -> Self {
         Self {
             lease: None,
-            max_batch: usize::MAX,
+            max_batch: MAX_BATCH,
             min_batch: 1,
             linger: Duration::ZERO,
             max_fetches: 1,

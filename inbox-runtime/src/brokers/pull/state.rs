@@ -5,12 +5,12 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use inbox_core::SettleToken;
+use inbox_core::{Delivery, SettleToken};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::brokers::common::lock;
+use crate::brokers::common::{MAX_UNSETTLED_BYTES, lock, size_in_memory};
 
 /// The state of one assignment. `H` is the broker's handle of a delivery.
 pub(crate) struct PullState<H> {
@@ -27,8 +27,9 @@ pub(crate) struct PullState<H> {
 }
 
 struct Slots<H> {
-    /// The handle of each token, and when its lease last started.
-    unsettled: BTreeMap<u64, (H, Instant)>,
+    /// The handle of each token, when its lease last started, and the size of its message.
+    unsettled: BTreeMap<u64, (H, Instant, usize)>,
+    unsettled_bytes: usize,
     /// The number of acks and nacks that are being sent.
     settling: usize,
 }
@@ -45,6 +46,7 @@ impl<H: Clone> PullState<H> {
             prefetch: prefetch.get(),
             slots: Mutex::new(Slots {
                 unsettled: BTreeMap::new(),
+                unsettled_bytes: 0,
                 settling: 0,
             }),
         })
@@ -60,7 +62,7 @@ impl<H: Clone> PullState<H> {
     #[cfg(any(feature = "redis", feature = "sqs"))]
     pub(crate) fn unsettled(&self, filter: impl Fn(&H) -> bool) -> Vec<H> {
         let slots = lock(&self.slots);
-        let handles = slots.unsettled.values().map(|(handle, _)| handle);
+        let handles = slots.unsettled.values().map(|(handle, ..)| handle);
         handles.filter(|handle| filter(handle)).cloned().collect()
     }
 
@@ -76,16 +78,23 @@ impl<H: Clone> PullState<H> {
         self.prefetch.saturating_sub(used)
     }
 
-    pub(super) fn insert(&self, token: &SettleToken, handle: H, now: Instant) {
-        let unsettled = &mut lock(&self.slots).unsettled;
-        unsettled.insert(token.number(), (handle, now));
+    /// Returns `true` if the unsettled messages are too large to request more.
+    pub(super) fn is_full(&self) -> bool {
+        lock(&self.slots).unsettled_bytes >= MAX_UNSETTLED_BYTES
+    }
+
+    pub(super) fn insert(&self, delivery: &Delivery, handle: H, now: Instant) {
+        let (token, bytes) = (delivery.token.number(), size_in_memory(&delivery.envelope));
+        let mut slots = lock(&self.slots);
+        slots.unsettled.insert(token, (handle, now, bytes));
+        slots.unsettled_bytes += bytes;
     }
 
     /// Returns the handles whose leases are at least `age` old, and records that they start again now.
     pub(super) fn take_due(&self, age: Duration) -> Vec<H> {
         let now = Instant::now();
         let mut due = Vec::new();
-        for (handle, started) in lock(&self.slots).unsettled.values_mut() {
+        for (handle, started, _) in lock(&self.slots).unsettled.values_mut() {
             if now.saturating_duration_since(*started) >= age {
                 *started = now;
                 due.push(handle.clone());
@@ -109,7 +118,8 @@ impl<'a, H> Settling<'a, H> {
     /// Stops extending a message and returns its handle, or `None` if the token is unknown or already settled.
     pub(super) fn take(&mut self, token: &SettleToken) -> Option<H> {
         let mut slots = lock(&self.state.slots);
-        let (handle, _) = slots.unsettled.remove(&token.number())?;
+        let (handle, _, bytes) = slots.unsettled.remove(&token.number())?;
+        slots.unsettled_bytes -= bytes;
         slots.settling += 1;
         self.slots += 1;
         Some(handle)

@@ -4,11 +4,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use inbox_core::{Assignment, Delivery, Disposition, Envelope, SettleToken};
 use tokio::time::sleep;
 
 use super::{Fetched, PullBroker, PullOptions, PullState, SettleResults, open};
-use crate::brokers::common::{NACK, lock, next_token};
+use crate::brokers::common::{MAX_UNSETTLED_BYTES, NACK, lock, next_token};
 
 /// How long the fake broker takes for a request.
 const ROUND_TRIP: Duration = Duration::from_secs(1);
@@ -16,6 +17,7 @@ const ROUND_TRIP: Duration = Duration::from_secs(1);
 /// An endless queue that logs each request when it completes.
 #[derive(Default)]
 struct Fake {
+    payload: Bytes,
     delivered: AtomicU32,
     log: Mutex<Vec<String>>,
 }
@@ -42,7 +44,10 @@ impl PullBroker for Fake {
         lock(&self.log).push(format!("fetch {limit}"));
         let message = |_| {
             let handle = self.delivered.fetch_add(1, Ordering::Relaxed);
-            (handle, Delivery::new(Envelope::new(""), next_token()))
+            (
+                handle,
+                Delivery::new(Envelope::new(self.payload.clone()), next_token()),
+            )
         };
         Ok((0..limit).map(message).collect())
     }
@@ -112,4 +117,22 @@ async fn no_extension_reaches_the_broker_after_a_nack() {
     );
     drop(assignment);
     assert_eq!(broker.requests(ROUND_TRIP * 100).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_messages_stop_the_fetching_before_the_prefetch_is_full() {
+    let broker = Arc::new(Fake {
+        payload: vec![0; MAX_UNSETTLED_BYTES / 2].into(),
+        ..Fake::default()
+    });
+    let options = PullOptions {
+        max_batch: 1,
+        ..PullOptions::default()
+    };
+    let state = PullState::new(NonZeroUsize::new(10).unwrap());
+    let mut assignment = open(Arc::clone(&broker), state, options);
+    assert_eq!(broker.requests(ROUND_TRIP).await, ["fetch 1"; 2]);
+    let ack = (next(&mut assignment).await, Disposition::Ack);
+    assignment.settle.settle(vec![ack]).await;
+    assert_eq!(broker.requests(ROUND_TRIP).await, ["ack [0]", "fetch 1"]);
 }

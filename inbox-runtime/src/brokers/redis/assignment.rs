@@ -34,7 +34,7 @@ pub(super) fn open(
         // Extend at least every ten seconds, because servers and proxies close idle connections.
         lease: Some(group.lease.min(Duration::from_mins(1))),
         // Otherwise each ack would cost a read.
-        min_batch: prefetch.get().div_ceil(4),
+        min_batch: prefetch.get().div_ceil(4).min(pull::MAX_BATCH),
         linger: Duration::from_millis(10),
         ..PullOptions::default()
     };

@@ -867,6 +867,39 @@ async fn published_records_arrive_and_publish_failures_are_reported() {
 mod slow {
     use super::*;
 
+    /// The backlog is larger than the unsettled and the buffered bytes together, so both partitions are paused.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn large_records_are_limited_by_bytes_and_each_arrives_once_in_order() {
+        const SIZE: usize = 900_000;
+        const EACH: usize = 75;
+        let topic = TestTopic::new(2).await;
+        let payload = vec![0; SIZE];
+        for n in 0..EACH {
+            for partition in 0..2 {
+                let message = order(&n.to_string()).key(partition.to_string());
+                topic.publish_to(partition, &message, Some(&payload)).await;
+            }
+        }
+        let prefetch = NonZeroUsize::new(1_000).unwrap();
+        let mut assignment = topic.source().open(prefetch).await.unwrap();
+        let (mut received, mut acks) = ([0_usize; 2], Vec::new());
+        for _ in 0..2 * EACH {
+            let next = tokio::time::timeout(Duration::from_mins(1), assignment.deliveries.next());
+            let delivery = next.await.expect("not resumed").unwrap().unwrap();
+            let partition: usize = delivery.envelope.key.unwrap().parse().unwrap();
+            assert_eq!(delivery.envelope.id, Some(received[partition].to_string()));
+            received[partition] += 1;
+            acks.push((delivery.token, Disposition::Ack));
+            if acks.len() * SIZE >= 64 << 20 {
+                let next =
+                    tokio::time::timeout(Duration::from_secs(1), assignment.deliveries.next());
+                assert!(next.await.is_err(), "more than 64 MiB are unsettled");
+                assignment.settle.settle(std::mem::take(&mut acks)).await;
+            }
+        }
+        topic.until_committed().await;
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_database_outage_commits_no_offsets_and_each_record_is_later_processed_once() {
         let server = OwnServer::start("postgres");
