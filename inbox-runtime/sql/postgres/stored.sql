@@ -25,9 +25,10 @@ FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9)
     AS new (id, consumer, source, headers, payload, type, key, due, created);
 
 -- name: lease_settings
--- Runs before `lease`, in its transaction. The statistics of a queue are always stale, so the plan must not depend on
--- them. A plan made for 10 rows takes 25 ms instead of 0.04 to find an id among 100,000.
--- Losing a lease in a crash is safe, because its token then matches no row. The lock timeout is $1.
+-- Runs before `advance` and `lease`, in their transaction. The statistics of a queue are always stale, so a plan must
+-- not depend on them. A plan made for 10 rows takes 25 ms instead of 0.04 to find an id among 100,000.
+-- Losing a lease in a crash is safe, because its token then matches no row. Losing an advance restores its
+-- reminder, and the commit of the next head makes both durable. The lock timeout is $1.
 PREPARE {name} (text) AS
 SELECT concat(
     set_config('enable_seqscan', 'off', true),
@@ -38,6 +39,35 @@ SELECT concat(
     set_config('synchronous_commit', 'off', true),
     set_config('bytea_output', 'hex', true),
     set_config('lock_timeout', $1, true));
+
+-- name: advance
+-- Advances the ordering keys $3 of the consumer $1, and clears the reminders of their finished heads $2. A key whose
+-- next row is locked keeps its reminder. A new head is placed after the time $4, in microseconds since 1970.
+-- The consumer's lock must be taken by an earlier statement, so that this one sees what the last holder wrote.
+-- One UPDATE changes both the old and the new heads, because starting it costs more than changing a row.
+PREPARE {name} (text, bigint[], text[], bigint) AS
+UPDATE {messages}
+SET status = CASE WHEN status = 'waiting' THEN 'pending' ELSE status END,
+    claimed_at = NULL,
+    done_at = CASE WHEN status = 'done' THEN statement_timestamp() END,
+    next_attempt_at = CASE
+        WHEN status <> 'waiting' THEN next_attempt_at
+        -- The clock may have been set back while the row waited.
+        WHEN stored_at > statement_timestamp() THEN GREATEST(not_before, statement_timestamp())
+        ELSE GREATEST(next_attempt_at,
+            LEAST(timestamptz 'epoch' + ($4 + 1) * interval '1 microsecond', statement_timestamp()))
+    END
+WHERE id = ANY (ARRAY (
+    SELECT unnest(ARRAY[
+        first.id,
+        (SELECT id FROM {messages} WHERE id = finished.id AND status IN ('done', 'dead') FOR UPDATE SKIP LOCKED)])
+    FROM unnest($2, $3) AS finished (id, key)
+    LEFT JOIN LATERAL (
+        SELECT id, status FROM {messages}
+        WHERE consumer_name = $1 AND ordering_key = finished.key AND status >= 'pending' ORDER BY status, id LIMIT 1
+    ) AS first ON first.status = 'waiting'
+    WHERE first.id IS NULL OR EXISTS (SELECT FROM {messages} WHERE id = first.id FOR UPDATE SKIP LOCKED)
+));
 
 -- name: lease
 -- Leases up to $2 due messages of the consumer $1 to the worker $3 for $5 microseconds. $4 is the random part of the

@@ -347,7 +347,7 @@ pub(crate) trait Storing: Sessions {
         new: &[NewMessage<'_>],
     ) -> impl Future<Output = sqlx::Result<u64>> + Send;
 
-    /// Leases the messages that have been due longest, in its own transaction.
+    /// Advances ordering keys and leases the messages that have been due longest, in its own transaction.
     fn lease(
         backend: &mut Backend<Self>,
         terms: &LeaseTerms<'_>,

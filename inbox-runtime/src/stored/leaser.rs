@@ -15,7 +15,8 @@ use super::leases::Leases;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
-    Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, Position, Session,
+    Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage, Position,
+    Session, Subscriptions,
 };
 use crate::dispatch::{Dispatcher, Route};
 use crate::observe::AlertKind;
@@ -177,14 +178,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
             let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
             unless_busy(reaped, &mut session).await?;
         }
-        while let Some((consumer, turns)) = self.turns.pop_first() {
-            let advancing = self.advance_keys(&mut session, &consumer, &turns);
+        for lane in 0..self.dispatcher.backlog.lanes.len() {
+            with_timeout(STATEMENT_LIMIT, "leasing", self.lease(&mut session, lane)).await?;
+        }
+        while let Some((consumer, finished)) = self.turns.pop_first() {
+            let advancing = self.advance_keys(&mut session, consumer, &finished);
             let advanced =
                 with_timeout(STATEMENT_LIMIT, "advancing ordering keys", advancing).await;
             unless_busy(advanced, &mut session).await?;
-        }
-        for lane in 0..self.dispatcher.backlog.lanes.len() {
-            with_timeout(STATEMENT_LIMIT, "leasing", self.lease(&mut session, lane)).await?;
         }
         if self.dispatcher.backlog.has_stored()
             && self.release_at.is_none_or(|at| at > Instant::now())
@@ -267,32 +268,55 @@ impl<Db: InboxDatabase> Leaser<Db> {
             self.dispatcher.backlog.scheduled.notify_one();
         }
         for (consumer, turn) in forgotten {
-            self.turns.entry(consumer).or_default().push(turn);
+            let turns = self.turns.entry(consumer).or_default();
+            // Rounds that keep failing find the same heads each time.
+            if !turns.contains(&turn) {
+                turns.push(turn);
+            }
         }
         Ok(())
     }
 
+    /// Advances the keys of a consumer for which this round leases nothing.
     async fn advance_keys(
         &mut self,
         session: &mut Session<Db>,
-        consumer: &str,
-        turns: &[FinishedHead],
+        consumer: String,
+        finished: &[FinishedHead],
     ) -> sqlx::Result<()> {
-        let lane = self.dispatcher.backlog.lane(consumer);
-        let reached = lane.map_or(Position::START, |lane| lane.cursor.reached());
-        session.begin(&self.begin).await?;
-        session
-            .messages()
-            .advance_finished(consumer, turns, reached)
-            .await?;
-        session.commit().await?;
-        self.dispatcher.backlog.record_due(consumer);
-        Ok(())
+        let subscriptions = Subscriptions {
+            consumer,
+            ..Subscriptions::default()
+        };
+        let terms = self.terms(&subscriptions, finished);
+        session.lease(&terms).await.map(drop)
+    }
+
+    /// Returns terms that advance ordering keys and lease nothing.
+    fn terms<'a>(
+        &'a self,
+        subscriptions: &'a Subscriptions,
+        finished: &'a [FinishedHead],
+    ) -> LeaseTerms<'a> {
+        let lane = self.dispatcher.backlog.lane(&subscriptions.consumer);
+        LeaseTerms {
+            begin: &self.begin,
+            subscriptions,
+            finished,
+            reached: lane.map_or(Position::START, |lane| lane.cursor.reached()),
+            worker: &self.name,
+            duration: self.dispatcher.cx.settings.lease,
+            limit: 0,
+            from: Position::START,
+        }
     }
 
     async fn lease(&mut self, session: &mut Session<Db>, lane: usize) -> sqlx::Result<()> {
         let (dispatcher, limit) = (&self.dispatcher, self.leases.wanted(lane));
         let backlog = &dispatcher.backlog.lanes[lane];
+        if self.turns.contains_key(backlog.name()) {
+            backlog.is_due.raise();
+        }
         if limit == 0 || dispatcher.cx.stop.is_cancelled() || !backlog.is_due.take() {
             return Ok(());
         }
@@ -303,16 +327,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if self.leases.is_empty() {
             self.renewed_at = Instant::now();
         }
+        let finished = self.turns.remove(backlog.name()).unwrap_or_default();
         let terms = LeaseTerms {
-            begin: &self.begin,
-            subscriptions: &backlog.subscriptions,
-            worker: &self.name,
-            duration: dispatcher.cx.settings.lease,
             limit,
             from: backlog.cursor.take_start(),
+            ..self.terms(&backlog.subscriptions, &finished)
         };
         let mut reached = dispatcher.backlog.horizon();
-        let leased = session.lease(&terms).await?;
+        let leased = advance_and_lease(session, terms).await?;
         if leased.len() == limit {
             let last = leased.iter().map(|message| message.position).max();
             reached = reached.min(last.unwrap_or_default());
@@ -326,6 +348,19 @@ impl<Db: InboxDatabase> Leaser<Db> {
         }
         Ok(())
     }
+}
+
+/// Leases even if the consumer's lock is held elsewhere. A later poll finds the keys that were not advanced.
+async fn advance_and_lease<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    mut terms: LeaseTerms<'_>,
+) -> sqlx::Result<Vec<LeasedMessage>> {
+    match session.lease(&terms).await {
+        Err(error) if !terms.finished.is_empty() => unless_busy(Err(error), session).await?,
+        leased => return leased,
+    }
+    terms.finished = &[];
+    session.lease(&terms).await
 }
 
 /// Ignores a lock timeout, because a later poll finds the work again.

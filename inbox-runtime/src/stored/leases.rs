@@ -16,6 +16,10 @@ use crate::process::LeasedRow;
 /// While the workers are busy, acks and nacks wait this long so that they can be written together.
 const GATHER: Duration = Duration::from_millis(20);
 
+/// Even if a worker is idle, a finished head waits this long for the heads that run alongside it. Busy ordering keys
+/// then share their rounds, which costs the server less than half as much for four keys.
+const GATHER_HEADS: Duration = Duration::from_millis(1);
+
 pub(super) struct Leases<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
     state: Mutex<State>,
@@ -46,6 +50,15 @@ impl State {
         let held = self.held.remove(&token.number())?;
         self.windows[held.lane].leave(held.since.elapsed());
         Some(held)
+    }
+
+    /// Returns `true` if `ended` is a head, and another of its lane was leased at about the same time or later. Older
+    /// heads do not count, so that a slow message does not delay every message of a fast key.
+    fn expects_another_head(&self, ended: &Held) -> bool {
+        let is_head = |held: &Held| held.lane == ended.lane && held.row.ordering_key.is_some();
+        let newest_first = self.held.values().rev();
+        let mut recent = newest_first.take_while(|held| held.since + GATHER_HEADS >= ended.since);
+        is_head(ended) && recent.any(is_head)
     }
 }
 
@@ -153,9 +166,14 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
     ) -> Vec<Result<(), SettleError>> {
         let (mut state, now) = (self.lock(), Instant::now());
         for (token, disposition) in &dispositions {
-            let Some(Held { row, lane, .. }) = state.remove(token) else {
+            let Some(held) = state.remove(token) else {
                 continue;
             };
+            let latest = match state.expects_another_head(&held) {
+                true => now + GATHER_HEADS,
+                false => now,
+            };
+            let Held { row, lane, .. } = held;
             let before = state.write_at;
             if *disposition != Disposition::Ack
                 || !row.is_done.load(Relaxed)
@@ -166,7 +184,7 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
             }
             let wants_more = state.windows[lane].wanted() > 0;
             if wants_more {
-                state.write_at = state.write_at.and(Some(now));
+                state.write_at = state.write_at.map(|at| at.min(latest));
             }
             if wants_more || state.write_at != before {
                 self.dispatcher.backlog.wake_leaser.notify_one();

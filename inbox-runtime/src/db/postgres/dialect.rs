@@ -32,7 +32,7 @@ templates! {
     PostgresSql {
         claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, existing, response,
         claim_timed, existing_timed, prepared_watermark, partitioned_response, adopt_claim, lease_step, store_step,
-        touch_attempts, forget_attempts, store, lease_settings, lease, done,
+        touch_attempts, forget_attempts, store, lease_settings, advance, lease, done,
     }
 }
 

@@ -22,6 +22,7 @@ pub(super) enum Prepared {
     LeaseStep,
     StoreStep,
     LeaseSettings,
+    Advance,
     Lease,
     Done,
 }
@@ -43,6 +44,7 @@ impl Prepared {
             Self::LeaseStep => "inbox_lease_step",
             Self::StoreStep => "inbox_store_step",
             Self::LeaseSettings => "inbox_lease_settings",
+            Self::Advance => "inbox_advance",
             Self::Lease => "inbox_lease",
             Self::Done => "inbox_done",
         }
@@ -65,6 +67,7 @@ impl Prepared {
             Self::LeaseStep => &sql.lease_step,
             Self::StoreStep => &sql.store_step,
             Self::LeaseSettings => &sql.lease_settings,
+            Self::Advance => &sql.advance,
             Self::Lease => &sql.lease,
             Self::Done => &sql.done,
         }

@@ -1,4 +1,4 @@
-//! Stored messages on PostgreSQL. Leasing takes one round trip, and so does finding the heads of many keys.
+//! Stored messages on PostgreSQL. Advancing ordering keys and leasing share one round trip.
 
 use inbox_core::__private::channel;
 use inbox_core::TableKind;
@@ -7,15 +7,17 @@ use sqlx::{AssertSqlSafe, PgPool, Postgres};
 
 use super::claim::{read_existing, select_existing};
 use super::dialect::Statements;
-use super::literals::{text, texts};
+use super::literals::{plain_array, text, texts};
+use super::pipeline::Pipeline;
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
 use crate::db::database::{Backend, Storing};
+use crate::db::driver::lock::locking;
 use crate::db::driver::query::{Query, all_rows, run};
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{ClaimKey, ExistingClaim};
 use crate::db::tables::stored::lease::Nonce;
-use crate::db::tables::stored::order::select_head;
+use crate::db::tables::stored::order::{order_lock, select_head};
 use crate::db::tables::stored::{
     LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
 };
@@ -88,6 +90,9 @@ impl Storing for Postgres {
         let mut pipeline = between_transactions(backend)?;
         push_begin(&mut pipeline, terms.begin);
         pipeline.execute(Prepared::LeaseSettings, "'500ms'");
+        if !terms.finished.is_empty() {
+            push_advance(&mut pipeline, terms);
+        }
         let lease = pipeline.execute(
             Prepared::Lease,
             format_args!(
@@ -146,4 +151,18 @@ impl Storing for Postgres {
         }
         Ok(())
     }
+}
+
+/// Adds the statements that do the work of [`StoredRows::advance_finished`].
+fn push_advance(pipeline: &mut Pipeline<'_>, terms: &LeaseTerms<'_>) {
+    let (consumer, heads) = (&*terms.subscriptions.consumer, terms.finished.iter());
+    let lock = text(&*order_lock(consumer)).to_string();
+    pipeline.push(locking::<Postgres>(pipeline.statements, &lock));
+    let rows = plain_array(heads.clone().map(|head| head.row));
+    let keys = texts(heads.map(|head| Some(head.ordering_key.as_str())));
+    let (consumer, reached) = (text(consumer), terms.reached.time);
+    pipeline.execute(
+        Prepared::Advance,
+        format_args!("{consumer},{rows},{keys},{reached}"),
+    );
 }

@@ -570,7 +570,7 @@ impl<Db: InboxDatabase> Session<Db> {
         StepRows::new(conn, statements, key)
     }
 
-    /// Leases the messages that have been due longest, in its own transaction.
+    /// Advances ordering keys and leases the messages that have been due longest, in its own transaction.
     pub(crate) async fn lease(
         &mut self,
         terms: &LeaseTerms<'_>,

@@ -7,6 +7,8 @@ mod clerk;
 mod fleet;
 
 #[cfg(feature = "servers")]
+mod advancing;
+#[cfg(feature = "servers")]
 mod commands;
 #[cfg(feature = "servers")]
 mod consumers;

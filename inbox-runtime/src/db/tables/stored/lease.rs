@@ -30,12 +30,23 @@ fn old_place<Db: Dialect>() -> String {
     format!("next_attempt_at = CASE WHEN stored_at < {now} THEN stored_at ELSE {now} END")
 }
 
+/// A head that has ended, and whose ordering key must still be advanced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FinishedHead {
+    pub(crate) row: i64,
+    pub(crate) ordering_key: StoredKey,
+}
+
 /// The parameters of a request for leases.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseTerms<'a> {
     /// The options of the transaction.
     pub(crate) begin: &'a Begin,
     pub(crate) subscriptions: &'a Subscriptions,
+    /// The heads whose ordering keys are advanced first, even if `limit` is zero.
+    pub(crate) finished: &'a [FinishedHead],
+    /// Where the last lease ended. New heads are placed after it.
+    pub(crate) reached: Position,
     /// The lease holder's name, for display only.
     pub(crate) worker: &'a str,
     pub(crate) duration: Duration,

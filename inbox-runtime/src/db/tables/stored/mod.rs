@@ -28,10 +28,9 @@ mod unidentified;
 mod waiting;
 
 pub use dead::BlockedKey;
-pub(crate) use lease::{FinalStatus, Lease, LeaseTerms, LeasedMessage};
+pub(crate) use lease::{FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
-pub(crate) use order::FinishedHead;
 pub(crate) use park::WaitingMessage;
 pub use reassign::Reassignment;
 pub(crate) use receipt::{StoreOutcome, StoredCopy};

@@ -6,10 +6,14 @@
 //!
 //! A handler's transaction does not advance the key, because its snapshot may be old. Instead, its row keeps
 //! `claimed_at` as a *reminder* until the ack advances the key, or the reaper does after a crash.
+//!
+//! That happens in the transaction of the next lease. The new head gets no preference there: it competes with the other
+//! due rows by its age, so a busy key cannot starve them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::lease::FinishedHead;
 use super::message::StoredKey;
 use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::database::Storing;
@@ -21,15 +25,13 @@ use crate::db::tables::position::Position;
 /// The condition that a row no longer blocks its ordering key.
 const IS_OVER: &str = "status IN ('done', 'dead')";
 
-/// A head that has ended, and whose ordering key must still be advanced.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct FinishedHead {
-    pub(crate) row: i64,
-    pub(crate) ordering_key: StoredKey,
+/// Returns the name of the lock for adding to and advancing a consumer's ordering keys.
+pub(in crate::db) fn order_lock(consumer: &str) -> String {
+    format!("order of {consumer}")
 }
 
 /// Selects the id and status of a key's head, or else of its oldest waiting row. This is a single index lookup, because
-/// the statuses sort as dead, done, pending, processing, stopped, waiting.
+/// the statuses sort as dead, done, pending, processing, stopped, waiting. PostgreSQL's `advance` repeats it.
 pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> String {
     format!(
         "SELECT id, status FROM {table} WHERE consumer_name = {consumer} AND ordering_key = {key} \
@@ -40,7 +42,7 @@ pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> Stri
 impl<Db: Storing> StoredRows<'_, Db> {
     /// Takes the lock for adding to and advancing a consumer's ordering keys.
     pub(crate) async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
-        lock::<Db>(self.conn, self.statements, &format!("order of {consumer}")).await
+        lock::<Db>(self.conn, self.statements, &order_lock(consumer)).await
     }
 
     /// Gives each of these keys a head if it has none. Requires [the lock](Self::lock_order).
@@ -94,29 +96,26 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     /// Advances the keys of heads that have ended, and clears their reminders.
-    pub(crate) async fn advance_finished(
+    pub(in crate::db) async fn advance_finished(
         &mut self,
         consumer: &str,
         heads: &[FinishedHead],
         reached: Position,
     ) -> sqlx::Result<()> {
-        let now = Db::CURRENT_TIME;
-        let ended = format!(
-            "{} AND {IS_OVER}",
-            has_id(heads.iter().map(|head| head.row))
-        );
+        let rows = has_id(heads.iter().map(|head| head.row));
         let keys: Vec<_> = heads
             .iter()
             .map(|head| head.ordering_key.as_str())
             .collect();
         self.lock_order(consumer).await?;
-        // Clear the reminders first, so that a head that ends between the two statements keeps its own.
-        let passed =
-            format!("claimed_at = NULL, done_at = CASE WHEN status = 'done' THEN {now} END");
-        self.update_unlocked(&passed, &ended).await?;
-        if !self.advance(consumer, &keys, reached).await? {
-            self.update_unlocked(&format!("claimed_at = {now}, done_at = NULL"), &ended)
-                .await?;
+        // Select these first, so that a head that ends after its key was examined keeps its reminder.
+        let ended = format!("{rows} AND {IS_OVER} {}", Db::SKIP_LOCKED);
+        let ended = has_id(self.ids(&ended).await?);
+        if self.advance(consumer, &keys, reached).await? {
+            let now = Db::CURRENT_TIME;
+            let cleared =
+                format!("claimed_at = NULL, done_at = CASE WHEN status = 'done' THEN {now} END");
+            self.update(&cleared, &ended).await?;
         }
         Ok(())
     }

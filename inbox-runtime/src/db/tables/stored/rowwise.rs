@@ -2,7 +2,8 @@
 
 use super::lease::{LeaseTerms, LeasedMessage, Nonce};
 use super::message::{NewMessage, StoredKey};
-use crate::db::database::{Backend, Sessions};
+use super::rows::StoredRows;
+use crate::db::database::{Backend, Storing};
 use crate::db::driver::dialect::{Dialect, id_list, list, time_literal};
 use crate::db::driver::query::Query;
 use crate::db::driver::templates::RowwiseSql;
@@ -54,15 +55,20 @@ fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) ->
     }
 }
 
-/// Leases messages with a SELECT and an UPDATE.
-pub(in crate::db) async fn lease_rowwise<Db: Sessions>(
+/// Advances ordering keys, and then leases messages with a SELECT and an UPDATE.
+pub(in crate::db) async fn lease_rowwise<Db: Storing>(
     backend: &mut Backend<Db>,
     sql: &RowwiseSql,
     terms: &LeaseTerms<'_>,
 ) -> sqlx::Result<Vec<LeasedMessage>> {
     let nonce = Nonce::new();
     Db::begin(backend, terms.begin).await?;
-    let conn = backend.tx.conn();
+    let (conn, statements) = backend.parts();
+    if !terms.finished.is_empty() {
+        StoredRows::<Db>::new(conn, statements)
+            .advance_finished(&terms.subscriptions.consumer, terms.finished, terms.reached)
+            .await?;
+    }
     let is_subscribed = terms.subscriptions.condition::<Db>();
     let select = Query::<Db>::new(sql.select_due.fill(&[("is_subscribed", &is_subscribed)]));
     let rows = select
