@@ -99,6 +99,12 @@ impl<Db: SoakDatabase> Chain<Db> {
 
     /// Adds any violations to `verdict`.
     pub(crate) async fn judge(mut self, verdict: &mut Verdict) {
+        // The messages of a service that cannot start are not lost. Errors of an outage say nothing if all arrived.
+        let errors = Vec::from_iter(self.fleets.iter().filter_map(Fleet::build_error));
+        let rows = join_all(self.sandboxes.iter().map(Sandbox::ledger_total)).await;
+        if !errors.is_empty() && rows[2] < rows[0].max(1) {
+            return verdict.wrong.extend(errors);
+        }
         for account in ACCOUNTS {
             let [orders, charges, receipts] = [
                 self.ledger(0, account).await,

@@ -24,6 +24,7 @@ use inbox_runtime::{
     Retention, RetryPolicy, State, Tx, inbox_handler,
 };
 use serde::{Deserialize, Serialize};
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{MySql, Postgres, Row as _};
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
@@ -32,9 +33,11 @@ use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::broker::{Broker, Queue};
+use crate::calls::Calling as _;
 use crate::citus::handlers::{self, Isolation};
 use crate::database::Engine;
 use crate::message::{Action, NEEDS_REPLAY, NEIGHBOR, PARCELS, PLACES, Task};
+use crate::pooler::Pooler;
 use crate::rollover;
 use crate::services::{Service, Services};
 use crate::tally::{self, Tally};
@@ -52,6 +55,10 @@ pub(crate) enum Role {
     /// Another service in the same tables. It keeps claims for longer, and stored messages not at all.
     Neighbor,
     Chain(Service),
+    /// The service with many steps. Gated calls wait for each other.
+    Calls {
+        is_gated: bool,
+    },
     Rollover(rollover::Role),
     Citus(Isolation),
 }
@@ -65,6 +72,7 @@ pub(crate) struct Config {
     pub(crate) slot: usize,
     /// The database's URL or file path.
     pub(crate) database: String,
+    pub(crate) pooler: Option<Pooler>,
     /// The queues for [`PLACES`] or for the chain, in order.
     pub(crate) queues: Vec<Queue>,
     /// The simulated dependency is unavailable while this file exists.
@@ -91,6 +99,7 @@ impl Config {
             role,
             slot: 0,
             database: database.to_owned(),
+            pooler: None,
             queues,
             outage_file: PathBuf::from(environment("INBOX_SOAK_SERVERS")).join("outage"),
             seed: 0,
@@ -98,6 +107,22 @@ impl Config {
             log_file: std::env::temp_dir().join(unique("inbox-soak") + ".log"),
             log: log.to_owned(),
         }
+    }
+
+    /// Returns the pooler, if this process connects through it.
+    pub(crate) fn own_pooler(&self) -> Option<&Pooler> {
+        self.pooler
+            .as_ref()
+            .filter(|pooler| pooler.is_for_all || self.slot > 0)
+    }
+
+    /// Returns the file that holds the error of this slot's latest `build()`, if it failed.
+    pub(crate) fn build_error_file(&self) -> PathBuf {
+        let Self {
+            engine, role, slot, ..
+        } = self;
+        self.outage_file
+            .with_file_name(format!("{engine:?}-{role:?}-{slot}.error"))
     }
 }
 
@@ -120,6 +145,9 @@ impl Process {
         places: impl IntoIterator<Item = usize>,
     ) -> InboxBuilder<Db> {
         let mut builder = Inbox::builder(pool.clone());
+        if self.config.own_pooler().is_some() {
+            builder = builder.behind_transaction_pooler();
+        }
         for place in places {
             let queue = &self.config.queues[place];
             let record;
@@ -351,7 +379,19 @@ on_each_database!(
         tx: &mut Tx<Db>,
         id: MessageId,
         attempt: Attempt,
+        State(outage): State<PathBuf>,
     ) -> Result<(), HandlerError> {
+        // Only the operator ends these delays, so it finds some however slow it is.
+        if task.action == Action::Book
+            && task.order.amount % 3 == 0
+            && attempt.0 <= 2
+            && outage.exists()
+        {
+            return Err(HandlerError::retry_after(
+                Duration::from_hours(1),
+                "out of paper",
+            ));
+        }
         perform("printing", &task, &id, Some(attempt.0), tx).await
     }
 
@@ -447,6 +487,15 @@ on_each_database!(
             Role::Main(broker) => run_main(broker, pool, process, stop).await,
             Role::Neighbor => run_neighbor(pool, process, stop).await,
             Role::Chain(service) => serve::<Db>(service, pool, process, stop).await,
+            Role::Calls { is_gated } => {
+                let inbox = process.configure(process.inbox(&pool, [0]));
+                run_until(
+                    &process,
+                    [Db::register_calls(inbox, is_gated)],
+                    stop.map(drop),
+                )
+                .await;
+            }
             role => unreachable!("{role:?} needs PostgreSQL"),
         }
     }
@@ -464,7 +513,7 @@ on_each_database!(
                     .processed(Duration::from_hours(30 * 24))
                     .stored(Duration::ZERO),
             );
-        run_until([inbox], stop.map(drop)).await;
+        run_until(&process, [inbox], stop.map(drop)).await;
     }
 
     async fn run_main(broker: Broker, pool: sqlx::Pool<Db>, process: Arc<Process>, stop: Stop) {
@@ -481,6 +530,7 @@ on_each_database!(
         };
         let shared = process
             .configure(inbox(&shared))
+            .state(process.config.outage_file.clone())
             .skip_slow_start()
             .prefetch(24)
             .retention(process.retention());
@@ -490,7 +540,7 @@ on_each_database!(
                 .concurrency(1),
             _ => process.configure(inbox(&[place])),
         });
-        run_until(separate.chain([shared]), stop.map(drop)).await;
+        run_until(&process, separate.chain([shared]), stop.map(drop)).await;
     }
 
     fn register(inbox: InboxBuilder<Db>, source: &str) -> InboxBuilder<Db> {
@@ -516,13 +566,20 @@ on_each_database!(
 
 /// Runs inboxes until `stop`. Returns early if one of them cannot be built.
 async fn run_until<Db: InboxDatabase>(
+    process: &Process,
     inboxes: impl IntoIterator<Item = InboxBuilder<Db>>,
     stop: impl Future<Output = ()>,
 ) {
-    let stop = stop.shared();
+    let (stop, error_file) = (stop.shared(), process.config.build_error_file());
     match try_join_all(inboxes.into_iter().map(InboxBuilder::build)).await {
-        Ok(inboxes) => _ = join_all(inboxes.into_iter().map(|it| it.run_until(stop.clone()))).await,
-        Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "build failed"),
+        Ok(inboxes) => {
+            let _ = std::fs::remove_file(error_file);
+            join_all(inboxes.into_iter().map(|it| it.run_until(stop.clone()))).await;
+        }
+        Err(error) => {
+            tracing::warn!(error = &error as &dyn std::error::Error, "build failed");
+            let _ = std::fs::write(error_file, error.to_string());
+        }
     }
 }
 
@@ -541,7 +598,12 @@ async fn serve<Db: Services>(
             () = Db::place_orders(&pool, &queues[0].name), if service == Service::Orders => {}
         }
     };
-    run_until([Db::configure(service, inbox, queues)], until_stopped).await;
+    run_until(
+        &process,
+        [Db::configure(service, inbox, queues)],
+        until_stopped,
+    )
+    .await;
 }
 
 /// Runs a process of a rollover run.
@@ -556,7 +618,7 @@ async fn roll_over(role: rollover::Role, pool: sqlx::PgPool, process: Arc<Proces
         };
     }
     let inbox = process.configure(process.inbox(&pool, [0]));
-    run_until([rollover::register(inbox)], stop.map(drop)).await;
+    run_until(&process, [rollover::register(inbox)], stop.map(drop)).await;
 }
 
 /// Runs a process of a Citus run.
@@ -565,7 +627,7 @@ async fn on_citus(isolation: Isolation, pool: sqlx::PgPool, process: Arc<Process
     let inbox = process.configure(process.inbox(&pool, [0]));
     let inbox = inbox.relay(RabbitMq::new(url).publisher());
     let inbox = handlers::register(inbox, isolation, name, handlers::BURST);
-    run_until([inbox], stop.map(drop)).await;
+    run_until(&process, [inbox], stop.map(drop)).await;
 }
 
 /// Runs the consumer process until it shuts down.
@@ -627,10 +689,7 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
         let process = Arc::clone(&process);
         match process.config.engine {
             Engine::Postgres => {
-                let options = Postgres::seeing_the_clock()
-                    .max_connections(14)
-                    .acquire_timeout(Duration::from_secs(5));
-                let pool = options.connect_lazy(&process.config.database)?;
+                let pool = postgres_pool(&process.config)?;
                 match process.config.role {
                     Role::Rollover(role) => roll_over(role, pool, process, stop).await,
                     Role::Citus(isolation) => on_citus(isolation, pool, process, stop).await,
@@ -658,6 +717,20 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
     telling.abort();
     process.tell();
     Ok(())
+}
+
+fn postgres_pool(config: &Config) -> sqlx::Result<sqlx::PgPool> {
+    let (pool, options) = match config.own_pooler() {
+        Some(pooler) => {
+            let options: PgConnectOptions = pooler.url_for(&config.database).parse()?;
+            (PgPoolOptions::new(), options.statement_cache_capacity(0))
+        }
+        None => (Postgres::seeing_the_clock(), config.database.parse()?),
+    };
+    Ok(pool
+        .max_connections(14)
+        .acquire_timeout(Duration::from_secs(5))
+        .connect_lazy_with(options))
 }
 
 /// Completes when stdin is closed.

@@ -31,6 +31,7 @@ pub(crate) struct Happened {
     pub(crate) cuts: usize,
     /// The sum of all processes' reports.
     pub(crate) tally: Tally,
+    pub(crate) processed_through_pooler: u64,
     /// What the operator, the neighbor and each broker did during the kills. A zero fails the run.
     pub(crate) during_kills: BTreeMap<String, u64>,
     /// Purges that the operator completed during the kills.

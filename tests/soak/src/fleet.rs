@@ -163,6 +163,25 @@ impl Fleet {
         }
     }
 
+    /// Runs one process, and kills it when its report meets `condition`, or after `limit`.
+    pub(crate) async fn kill_when(&self, condition: fn(&Tally) -> bool, limit: Duration) {
+        let (mut member, deadline) = (self.start(fastrand::u64(..), None), Instant::now() + limit);
+        while !condition(&member.told) {
+            match tokio::time::timeout_at(deadline, member.consumer.next_line()).await {
+                Ok(Some(line)) => self.record_report(&mut member.told, &line),
+                Ok(None) => return self.record_exit(member).await,
+                Err(_) => break,
+            }
+        }
+        self.kill(member, Duration::ZERO).await;
+    }
+
+    /// Returns the error of the latest `build()`, if it failed.
+    pub(crate) fn build_error(&self) -> Option<String> {
+        let error = std::fs::read_to_string(self.config.build_error_file()).ok()?;
+        Some(format!("{:?}: {error}", self.config.role))
+    }
+
     fn start(&self, seed: u64, dies_at: Option<u64>) -> Member {
         let config = Config {
             seed,
@@ -197,7 +216,11 @@ impl Fleet {
 
     fn record_report(&self, told: &mut Tally, line: &str) {
         if let Ok(tally) = serde_json::from_str::<Tally>(line) {
-            self.counts.now().tally.add(&tally.since(told));
+            let (mut counts, new) = (self.counts.now(), tally.since(told));
+            counts.tally.add(&new);
+            if self.config.own_pooler().is_some() {
+                counts.processed_through_pooler += new.processed;
+            }
             *told = tally;
         }
     }

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any failure must fail the run.
 
 mod broker;
+mod calls;
 mod chain;
 mod citus;
 mod consume;
@@ -15,6 +16,7 @@ mod fleet;
 mod message;
 mod operator;
 mod options;
+mod pooler;
 mod producer;
 mod progress;
 mod rollover;

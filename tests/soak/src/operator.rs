@@ -12,11 +12,13 @@ use inbox_runtime::admin::{
     AdminError, DeadLetterEntry, Filter, RecordKind, ReplayOutcome, WaitingState,
 };
 use inbox_runtime::{Admin, Tables};
+use sqlx::pool::PoolOptions;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::counts::Counts;
 use crate::message::{NEEDS_REPLAY, consumers};
+use crate::pooler::Pooler;
 
 /// The operator's name in the audit log.
 pub(crate) const BY: &str = "soak";
@@ -52,8 +54,20 @@ pub(crate) struct Operator<'a, Db: TestDatabase> {
 }
 
 impl<'a, Db: TestDatabase> Operator<'a, Db> {
-    pub(crate) async fn new(sandbox: &Sandbox<Db>, counts: &'a Counts) -> Self {
-        let admin = Admin::open(sandbox.another_pool(8).await, &Tables::default()).await;
+    pub(crate) async fn new(
+        sandbox: &Sandbox<Db>,
+        pooler: Option<&Pooler>,
+        counts: &'a Counts,
+    ) -> Self {
+        let pool = match pooler {
+            Some(pooler) => PoolOptions::new()
+                .max_connections(8)
+                .acquire_timeout(Duration::from_secs(5))
+                .connect_lazy(&pooler.url_for(&sandbox.url))
+                .expect("the URL is valid"),
+            None => sandbox.another_pool(8).await,
+        };
+        let admin = Admin::open(pool, &Tables::default()).await;
         let admin = admin.expect("the tables exist");
         let nothing = ACTIONS.map(|(_, label)| (label.to_owned(), 0));
         counts.now().during_kills.extend(nothing);
@@ -157,7 +171,12 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
 
     async fn run_now(&self, rng: &mut Rng) -> Changed {
         let messages = self.admin.messages();
-        let mut waiting = messages.waiting(&Filter::new().limit(200)).await?;
+        let mut filter = Filter::new().limit(200);
+        // This consumer has long delays, which the others' backlog could push off the list.
+        if rng.bool() {
+            filter = filter.consumer("printing");
+        }
+        let mut waiting = messages.waiting(&filter).await?;
         waiting.retain(|entry| entry.state == WaitingState::Delayed);
         // Short delays would be over before the action commits.
         waiting.sort_by_key(|entry| entry.next_attempt_at);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::database::Engine;
 
 const KNOWN: &str = "--seconds N, --kills N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
-                     --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs; \
+                     --pooler, --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs; \
                      tests/soak/run --help";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -36,6 +36,8 @@ pub(crate) struct Options {
     pub(crate) rate: u32,
     /// Whether some messages crash the process that handles them.
     pub(crate) killers: bool,
+    /// Whether all processes reach PostgreSQL through the pooler, instead of half of them.
+    pub(crate) pooler: bool,
     /// The consumers' log filter, in `RUST_LOG` syntax.
     pub(crate) log: String,
     pub(crate) scenario: Scenario,
@@ -55,6 +57,7 @@ impl Options {
             databases: Engine::ALL.to_vec(),
             rate: 60,
             killers: true,
+            pooler: false,
             log: "info,inbox_runtime=debug".to_owned(),
             scenario: Scenario::Faults,
             standby_durability: true,
@@ -63,6 +66,7 @@ impl Options {
             let mut value = || arguments.next().ok_or(format!("{name} needs a value"));
             match name.as_str() {
                 "--no-killers" => options.killers = false,
+                "--pooler" => options.pooler = true,
                 "--seconds" => options.seconds = within(&name, &value()?, 2, 7 * 24 * 3600)?,
                 "--kills" => options.kills = within(&name, &value()?, 1, 1_000_000)?,
                 "--seed" => options.seed = within(&name, &value()?, 0, u64::MAX)?,
@@ -90,6 +94,9 @@ impl Options {
         }
         if !options.standby_durability && !matches!(options.scenario, Scenario::Failovers(_)) {
             return Err("--primary-durability needs --failovers N".to_owned());
+        }
+        if options.pooler && options.scenario != Scenario::Faults {
+            return Err("--pooler works only with the default scenario".to_owned());
         }
         Ok(options)
     }
@@ -121,6 +128,9 @@ impl Options {
             database.name(),
             self.rate
         );
+        if self.pooler {
+            command.push_str(" --pooler");
+        }
         if !self.killers {
             command.push_str(" --no-killers");
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures_util::future::join_all;
+use inbox_runtime::Envelope;
 use inbox_runtime::brokers::Publisher;
 use inbox_runtime::testing::TimeLimit;
 use tokio::sync::watch;
@@ -115,16 +116,23 @@ impl Producer {
 
     async fn publish_one(&self, message: &Message) {
         let (publisher, queue) = &self.queues[message.place];
-        let envelope = message.envelope();
-        let mut time_limit = TimeLimit::new(LIMIT);
-        // An unconfirmed message may have arrived, so these retries also create duplicates.
-        while let Err(error) = publisher.publish(queue, &envelope).await {
-            assert!(
-                time_limit.has_time_left(),
-                "not published within {LIMIT:?}: {error:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        publish_until_confirmed(&**publisher, queue, message.envelope()).await;
         self.counts.now().published += 1;
+    }
+}
+
+pub(crate) async fn publish_until_confirmed(
+    publisher: &dyn Publisher,
+    queue: &str,
+    envelope: Envelope,
+) {
+    let mut time_limit = TimeLimit::new(LIMIT);
+    // An unconfirmed message may have arrived, so these retries also create duplicates.
+    while let Err(error) = publisher.publish(queue, &envelope).await {
+        assert!(
+            time_limit.has_time_left(),
+            "not published within {LIMIT:?}: {error:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use inbox_guarantees::Sandbox;
+use inbox_guarantees::{Sandbox, environment};
 use inbox_runtime::admin::Filter;
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{Admin, Tables};
 use tokio::sync::watch;
 
 use crate::broker::{Broker, Queue};
+use crate::calls::{Calling, Calls};
 use crate::chain::Chain;
 use crate::consume::{Config, Role};
 use crate::counts::{Counts, Happened};
@@ -23,6 +24,7 @@ use crate::message::{
 };
 use crate::operator::{BY, Operator};
 use crate::options::Options;
+use crate::pooler::Pooler;
 use crate::producer::Producer;
 use crate::progress;
 use crate::servers::strike;
@@ -50,6 +52,8 @@ pub(crate) struct Report {
     pub(crate) happened: Happened,
     /// Kills that hit a process of the chain at work.
     pub(crate) chain_kills: usize,
+    /// Waves that had all their steps in flight at once.
+    pub(crate) full_waves: u64,
     pub(crate) verdict: Verdict,
     /// The consumers' log, which is only kept if the run failed.
     pub(crate) log_file: Option<PathBuf>,
@@ -64,34 +68,21 @@ struct Run<Db: SoakDatabase> {
 }
 
 /// Injects faults while messages are handled, drains the backlog, and checks every message's outcome.
-pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
+pub(crate) async fn run<Db: Calling>(options: &Options) -> Report {
     let counts = Arc::<Counts>::default();
     let mut run = Run::<Db>::prepare(options, &counts).await;
     let mut chain = Chain::<Db>::prepare(&run.fleet.config).await;
+    let mut calls = Calls::<Db>::prepare(&run.fleet.config).await;
     let log_file = run.fleet.log_file().to_owned();
     let progress = tokio::spawn(progress::show(Db::ENGINE, Arc::clone(&counts)));
 
-    let outage_file = &run.fleet.config.outage_file;
-    std::fs::write(outage_file, "").expect("failed to start the outage");
-    let mut messages = run.under_fire(options, &chain).await;
-    messages.extend(run.in_the_world(options).await);
-    std::fs::remove_file(outage_file).expect("failed to end the outage");
-    run.admin
-        .purge(&Filter::new().all_consumers(), BY, drop)
-        .await
-        .expect("the purge failed");
-    // After a long outage, the next attempt may be minutes away.
-    let retried = run
-        .admin
-        .messages()
-        .retry_now(&Filter::new().all_consumers(), BY, drop)
-        .await;
-    retried.expect("the delays can be ended");
-    let (mut verdict, ()) = tokio::join!(run.drain(&messages), chain.drain());
-    if verdict.is_good() {
-        run.resend(&messages).await;
-        verdict = run.drain(&messages).await;
-    }
+    let (over, end) = watch::channel(false);
+    let (mut verdict, ()) = tokio::join!(
+        Box::pin(run.strike_and_drain(options, &mut chain, &over)),
+        Box::pin(calls.send_waves(options.seed, end))
+    );
+    let full_waves = calls.full_waves();
+    calls.judge(&mut verdict).await;
     let chain_kills = chain.counts.now().kills_at_work;
     chain.judge(&mut verdict).await;
     verdict.wrong.append(&mut counts.now().violations);
@@ -112,6 +103,7 @@ pub(crate) async fn run<Db: SoakDatabase>(options: &Options) -> Report {
         engine: Db::ENGINE,
         happened,
         chain_kills,
+        full_waves,
         verdict,
         log_file,
     }
@@ -142,13 +134,28 @@ impl<Db: SoakDatabase> Run<Db> {
         });
         let queues = join_all(brokers.map(|broker| Box::pin(broker.create_queue()))).await;
         let producer = Producer::new(&queues, Arc::clone(counts));
-        let config = Config::new(
+        let mut config = Config::new(
             Db::ENGINE,
             Role::Neighbor,
             &sandbox.url,
             queues,
             &options.log,
         );
+        if Db::ENGINE == Engine::Postgres {
+            // A client of the pooler cannot select the fake clock for its session.
+            let name = &sandbox
+                .texts("SELECT quote_ident(current_database())")
+                .await[0];
+            sandbox
+                .run(&format!(
+                    "ALTER DATABASE {name} SET search_path = public, pg_catalog"
+                ))
+                .await;
+            config.pooler = Some(Pooler {
+                url: environment("PGBOUNCER_URL"),
+                is_for_all: options.pooler,
+            });
+        }
         let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await;
         Self {
             sandbox,
@@ -172,15 +179,55 @@ impl<Db: SoakDatabase> Run<Db> {
         roles.flat_map(|role| fleet.slots(role, PROCESSES))
     }
 
+    /// Runs all phases, and judges the messages. Sets `over` when the kills end.
+    async fn strike_and_drain(
+        &self,
+        options: &Options,
+        chain: &mut Chain<Db>,
+        over: &watch::Sender<bool>,
+    ) -> Verdict {
+        let outage_file = &self.fleet.config.outage_file;
+        std::fs::write(outage_file, "").expect("failed to start the outage");
+        let mut messages = self.under_fire(options, chain, over).await;
+        messages.extend(self.in_the_world(options).await);
+        std::fs::remove_file(outage_file).expect("failed to end the outage");
+        self.admin
+            .purge(&Filter::new().all_consumers(), BY, drop)
+            .await
+            .expect("the purge failed");
+        // After a long outage, the next attempt may be minutes away.
+        let retried = self
+            .admin
+            .messages()
+            .retry_now(&Filter::new().all_consumers(), BY, drop)
+            .await;
+        retried.expect("the delays can be ended");
+        let (mut verdict, ()) = tokio::join!(self.drain(&messages), chain.drain());
+        if verdict.is_good() {
+            self.resend(&messages).await;
+            verdict = self.drain(&messages).await;
+        }
+        verdict
+    }
+
     /// Produces while processes and servers are killed and the operator works. Afterward, all servers are running and
     /// all processes have ended.
-    async fn under_fire(&self, options: &Options, chain: &Chain<Db>) -> Vec<Message> {
-        let mut rng = Rng::with_seed(options.seed);
-        let (over, end) = watch::channel(false);
+    async fn under_fire(
+        &self,
+        options: &Options,
+        chain: &Chain<Db>,
+        over: &watch::Sender<bool>,
+    ) -> Vec<Message> {
+        let (mut rng, end) = (Rng::with_seed(options.seed), over.subscribe());
         let messages =
             self.producer
                 .produce(rng.fork(), options.rate, options.killers, end.clone());
-        let operator = Operator::new(&self.sandbox, &self.counts).await;
+        let operator = Operator::new(
+            &self.sandbox,
+            self.fleet.config.pooler.as_ref(),
+            &self.counts,
+        )
+        .await;
         let operating = operator.work(rng.fork(), end.clone());
         let processes = join_all(
             Self::processes(&self.fleet).map(|fleet| fleet.live_and_die(rng.fork(), end.clone())),
@@ -231,13 +278,17 @@ impl<Db: SoakDatabase> Run<Db> {
             idle().is_empty()
         })
         .await;
+        if !idle().is_empty() {
+            let errors = Self::processes(&self.fleet).filter_map(|fleet| fleet.build_error());
+            self.counts.now().violations.extend(errors);
+        }
         for part in idle() {
             let violation = format!("`{part}` is 0, so the run proves nothing about it");
             self.counts.now().violations.push(violation);
         }
     }
 
-    /// Records the ledger rows so far, for each broker and for the neighbor.
+    /// Records the ledger rows so far, for each broker, the pooler and the neighbor.
     async fn count_processed(&self) {
         let accounts = Db::texts(&self.sandbox.pool, "SELECT account FROM ledger").await;
         let count = |name: &str, has: &dyn Fn(usize) -> bool| {
@@ -251,6 +302,13 @@ impl<Db: SoakDatabase> Run<Db> {
                 .during_kills
                 .insert(label, rows.count() as u64);
         };
+        if self.fleet.config.pooler.is_some() {
+            let mut counts = self.counts.now();
+            let processed = counts.processed_through_pooler;
+            counts
+                .during_kills
+                .insert("processed during kills: pooler".to_owned(), processed);
+        }
         count("neighbor", &|place| place == NEIGHBOR);
         for broker in Broker::ALL {
             count(broker.name(), &|place| {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::calls::WAVE;
 use crate::run::Report;
 
 const LABEL: usize = 34;
@@ -50,7 +51,13 @@ pub(crate) fn of(reports: &[Report]) -> String {
         number(of.happened.purges)
     });
     for label in reports[0].happened.during_kills.keys() {
-        count(label, &|of| of.happened.during_kills[label]);
+        count(label, &|of| {
+            of.happened
+                .during_kills
+                .get(label)
+                .copied()
+                .unwrap_or_default()
+        });
     }
     count("redeliveries seen", &|of| of.happened.tally.redelivered);
     count("duplicates seen", &|of| of.happened.tally.duplicates);
@@ -70,6 +77,9 @@ pub(crate) fn of(reports: &[Report]) -> String {
         number(of.verdict.counted_late)
     });
     count("orders through the chain", &|of| number(of.verdict.chained));
+    count(&format!("waves of {WAVE} steps in flight"), &|of| {
+        of.full_waves
+    });
     count("lost", &|of| number(of.verdict.lost.len()));
     count("duplicated", &|of| number(of.verdict.doubled.len()));
     count("other violations", &|of| number(of.verdict.wrong.len()));

@@ -21,6 +21,8 @@ pub(crate) struct Tally {
     pub(crate) clock_warnings: u64,
     pub(crate) outage_calls: u64,
     pub(crate) fail_points: u64,
+    /// Times that a whole [`WAVE`](crate::calls::WAVE) of steps was in flight.
+    pub(crate) full_waves: u64,
 }
 
 impl Tally {
@@ -33,6 +35,7 @@ impl Tally {
         self.clock_warnings += other.clock_warnings;
         self.outage_calls += other.outage_calls;
         self.fail_points += other.fail_points;
+        self.full_waves += other.full_waves;
     }
 
     /// Returns the increase since an earlier tally of the same process.
@@ -46,6 +49,7 @@ impl Tally {
             clock_warnings: self.clock_warnings - earlier.clock_warnings,
             outage_calls: self.outage_calls - earlier.outage_calls,
             fail_points: self.fail_points - earlier.fail_points,
+            full_waves: self.full_waves - earlier.full_waves,
         }
     }
 }
@@ -56,6 +60,7 @@ static RETRIES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static WIDER_ROWS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_WARNINGS: AtomicU64 = AtomicU64::new(0);
 pub(crate) static FAIL_POINTS: AtomicU64 = AtomicU64::new(0);
+pub(crate) static FULL_WAVES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static OUTAGE_CALLS: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the counts of this process, except for redeliveries.
@@ -69,6 +74,7 @@ pub(crate) fn of_this_process() -> Tally {
         clock_warnings: CLOCK_WARNINGS.load(Ordering::Relaxed),
         outage_calls: OUTAGE_CALLS.load(Ordering::Relaxed),
         fail_points: FAIL_POINTS.load(Ordering::Relaxed),
+        full_waves: FULL_WAVES.load(Ordering::Relaxed),
     }
 }
 

@@ -46,7 +46,10 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
                 queue.url.clone_from(&url);
             }
         }
-        if Db::SERVER.is_some() {
+        if let Some(pooler) = &mut config.pooler {
+            proxies.push(divert(&mut pooler.url).await);
+        }
+        if Db::SERVER.is_some() && config.pooler.as_ref().is_none_or(|it| !it.is_for_all) {
             proxies.push(divert(&mut config.database).await);
         }
         Self {
