@@ -89,7 +89,10 @@ impl<Db: InboxDatabase> Admin<Db> {
                 alerts.push(about(name, AlertKind::Paused, record.paused_at, detail));
             }
             if record.partitioned_from.is_some() {
-                let problems = partitions::problems(&self.pool, self.statements(), name).await?;
+                let problems = self
+                    .pool
+                    .with(|pool| partitions::problems(pool, self.statements(), name))
+                    .await?;
                 for (kind, detail) in problems {
                     alerts.extend(detail.map(|detail| about(name, kind, None, detail)));
                 }

@@ -77,7 +77,10 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     pub(super) async fn consumer_rows(&self) -> Result<Vec<ConsumerRow>, AdminError> {
-        Ok(read_consumers::<Db>(&self.pool, self.statements()).await?)
+        Ok(self
+            .pool
+            .with(|pool| read_consumers::<Db>(pool, self.statements()))
+            .await?)
     }
 
     /// Pauses a consumer in all processes until you [`resume`](Self::resume) it.

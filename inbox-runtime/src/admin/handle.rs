@@ -8,13 +8,14 @@ use inbox_core::{Isolation, Tables};
 use sqlx::Pool;
 use tokio::sync::Mutex;
 
+use super::pool::UncachedPool;
 use super::validate::check_name;
 use super::{AdminError, TableStats};
 use crate::connection::ConnectionGuard;
 use crate::context::Context;
 use crate::db::{
     AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions,
-    SessionConfig, Severity,
+    SessionConfig, Severity, without_statement_cache,
 };
 use crate::maintenance::inspect;
 use crate::observe::Clock;
@@ -61,7 +62,7 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 /// # Ok(()) }
 /// ```
 pub struct Admin<Db: InboxDatabase> {
-    pub(super) pool: Pool<Db>,
+    pub(super) pool: UncachedPool<Db>,
     pub(super) session_config: Arc<SessionConfig<Db>>,
     /// The options of a transaction.
     pub(super) begin: Begin,
@@ -78,7 +79,7 @@ type CachedStats = (Instant, Vec<TableStats>);
 /// ```
 /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, Tables};
 /// # async fn example<Db: InboxDatabase>(pool: sqlx::Pool<Db>) -> Result<(), AdminError> {
-/// let report = Admin::<Db>::check(&pool, &Tables::default(), false).await?;
+/// let report = Admin::<Db>::check(&pool, &Tables::default()).await?;
 /// for problem in report.problems {
 ///     println!("{problem}");
 /// }
@@ -94,7 +95,10 @@ pub struct CheckReport {
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Opens the inbox tables through a direct connection, or through a pooler in session mode.
+    /// Opens the inbox tables.
+    ///
+    /// On PostgreSQL, the pool may connect through a pooler in any mode, with or without sqlx's statement cache. No
+    /// setting, lock or prepared statement outlives a transaction.
     ///
     /// If you already have an inbox, use [`Inbox::admin`](crate::Inbox::admin) instead.
     ///
@@ -103,39 +107,16 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Returns [`AdminError::InvalidSchema`] if the tables are missing or outdated, or if the database fails the
     /// startup checks. Also returns an error if a table name is invalid or a query fails.
     pub async fn open(pool: Pool<Db>, tables: &Tables) -> Result<Self, AdminError> {
-        Self::open_with(pool, tables, false).await
-    }
-
-    /// Opens the inbox tables through a pooler in transaction mode.
-    ///
-    /// See [`behind_transaction_pooler`](crate::InboxBuilder::behind_transaction_pooler) for the required settings.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`open`](Self::open). Also returns an error if the pool does not connect through such
-    /// a pooler, or if the required settings are missing.
-    pub async fn open_behind_transaction_pooler(
-        pool: Pool<Db>,
-        tables: &Tables,
-    ) -> Result<Self, AdminError> {
-        Self::open_with(pool, tables, true).await
-    }
-
-    async fn open_with(
-        pool: Pool<Db>,
-        tables: &Tables,
-        behind_pooler: bool,
-    ) -> Result<Self, AdminError> {
         tables.check()?;
         let options = InspectOptions {
             claim_timeout: CLAIM_TIMEOUT,
             max_handler: Duration::ZERO,
-            behind_pooler,
+            behind_pooler: Db::HAS_POOLER_MODE,
             waits_for_standbys: false,
         };
-        Db::check_pooler(&pool, behind_pooler).await?;
         let mut conn = ConnectionGuard::new(pool.acquire().await?);
-        let inspection = match Db::inspect(&mut conn.conn, tables, &options).await {
+        let inspecting = Db::inspect(&mut conn.conn, tables, &options);
+        let inspection = match without_statement_cache(inspecting).await {
             // The connection does not match the configuration.
             Err(sqlx::Error::Configuration(problem)) => {
                 let problems = vec![problem.to_string()];
@@ -166,7 +147,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             idle_timeout: IDLE_LIMIT,
         };
         Self {
-            pool,
+            pool: UncachedPool::new(pool),
             session_config,
             begin,
             cached_stats: Arc::default(),
@@ -175,8 +156,8 @@ impl<Db: InboxDatabase> Admin<Db> {
 
     /// Runs the startup checks on a database, as an inbox with default settings would.
     ///
-    /// The tables do not have to exist. Missing tables are listed in the report as problems. Set
-    /// `behind_transaction_pooler` if `pool` connects through a pooler in transaction mode, such as `PgBouncer`.
+    /// The tables do not have to exist. Missing tables are listed in the report as problems. A pooler in
+    /// transaction mode is listed as a warning, because an inbox needs an option for it.
     ///
     /// # Errors
     ///
@@ -187,27 +168,29 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// ```no_run
     /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, Tables};
     /// # async fn example<Db: InboxDatabase>(pool: sqlx::Pool<Db>) -> Result<(), AdminError> {
-    /// let behind_pooler = false;
-    /// let report = Admin::<Db>::check(&pool, &Tables::default(), behind_pooler).await?;
+    /// let report = Admin::<Db>::check(&pool, &Tables::default()).await?;
     /// for problem in &report.problems {
     ///     eprintln!("{problem}");
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn check(
-        pool: &Pool<Db>,
-        tables: &Tables,
-        behind_transaction_pooler: bool,
-    ) -> Result<CheckReport, AdminError> {
+    pub async fn check(pool: &Pool<Db>, tables: &Tables) -> Result<CheckReport, AdminError> {
         tables.check()?;
         let options = InspectOptions {
             claim_timeout: CLAIM_TIMEOUT,
             max_handler: Duration::from_secs(30),
-            behind_pooler: behind_transaction_pooler,
+            behind_pooler: Db::HAS_POOLER_MODE,
             waits_for_standbys: false,
         };
         let clock = Clock::new(Duration::ZERO);
-        let inspection = inspect(pool, tables, &options, &clock, None).await?;
+        let inspecting = inspect(pool, tables, &options, &clock, None);
+        let mut inspection = without_statement_cache(inspecting).await?;
+        match Db::check_pooler(pool, false).await {
+            Err(sqlx::Error::Configuration(advice)) => inspection
+                .findings
+                .push(Finding::warning(advice.to_string())),
+            checked => checked?,
+        }
         Ok(CheckReport {
             problems: texts(&inspection.findings, Severity::Problem),
             warnings: texts(&inspection.findings, Severity::Warning),

@@ -50,7 +50,10 @@ impl<Db: InboxDatabase> Admin<Db> {
         let work = async {
             self.check_consumer(consumer).await?;
             let (pool, statements) = (&self.pool, self.statements());
-            let lost = &partitions::coverage(pool, statements, consumer).await?.lost;
+            let lost = &pool
+                .with(|pool| partitions::coverage(pool, statements, consumer))
+                .await?
+                .lost;
             let reachable = self.now().await?.max(SystemTime::now()) + MAX_CREATED_AHEAD;
             let end = created_before.map_or(reachable, |time| time.min(reachable));
             self.make_late(consumer, &lost.before(end)).await?;
@@ -64,7 +67,8 @@ impl<Db: InboxDatabase> Admin<Db> {
                 })
             });
             forgetting.await?;
-            partitions::create(pool, statements, consumer, partitions::AHEAD).await?;
+            pool.with(|pool| partitions::create(pool, statements, consumer, partitions::AHEAD))
+                .await?;
             Ok(!lost.is_empty())
         };
         let action = format!("accept the lost partitions of consumer `{consumer}`");

@@ -14,6 +14,7 @@ mod lost_partitions;
 mod messages;
 mod outbox;
 mod partitions;
+mod pool;
 mod purge;
 mod results;
 mod scopes;

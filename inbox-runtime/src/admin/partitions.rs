@@ -61,7 +61,9 @@ impl<Db: InboxDatabase> Admin<Db> {
         let work = async {
             let mut created = 0;
             for consumer in self.consumers().await? {
-                created += partitions::create(&self.pool, self.statements(), &consumer.name, ahead)
+                created += self
+                    .pool
+                    .with(|pool| partitions::create(pool, self.statements(), &consumer.name, ahead))
                     .await?;
             }
             Ok(created)

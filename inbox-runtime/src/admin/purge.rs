@@ -111,15 +111,14 @@ impl<Db: InboxDatabase> Admin<Db> {
             for (expiry, cutoff) in &cutoffs {
                 let mut sweep = Sweep::new(expiry.clone(), policy);
                 loop {
-                    let mut conn = ConnectionGuard::new(self.pool.acquire().await?);
-                    let batch = sweep.batch(*cutoff);
-                    let purged = with_timeout(
-                        BATCH_LIMIT,
-                        "the purge",
-                        Db::purge(&mut conn.conn, self.session_config.statements(), &batch),
-                    )
-                    .await?;
-                    conn.done();
+                    let batch = &sweep.batch(*cutoff);
+                    let purging = self.pool.with(|pool| async move {
+                        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+                        let purging = Db::purge(&mut conn.conn, self.statements(), batch);
+                        let purged = with_timeout(BATCH_LIMIT, "the purge", purging).await;
+                        purged.inspect(|_| conn.done())
+                    });
+                    let purged = purging.await?;
                     // If an inbox is purging, wait and try again.
                     if matches!(sweep.record(purged), Swept::Wholly) {
                         break;
@@ -131,9 +130,12 @@ impl<Db: InboxDatabase> Admin<Db> {
                 removed += sweep.removed;
             }
             for (expiry, cutoff) in cutoffs.iter().filter(|(expiry, _)| expiry.has_partitions) {
-                removed +=
-                    partitions::drop_and_index(&self.pool, self.statements(), expiry, *cutoff)
-                        .await?;
+                removed += self
+                    .pool
+                    .with(|pool| {
+                        partitions::drop_and_index(pool, self.statements(), expiry, *cutoff)
+                    })
+                    .await?;
             }
             Ok(removed)
         };

@@ -34,7 +34,10 @@ impl<Db: InboxDatabase> Admin<Db> {
             &'c &'a Db::Statements,
         ) -> BoxFuture<'c, sqlx::Result<T>>,
     ) -> Result<T, AdminError> {
-        Ok(Box::pin(read(&self.pool, self.statements(), queries)).await?)
+        Ok(self
+            .pool
+            .with(|pool| read(pool, self.statements(), queries))
+            .await?)
     }
 
     /// Runs queries on the table of stored messages.
@@ -83,14 +86,12 @@ impl<Db: InboxDatabase> Admin<Db> {
             &'s &'a (),
         ) -> BoxFuture<'s, Result<T, AdminError>>,
     ) -> Result<T, AdminError> {
-        // A session is large. Without the box, nested callers overflow the stack in debug builds.
-        Box::pin(async move {
+        let retrying = self.pool.with(|pool| async move {
             let started = Instant::now();
             let mut kept = None;
             let mut tries = 0;
             let result = loop {
-                let mut session =
-                    reuse_or_open(&mut kept, &self.pool, &self.session_config).await?;
+                let mut session = reuse_or_open(&mut kept, pool, &self.session_config).await?;
                 let result = transaction(&mut session, &&()).await;
                 kept = rolled_back(session).await;
                 let source = match result {
@@ -112,8 +113,8 @@ impl<Db: InboxDatabase> Admin<Db> {
             };
             release(kept).await;
             result
-        })
-        .await
+        });
+        retrying.await
     }
 
     pub(super) async fn begin(&self, session: &mut Session<Db>) -> sqlx::Result<()> {

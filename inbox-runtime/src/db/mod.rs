@@ -39,6 +39,7 @@ pub use database::InboxDatabase;
 pub use driver::begin::Begin;
 pub(crate) use driver::begin::IDLE_MARGIN;
 pub(crate) use driver::guard::ConnectionGuard;
+pub(crate) use driver::query::{Uncached, without_statement_cache};
 pub use operations::find::{MessageRecord, RecordKind};
 pub(crate) use operations::find::{Search, existing_ids};
 pub(crate) use operations::retention::{Expiry, PurgeBatch, PurgePosition, Purged, read_expiries};

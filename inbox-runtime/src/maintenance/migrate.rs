@@ -4,13 +4,15 @@ use futures_util::future::BoxFuture;
 use inbox_core::Tables;
 use sqlx::Pool;
 
-use crate::db::{InboxDatabase, MigrationError, migrations};
+use crate::db::{InboxDatabase, MigrationError, migrations, without_statement_cache};
 
 /// Creates or upgrades the inbox's tables under their default names.
 ///
 /// Several processes can call this concurrently. The inbox tracks its migrations in a separate table, so they do not
 /// interfere with your own sqlx migrations. To migrate during startup instead, use
 /// [`InboxBuilder::migrate_on_start`](crate::InboxBuilder::migrate_on_start).
+///
+/// On PostgreSQL, it uses one transaction and leaves nothing on the session, so it also works through a pooler.
 ///
 /// If the tables are up to date, or a later version has upgraded them, this changes nothing. On
 /// [Citus](crate::guide::citus), it also adds the triggers that force two-phase commit.
@@ -106,7 +108,7 @@ pub(crate) fn migrate_boxed<'a, Db: InboxDatabase>(
         let mut conn = pool.acquire().await?;
         // A migration's lock must not return to the pool after an error or a cancellation.
         conn.close_on_drop();
-        Db::migrate(&mut conn, tables).await
+        without_statement_cache(Db::migrate(&mut conn, tables)).await
     })
 }
 

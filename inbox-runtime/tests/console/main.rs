@@ -9,6 +9,7 @@ mod dashboard;
 mod find;
 mod incident;
 mod partitions;
+mod pooler;
 mod tenants;
 
 mod slow {

@@ -10,6 +10,7 @@ use sqlx::Postgres;
 
 use crate::cli::{asked, inbox};
 use crate::dashboard::serve;
+use crate::pooler::with_neighbor;
 
 #[inbox_handler(consumer = "billing", created_at = "header:created-at")]
 async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), sqlx::Error> {
@@ -118,4 +119,23 @@ async fn a_purge_drops_partitions_and_older_messages_need_a_forced_replay() {
         let replay = format!("dead-letters replay {id} --force --yes");
         assert_eq!(asked(url, &replay, 0).await["changed"], 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partitions_are_created_and_dropped_behind_a_pooler() {
+    let sandbox = Postgres::fresh(8).await;
+    let retention = Retention::default().partitioned(Partitions::Daily);
+    let admin = build(&sandbox, retention).await.admin();
+    let before = admin.partitions().await.unwrap();
+    sandbox
+        .run("UPDATE inbox_consumers SET processed_retention_secs = 3600")
+        .await;
+    with_neighbor(&sandbox, async |url| {
+        inbox(url, "partitions create --ahead 5d", 0).await;
+        inbox(url, "purge --all-consumers --yes", 0).await;
+    })
+    .await;
+    let after = admin.partitions().await.unwrap();
+    assert!(after[0].start > before[0].start);
+    assert!(after.last().unwrap().end > before.last().unwrap().end);
 }

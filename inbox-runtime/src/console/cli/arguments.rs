@@ -63,9 +63,6 @@ pub(super) struct Options {
         value_name = "NAME"
     )]
     processed_table: Option<String>,
-    /// Connect through a pooler in transaction mode
-    #[arg(long, global = true)]
-    pub(super) behind_pooler: bool,
 }
 
 impl Options {

@@ -1,5 +1,6 @@
 //! Runs each command. `Ok(false)` means that something needs attention, failed or was not confirmed.
 
+use std::any::Any;
 use std::io::IsTerminal as _;
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -8,7 +9,8 @@ use std::time::Duration;
 use inbox_core::{BoxError, Envelope};
 use indicatif::{ProgressBar, ProgressStyle};
 use sqlx::pool::PoolOptions;
-use sqlx::{Connection as _, Pool};
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Connection, Pool};
 use tokio::net::TcpListener;
 
 use super::arguments::{
@@ -67,10 +69,7 @@ pub(super) async fn run<Db: InboxDatabase>(
         CliCommand::Check => check::<Db>(&mut output, options).await?,
         command => {
             let pool = connect::<Db>(options).await?;
-            let admin = match options.behind_pooler {
-                true => Admin::open_behind_transaction_pooler(pool, &tables).await?,
-                false => Admin::open(pool, &tables).await?,
-            };
+            let admin = Admin::open(pool, &tables).await?;
             let output = &mut output;
             Run {
                 admin,
@@ -86,32 +85,28 @@ pub(super) async fn run<Db: InboxDatabase>(
 }
 
 async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxError> {
-    let mut url = options.database_url.clone().unwrap_or_default();
-    if options.behind_pooler {
-        url += if url.contains('?') { "&" } else { "?" };
-        url += "statement-cache-capacity=0";
+    let url = options.database_url.as_deref().unwrap_or_default();
+    let cannot_connect = |error: sqlx::Error| format!("cannot connect to the database: {error}");
+    let mut target: <Db::Connection as Connection>::Options =
+        url.parse().map_err(cannot_connect)?;
+    // PgBouncer rejects this startup parameter by default, and the CLI reads no floats.
+    if let Some(postgres) = <dyn Any>::downcast_mut::<PgConnectOptions>(&mut target) {
+        *postgres = postgres.clone().extra_float_digits(None);
     }
     // Connect directly first, because a pool would retry and then report only a timeout.
-    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, Db::Connection::connect(&url)).await;
+    let connecting =
+        tokio::time::timeout(CONNECT_TIMEOUT, Db::Connection::connect_with(&target)).await;
     let connected = connecting
         .map_err(|_| format!("the database did not respond within {CONNECT_TIMEOUT:?}"))?;
-    connected
-        .map_err(|error| format!("cannot connect to the database: {error}"))?
-        .close()
-        .await?;
+    connected.map_err(cannot_connect)?.close().await?;
     Ok(PoolOptions::new()
         .max_connections(4)
         .acquire_timeout(CONNECT_TIMEOUT)
-        .connect_lazy(&url)?)
+        .connect_lazy_with(target))
 }
 
 async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> CommandResult {
-    let report = Admin::<Db>::check(
-        &connect(options).await?,
-        &options.tables(),
-        options.behind_pooler,
-    )
-    .await?;
+    let report = Admin::<Db>::check(&connect(options).await?, &options.tables()).await?;
     let can_start = report.problems.is_empty();
     for (word, texts) in [("problem", report.problems), ("warning", report.warnings)] {
         for text in &texts {

@@ -46,6 +46,9 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether the database has the table of partitioned claims.
     const HAS_PARTITIONS: bool = false;
 
+    /// Whether sessions have a mode for transaction poolers, in which nothing outlives a transaction.
+    const HAS_POOLER_MODE: bool = false;
+
     fn table_names(statements: &Self::Statements) -> &TableNames;
 
     /// Returns the statements on the delivery path that every database has.

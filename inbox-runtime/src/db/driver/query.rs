@@ -1,6 +1,7 @@
 //! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
 
 use std::marker::PhantomData;
+use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt as _;
@@ -8,12 +9,29 @@ use futures_util::stream::BoxStream;
 use smallvec::SmallVec;
 use sqlx::{Column as _, Database, Either};
 use sqlx_core::transaction::TransactionManager;
+use tokio::task::futures::TaskLocalFuture;
 
 use super::time::{from_micros, microseconds};
 
 /// A driver's stream of rows and statement results.
 type Replies<'c, Db> =
     BoxStream<'c, sqlx::Result<Either<<Db as Database>::QueryResult, <Db as Database>::Row>>>;
+
+tokio::task_local! {
+    /// Set while [`without_statement_cache`] polls its future.
+    static UNCACHED: ();
+}
+
+/// The future is boxed, because nested callers would overflow the stack in debug builds.
+pub(crate) type Uncached<F> = TaskLocalFuture<(), Pin<Box<F>>>;
+
+/// Keeps every [`Query`] of `work` out of the driver's cache, which cannot be turned off on an open connection.
+///
+/// A cached statement stays on the server session, under a name that every sqlx connection uses. Behind a pooler,
+/// another client then fails to prepare its own statement, or runs this one in its place.
+pub(crate) fn without_statement_cache<F: Future>(work: F) -> Uncached<F> {
+    UNCACHED.scope((), Box::pin(work))
+}
 
 /// Operations that sqlx offers for a generic database only with a long list of bounds.
 pub(crate) trait Driver: Database {
@@ -119,7 +137,7 @@ impl<'a, Db: Driver> Query<'a, Db> {
         Self {
             text: text.into(),
             values: Vec::new(),
-            is_cached: true,
+            is_cached: UNCACHED.try_with(|()| ()).is_err(),
             db: PhantomData,
         }
     }

@@ -88,6 +88,7 @@ impl Dialect for Postgres {
     const BYTE_ORDER: &str = r#"COLLATE "C""#;
     const HAS_PARTITIONS: bool = true;
     const KEEPS_PLANS: bool = true;
+    const HAS_POOLER_MODE: bool = true;
     const BY_INDEX: &[&str] = &[
         "SET LOCAL enable_seqscan = off",
         "SET LOCAL enable_bitmapscan = off",

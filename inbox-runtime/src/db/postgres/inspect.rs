@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
-use sqlx::{Connection as _, PgConnection, Postgres, Row as _};
+use sqlx::{Connection as _, PgConnection, Postgres};
 
 use super::citus::layout::{Layout, check_workers};
 use super::citus::objects;
@@ -15,7 +15,7 @@ use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements, timeouts};
 use super::literals::text;
 use super::{durability, partitions};
 use crate::db::driver::begin::IDLE_MARGIN;
-use crate::db::driver::query::run;
+use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::{SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
@@ -58,9 +58,11 @@ pub(super) async fn inspect(
     }
     findings.extend(check_tables::<Postgres>(&mut tx, tables, &schema, is_distributed).await?);
     findings.extend(partitions::check_default(&mut tx, &names).await?);
-    let foreign: Vec<String> = sqlx::query_scalar(FOREIGN_TABLES)
-        .fetch_all(&mut *tx)
-        .await?;
+    let foreign = all_rows::<Postgres>(&mut tx, FOREIGN_TABLES).await?;
+    let foreign = foreign
+        .iter()
+        .map(|row| row.text(0))
+        .collect::<sqlx::Result<Vec<_>>>()?;
     findings.extend(Finding::commits_elsewhere("foreign tables", &foreign));
     findings.extend(durability::check(&mut tx, options).await?);
     let settings = Settings::read(&mut tx).await?;
@@ -159,13 +161,12 @@ pub(super) async fn resolve_schema(
     if let Some(schema) = tables.schema_name() {
         return Ok(schema.to_owned());
     }
-    let found: Option<String> = sqlx::query_scalar(
+    let table = Postgres::quoted(tables.name(TableKind::Processed));
+    let select = Query::<Postgres>::new(
         "SELECT COALESCE((SELECT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
          WHERE c.oid = to_regclass($1)), current_schema()::text)",
-    )
-    .bind(Postgres::quoted(tables.name(TableKind::Processed)))
-    .fetch_one(conn)
-    .await?;
+    );
+    let found = select.text(&*table).one(conn).await?.optional_text(0)?;
     Ok(found.unwrap_or_else(|| "public".to_owned()))
 }
 
@@ -183,31 +184,30 @@ struct Settings {
 
 impl Settings {
     async fn read(conn: &mut PgConnection) -> sqlx::Result<Self> {
-        let row = sqlx::query(
+        let row = one_row::<Postgres>(conn,
             "SELECT current_setting('server_version_num')::bigint AS version, \
              current_setting('server_encoding') AS encoding, current_setting('client_encoding') AS client_encoding, \
-             pg_is_in_recovery() AS in_recovery, current_setting('synchronous_commit') AS synchronous_commit, \
+             pg_is_in_recovery()::int AS in_recovery, current_setting('synchronous_commit') AS synchronous_commit, \
              current_setting('fsync') AS fsync, \
              current_setting('max_prepared_transactions')::bigint AS prepared_transactions, \
              (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout') AS idle_ms, \
              current_setting('role') AS role",
         )
-        .fetch_one(conn)
         .await?;
-        let idle: i64 = row.try_get("idle_ms")?;
+        let idle: i64 = row.integer("idle_ms")?;
         Ok(Self {
-            version: row.try_get("version")?,
-            encoding: row.try_get("encoding")?,
-            client_encoding: row.try_get("client_encoding")?,
-            in_recovery: row.try_get("in_recovery")?,
-            synchronous_commit: row.try_get("synchronous_commit")?,
-            fsync: row.try_get("fsync")?,
-            prepared_transactions: row.try_get("prepared_transactions")?,
+            version: row.integer("version")?,
+            encoding: row.text("encoding")?,
+            client_encoding: row.text("client_encoding")?,
+            in_recovery: row.flag("in_recovery")?,
+            synchronous_commit: row.text("synchronous_commit")?,
+            fsync: row.text("fsync")?,
+            prepared_transactions: row.integer("prepared_transactions")?,
             idle_limit: match idle {
                 0 => Duration::MAX,
                 _ => Duration::from_millis(idle.unsigned_abs()),
             },
-            role: row.try_get("role")?,
+            role: row.text("role")?,
         })
     }
 
@@ -270,6 +270,8 @@ impl Settings {
 /// Returns the settings that the pool's `after_connect` has made.
 async fn set_by_pool(conn: &mut PgConnection) -> sqlx::Result<HashMap<String, String>> {
     let select = "SELECT name, current_setting(name) FROM pg_settings WHERE source = 'session'";
-    let settings: Vec<(String, String)> = sqlx::query_as(select).fetch_all(conn).await?;
-    Ok(settings.into_iter().collect())
+    let rows = all_rows::<Postgres>(conn, select).await?;
+    rows.iter()
+        .map(|row| Ok((row.text("name")?, row.text("current_setting")?)))
+        .collect()
 }

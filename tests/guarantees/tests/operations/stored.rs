@@ -631,7 +631,7 @@ async fn a_replay_works_behind_a_transaction_pooler() {
         .register(postgres::charge::handler())
         .state(Script::default());
     let (inbox, all) = (inbox.build().await.unwrap(), Filter::new().all_consumers());
-    let admin = Admin::open_behind_transaction_pooler(pool, &Tables::default()).await;
+    let admin = Admin::open(pool, &Tables::default()).await;
     admin
         .unwrap()
         .messages()

@@ -257,9 +257,7 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
     const LETTERS: usize = 12;
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox));
-    let admin = Admin::open_behind_transaction_pooler(pool.clone(), &Tables::default())
-        .await
-        .unwrap();
+    let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
     let letters = admin.dead_letters();
 
     let start = async |is_repaired: bool| {

@@ -1,0 +1,27 @@
+//! `Admin` cannot know whether a pooler shares its server sessions with other programs, so it leaves nothing on them.
+
+use sqlx::{Database, Pool};
+
+use crate::db::{Uncached, without_statement_cache};
+
+/// A pool that can be used only [without the statement cache](without_statement_cache).
+pub(super) struct UncachedPool<Db: Database>(Pool<Db>);
+
+impl<Db: Database> UncachedPool<Db> {
+    pub(super) const fn new(pool: Pool<Db>) -> Self {
+        Self(pool)
+    }
+
+    pub(super) fn with<'a, F: Future>(
+        &'a self,
+        work: impl FnOnce(&'a Pool<Db>) -> F,
+    ) -> Uncached<F> {
+        without_statement_cache(work(&self.0))
+    }
+}
+
+impl<Db: Database> Clone for UncachedPool<Db> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
