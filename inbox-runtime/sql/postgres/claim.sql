@@ -21,6 +21,26 @@ RETURNING pg_current_xact_id(),
     EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
     set_config('lock_timeout', {lock_timeout}, true);
 
+-- name: claim_unpartitioned
+-- Like `claim`, for a message with the creation time $7, in seconds since 1970. Only for READ COMMITTED. The session
+-- chooses between this statement and the next, and `boundaries` confirms that choice.
+PREPARE {name} (text, text, text, text, bytea, bigint, float8) AS
+INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, received_at)
+VALUES ($1, $2, $3, $4, $5, $6, GREATEST(statement_timestamp(), to_timestamp($7)))
+ON CONFLICT (message_id, consumer_name) DO NOTHING
+RETURNING pg_current_xact_id(),
+    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
+    set_config('lock_timeout', {lock_timeout}, true);
+
+-- name: claim_partitioned
+PREPARE {name} (text, text, text, text, bytea, bigint, float8) AS
+INSERT INTO {partitioned} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, created_at)
+VALUES ($1, $2, $3, $4, $5, $6, to_timestamp($7))
+ON CONFLICT (created_at, message_id, consumer_name) DO NOTHING
+RETURNING pg_current_xact_id(),
+    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
+    set_config('lock_timeout', {lock_timeout}, true);
+
 -- name: claim_many
 -- Claims several messages of the consumer $2, and returns the ids of those that are new. The hashes are in hex.
 PREPARE {name} (text[], text, text[], text[], text[], bigint) AS
@@ -34,7 +54,7 @@ RETURNING message_id;
 -- Like `claim_many`, for messages with the creation times $7, in microseconds since 1970. The consumer's record decides
 -- which table gets each claim. If the record has just changed, the partition is missing and the statement fails.
 --
--- Above READ COMMITTED, `watermark` has this statement's snapshot, and misses a purge that has committed since. That
+-- Above READ COMMITTED, `boundaries` has this statement's snapshot, and misses a purge that has committed since. That
 -- snapshot still shows the purged claim, so the last condition looks for it. Recent messages skip that lookup, because
 -- it makes serializable transactions conflict.
 PREPARE {name} (text[], text, text[], text[], text[], bigint, bigint[]) AS
@@ -186,7 +206,9 @@ WHERE message_id = {id} AND consumer_name = {consumer} AND created_at = {created
 -- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
 SELECT (extract(epoch FROM watermark) * 1000000)::bigint FROM {consumers} WHERE consumer_name = $1;
 
--- name: prepared_watermark
--- The same, in the round trip of `claim_timed`.
+-- name: boundaries
+-- Like `watermark`, in the round trip of the claims. It also reads the time from which claims are partitioned.
+-- `date_part` avoids the slow numeric arithmetic of `extract`, and is exact to the microsecond until the year 2106.
 PREPARE {name} (text) AS
-SELECT (extract(epoch FROM watermark) * 1000000)::bigint FROM {consumers} WHERE consumer_name = $1;
+SELECT (date_part('epoch', watermark) * 1000000)::bigint, (date_part('epoch', partitioned_from) * 1000000)::bigint
+FROM {consumers} WHERE consumer_name = $1;

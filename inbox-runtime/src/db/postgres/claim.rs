@@ -1,18 +1,23 @@
 //! Claims on PostgreSQL. BEGIN, the insert and any history lookup share one round trip.
+//!
+//! A statement that chooses between the two tables of claims is expensive for a single message. A session therefore
+//! remembers the consumer's `partitioned_from`, chooses the table itself, and reads that time again after the insert. It
+//! never decreases, so if it is still the same, the table was the right one. Otherwise the claim is repeated.
 
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::time::Duration;
 
+use inbox_core::Isolation;
 use sqlx::{Postgres, Row as _};
 
 use super::dialect::Statements;
 use super::durability::{push_commit, record_server};
-use super::literals::{bytes_of_hex, plain_array, text, texts, times};
+use super::literals::{bytes_of_hex, epoch_seconds, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
 use super::prepared::Prepared;
 use super::session::{begin_to_read, between_transactions, push_begin};
-use crate::db::database::{Backend, Claiming};
+use crate::db::database::{Backend, Claiming, Partitioning as _};
 use crate::db::driver::dialect::{Hex, time_literal};
 use crate::db::driver::query::{Query, QueryResults, Row, check_depth, out_of_sync, run};
 use crate::db::tables::claim::{
@@ -36,10 +41,15 @@ impl Claiming for Postgres {
         backend: &mut Backend<Self>,
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
-        let mut pipeline = between_transactions(backend)?;
-        let sent = push_claims(&mut pipeline, claims);
-        let results = pipeline.send().await;
-        sent.read(&mut backend.state, results)
+        // This repeats at most once, because the server then chooses the table.
+        loop {
+            let mut pipeline = between_transactions(backend)?;
+            let sent = push_claims(&mut pipeline, claims);
+            let results = pipeline.send().await;
+            if let Some(outcomes) = sent.read(&mut backend.state, results) {
+                return outcomes;
+            }
+        }
     }
 
     async fn adopt_claim(backend: &mut Backend<Self>) -> sqlx::Result<ClaimMark> {
@@ -94,7 +104,7 @@ impl Claiming for Postgres {
         record_server(&mut backend.state, &results, commit);
         Ok((
             existing,
-            next.map(|next| next.read(&mut backend.state, results)),
+            next.and_then(|next| next.read(&mut backend.state, results)),
         ))
     }
 
@@ -125,8 +135,9 @@ pub(super) struct SentClaims<'a> {
     mark: ClaimMark,
     insert: usize,
     history: Option<usize>,
-    watermark: Option<usize>,
-    /// The statement that identifies the transaction. The `claim` statement does that itself, except on Citus.
+    boundaries: Option<usize>,
+    /// The statement that identifies the transaction. The statements for one claim do that themselves, except on
+    /// Citus.
     claimed: Option<usize>,
 }
 
@@ -145,7 +156,8 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         pipeline.push(citus.sql.spread_lock_timeout.text());
     }
     let timed = group.timed();
-    let insert = push_insert(pipeline, claims, timed.is_some(), mark.nonce);
+    let single = push_one(pipeline, group, mark.nonce);
+    let insert = single.unwrap_or_else(|| push_many(pipeline, claims, timed.is_some(), mark.nonce));
     if let Some(citus) = distributed {
         pipeline.extend(citus.lock_keys(claims));
         pipeline.extend(timed.map(|oldest| citus.lock_watermark(oldest)));
@@ -166,7 +178,7 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     // Prepare the fence before the handler runs. If the handler drops the prepared statements, its own fence then fails
     // instead of the next claim.
     pipeline.prepare(Prepared::Fence);
-    let claimed = (claims.len() > 1 || timed.is_some() || distributed.is_some()).then(|| {
+    let claimed = (single.is_none() || distributed.is_some()).then(|| {
         let ids: &dyn Display = if history.is_some() { &"NULL" } else { &ids() };
         pipeline.execute(
             Prepared::Claimed,
@@ -174,10 +186,10 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         )
     });
     // This comes last, so that it sees any purge that has deleted a claim or a discarded dead letter.
-    let watermark = timed.map(|key| pipeline.execute(Prepared::Watermark, text(key.consumer)));
+    let boundaries = timed.map(|_| pipeline.execute(Prepared::Boundaries, consumer));
     SentClaims {
         group: *group,
-        watermark,
+        boundaries,
         mark,
         insert,
         history,
@@ -185,25 +197,39 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     }
 }
 
-fn push_insert(
+/// Adds the insert of a single claim, unless the group needs [`push_many`].
+fn push_one(pipeline: &mut Pipeline<'_>, group: &Claims<'_>, nonce: i64) -> Option<usize> {
+    let [claim] = group.claims else { return None };
+    let id = text(claim.key.message_id.encoded());
+    let consumer = text(claim.key.consumer);
+    let kind = text(claim.message_type.as_deref());
+    let correlation = text(claim.correlation_id.as_deref());
+    let hash = Hex(claim.payload_hash.as_bytes());
+    let values = format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}");
+    let Some(created_at) = claim.key.created_at else {
+        return Some(pipeline.execute(Prepared::Claim, values));
+    };
+    // Only `claim_timed` protects an old snapshot from the purge, and finds the shard of a distributed claim.
+    if group.begin.isolation != Isolation::ReadCommitted
+        || pipeline.statements.distributed().is_some()
+    {
+        return None;
+    }
+    let statement = match *pipeline.state.partitioned_from.get(claim.key.consumer)? {
+        Some(from) if created_at >= from => Prepared::ClaimPartitioned,
+        _ => Prepared::ClaimUnpartitioned,
+    };
+    let time = epoch_seconds(created_at);
+    Some(pipeline.execute(statement, format_args!("{values},{time}")))
+}
+
+fn push_many(
     pipeline: &mut Pipeline<'_>,
     claims: &[Claim<'_>],
     has_created_at: bool,
     nonce: i64,
 ) -> usize {
     let consumer = text(claims.first().map(|claim| claim.key.consumer));
-    if let [claim] = claims
-        && !has_created_at
-    {
-        let id = text(claim.key.message_id.encoded());
-        let kind = text(claim.message_type.as_deref());
-        let correlation = text(claim.correlation_id.as_deref());
-        let hash = Hex(claim.payload_hash.as_bytes());
-        return pipeline.execute(
-            Prepared::Claim,
-            format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}"),
-        );
-    }
     let ids = texts(
         claims
             .iter()
@@ -223,8 +249,40 @@ fn push_insert(
 }
 
 impl SentClaims<'_> {
-    /// Returns the outcomes in the order of the claims, and notes the new transaction in `state`.
-    pub(super) fn read(
+    /// Returns the outcomes in the order of the claims, and notes the new transaction in `state`. Returns `None` if
+    /// the claims must be repeated in another transaction.
+    pub(super) fn read(self, state: &mut State, results: QueryResults<Postgres>) -> NextClaimed {
+        match self.has_moved(state, &results) {
+            Ok(true) => None,
+            Ok(false) => Some(self.outcomes(state, results)),
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    /// Returns `true` if the session's `partitioned_from` may be outdated, and forgets it. Notes it if there is none.
+    fn has_moved(&self, state: &mut State, results: &QueryResults<Postgres>) -> sqlx::Result<bool> {
+        let (Some(at), Some(key)) = (self.boundaries, self.group.timed()) else {
+            return Ok(false);
+        };
+        let known = &mut state.partitioned_from;
+        let row = results.rows_of(at).first();
+        let current = row.map_or(Ok(None), |row| row.optional_time(1))?;
+        let has_moved = match (known.get(key.consumer), &results.error) {
+            (Some(from), None) => *from != current,
+            (Some(_), Some(error)) => Postgres::is_missing_partition(error),
+            (None, None) => {
+                known.insert(key.consumer.to_owned(), current);
+                false
+            }
+            (None, Some(_)) => false,
+        };
+        if has_moved {
+            known.remove(key.consumer);
+        }
+        Ok(has_moved)
+    }
+
+    fn outcomes(
         mut self,
         state: &mut State,
         results: QueryResults<Postgres>,
@@ -262,7 +320,7 @@ impl SentClaims<'_> {
                 }
             }
         }
-        if let Some(at) = self.watermark {
+        if let Some(at) = self.boundaries {
             let watermark = read_watermark(results.rows_of(at))?;
             self.group.apply_watermark(watermark, &mut outcomes);
         }

@@ -62,7 +62,7 @@ impl Committing for Postgres {
             }
             return (
                 CommitOutcome::Committed,
-                next.map(|next| next.read(state, results)),
+                next.and_then(|next| next.read(state, results)),
             );
         }
         let citus = statements.citus.as_ref();

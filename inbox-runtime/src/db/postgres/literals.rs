@@ -59,6 +59,11 @@ pub(super) fn plain_array(elements: impl Iterator<Item: Display> + Clone) -> imp
     })
 }
 
+/// Displays seconds since 1970. As a `float8`, that equals `microseconds / 1e6`, without the slow numeric division.
+pub(super) fn epoch_seconds(time: SystemTime) -> impl Display {
+    fmt::from_fn(move |f| write!(f, "'{}e-6'", microseconds(time)))
+}
+
 /// Returns an array of microseconds since 1970.
 pub(super) fn times(values: impl Iterator<Item = Option<SystemTime>>) -> String {
     let elements = list(values, |time| match time {

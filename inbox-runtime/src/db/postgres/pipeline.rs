@@ -1,6 +1,8 @@
 //! Several statements in one round trip, and the state of the session that they run on.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Write as _};
+use std::time::SystemTime;
 
 use sqlx::{PgConnection, Postgres, Row as _};
 
@@ -27,6 +29,8 @@ pub(crate) struct State {
     pub(super) server: Option<Server>,
     /// Whether the last COMMIT that was sent follows a statement that identifies the server.
     pub(super) identifies_server: bool,
+    /// The `partitioned_from` of each consumer, as this session last read it.
+    pub(super) partitioned_from: BTreeMap<String, Option<SystemTime>>,
     pub(super) prepared: Vec<Prepared>,
     /// A random suffix for prepared statement names. Finding such a name proves that the server session is the same.
     suffix: u32,
@@ -44,6 +48,7 @@ impl State {
             has_read_history: false,
             server: None,
             identifies_server: false,
+            partitioned_from: BTreeMap::new(),
             prepared: Vec::new(),
             suffix: fastrand::u32(..),
             interrupt,

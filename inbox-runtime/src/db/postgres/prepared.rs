@@ -9,9 +9,11 @@ use crate::db::driver::templates::Template;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Prepared {
     Claim,
+    ClaimUnpartitioned,
+    ClaimPartitioned,
     ClaimMany,
     ClaimTimed,
-    Watermark,
+    Boundaries,
     Claimed,
     Fence,
     BeginBookkeeping,
@@ -31,9 +33,11 @@ impl Prepared {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Claim => "inbox_claim",
+            Self::ClaimUnpartitioned => "inbox_claim_unpartitioned",
+            Self::ClaimPartitioned => "inbox_claim_partitioned",
             Self::ClaimMany => "inbox_claim_many",
             Self::ClaimTimed => "inbox_claim_timed",
-            Self::Watermark => "inbox_watermark",
+            Self::Boundaries => "inbox_boundaries",
             Self::Claimed => "inbox_claimed",
             Self::Fence => "inbox_fence",
             Self::BeginBookkeeping => "inbox_begin_bookkeeping",
@@ -54,9 +58,11 @@ impl Prepared {
     pub(super) const fn template(self, sql: &PostgresSql) -> &Template {
         match self {
             Self::Claim => &sql.claim,
+            Self::ClaimUnpartitioned => &sql.claim_unpartitioned,
+            Self::ClaimPartitioned => &sql.claim_partitioned,
             Self::ClaimMany => &sql.claim_many,
             Self::ClaimTimed => &sql.claim_timed,
-            Self::Watermark => &sql.prepared_watermark,
+            Self::Boundaries => &sql.boundaries,
             Self::Claimed => &sql.claimed,
             Self::Fence => &sql.fence,
             Self::BeginBookkeeping => &sql.begin_bookkeeping,

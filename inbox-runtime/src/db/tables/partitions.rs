@@ -6,7 +6,7 @@
 //! A period gets its partition only once. If anything but the purge removes it, the partition is *lost*: claims for its
 //! period fail until an operator restores it or accepts the loss.
 //!
-//! The claim statement chooses the table, so all processes agree. A running consumer moves to partitions by setting
+//! Every claim reads the consumer's record, so all processes agree. A running consumer moves to partitions by setting
 //! `partitioned_from` to a time that no message can have yet. That time never decreases.
 
 use std::ops::Range;

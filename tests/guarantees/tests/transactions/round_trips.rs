@@ -10,7 +10,8 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase as _, bill, eventually, order,
 };
 use inbox_runtime::brokers::LostAck;
-use inbox_runtime::{HandlerError, MessageId, Retention, State, Tx, inbox_handler};
+use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::{HandlerError, MessageId, Retention, State, Steps, Tx, inbox_handler};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::sync::Semaphore;
@@ -48,6 +49,10 @@ struct TappedWorker {
 
 impl TappedWorker {
     async fn with(messages_per_transaction: usize) -> Self {
+        Self::running(charge::handler().messages_per_transaction(messages_per_transaction)).await
+    }
+
+    async fn running(handler: HandlerFn<Postgres>) -> Self {
         let sandbox = Postgres::fresh(2).await;
         let direct: PgConnectOptions = sandbox.url.parse().unwrap();
         let server: SocketAddr = format!("{}:{}", direct.get_host(), direct.get_port())
@@ -61,7 +66,7 @@ impl TappedWorker {
         let gate = Gate(Arc::new(Semaphore::new(0)));
         let inbox = sandbox
             .inbox_on(pool)
-            .register(charge::handler().messages_per_transaction(messages_per_transaction))
+            .register(handler)
             .state(gate.clone())
             .concurrency(1)
             .prefetch(500)
@@ -100,7 +105,8 @@ impl TappedWorker {
 
     fn publish<S: AsRef<str>>(&self, ids: impl IntoIterator<Item = S>) {
         for id in ids {
-            self.sandbox.publish(order(id.as_ref()));
+            self.sandbox
+                .publish(order(id.as_ref()).header("created-at", "2024-01-01T00:00:00Z"));
         }
     }
 
@@ -315,6 +321,63 @@ async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_nex
     ];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     worker.end(2).await;
+}
+
+#[inbox_handler(consumer = "billing", created_at = "header:created-at")]
+async fn timed(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+    Postgres::bill(tx, &order, id.as_str()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_creation_time_costs_one_statement() {
+    let worker = TappedWorker::running(timed::handler()).await;
+    worker.publish(["m-0"]);
+    let trips = worker.asked().await;
+    assert_eq!(
+        statements(&trips),
+        [CLAIM + 1, OWN, OWN, COMMIT],
+        "{}",
+        listed(&trips)
+    );
+    worker.end(2).await;
+}
+
+/// Bills the length of its step's result.
+#[inbox_handler(consumer = "billing")]
+async fn with_step(
+    mut order: OrderPlaced,
+    steps: Steps<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    let length = if id.as_str() == "large" { 100_000 } else { 1 };
+    let call = |_| async move { Ok::<_, String>("'".repeat(length)) };
+    order.amount = steps.run("call", call).await?.len().try_into().unwrap();
+    let mut tx = steps.begin().await;
+    bill!(Postgres, order, id, tx);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lease_of_a_step_and_a_small_result_cost_one_round_trip_each() {
+    /// The claim, and the history with its four planner settings.
+    const FULL_CLAIM: usize = CLAIM + 5;
+    const ROLLBACK: usize = 1;
+    /// BEGIN, its timeout, the upsert and COMMIT.
+    const STEP: usize = 4;
+
+    let worker = TappedWorker::running(with_step::handler()).await;
+    worker.publish(["small"]);
+    let trips = worker.asked().await;
+    let expected = [
+        FULL_CLAIM, ROLLBACK, STEP, STEP, FULL_CLAIM, OWN, OWN, COMMIT,
+    ];
+    assert_eq!(statements(&trips), expected, "{}", listed(&trips));
+
+    worker.publish(["large"]);
+    let trips = worker.asked().await;
+    assert!(listed(&trips).len() < 100_000, "the result is in the SQL");
+    assert_eq!(worker.sandbox.balance("acc-1").await, 100_002);
+    worker.end(3).await;
 }
 
 mod slow {

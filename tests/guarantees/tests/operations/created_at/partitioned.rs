@@ -664,6 +664,38 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
     assert_eq!(timeline.claims().await, (1, 3));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_session_notices_that_its_claims_have_moved_to_the_other_table() {
+    let timeline = Timeline::daily().await;
+    let running = timeline
+        .inbox()
+        .register(charge::handler())
+        .concurrency(1)
+        .start()
+        .await;
+    timeline
+        .deliver([timeline.old("m-1"), timeline.old("m-2")])
+        .await;
+    assert_eq!(timeline.claims().await, (2, 0));
+
+    // The session sees a consumer without partitions. Then it gets a copy of a message that is claimed in one.
+    let set = "UPDATE inbox_consumers SET partitioned_from =";
+    timeline.sandbox.run(&format!("{set} NULL")).await;
+    timeline
+        .deliver([timeline.old("m-3"), timeline.old("m-4")])
+        .await;
+    timeline
+        .sandbox
+        .run(&format!("{set} now() - interval '4 days'"))
+        .await;
+    timeline
+        .deliver([timeline.old("m-1"), timeline.old("m-2")])
+        .await;
+    running.stop().await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2", "m-3", "m-4"]);
+    assert_eq!(timeline.claims().await, (2, 2));
+}
+
 #[inbox_handler(consumer = "ordering", created_at = "header:created-at")]
 async fn forward(order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
     tx.publish("orders", &order).await.map(drop)
