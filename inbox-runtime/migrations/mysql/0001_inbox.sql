@@ -78,6 +78,7 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 --   done        processed, and kept for replays
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
+-- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
@@ -103,6 +104,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     not_before      DATETIME(6),
     done_at         DATETIME(6),
     delayed_since   DATETIME(6),
+    is_retry        INT NOT NULL DEFAULT 1,
     lost_leases     INT NOT NULL DEFAULT 0,
     created_at      DATETIME(6),
     rerun           TEXT,
@@ -111,7 +113,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     recipients      TEXT,
     declined_by     TEXT,
     UNIQUE (message_id, consumer_name),
-    KEY inbox_messages_due (status, consumer_name, next_attempt_at),
+    KEY inbox_messages_due (status, consumer_name, is_retry, next_attempt_at),
     KEY inbox_messages_claimed (status, claimed_at),
     KEY inbox_messages_order (ordering_key, consumer_name, status, id),
     KEY inbox_messages_origin (origin_id),

@@ -103,6 +103,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --
 -- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
 -- Autovacuum runs early, because polls scan the dead index entries that leases leave.
+-- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
@@ -127,6 +128,7 @@ CREATE TABLE inbox_messages (
     not_before      timestamptz,
     done_at         timestamptz,
     delayed_since   timestamptz,
+    is_retry        integer NOT NULL DEFAULT 1,
     lost_leases     integer NOT NULL DEFAULT 0,
     created_at      timestamptz,
     rerun           text,
@@ -136,7 +138,7 @@ CREATE TABLE inbox_messages (
     declined_by     text,
     UNIQUE (message_id, consumer_name)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
-CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, next_attempt_at, id) WHERE status = 'pending';
+CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, is_retry, next_attempt_at, id) WHERE status = 'pending';
 CREATE INDEX inbox_messages_claimed ON inbox_messages (claimed_at) WHERE claimed_at IS NOT NULL;
 CREATE INDEX inbox_messages_order ON inbox_messages (consumer_name, ordering_key, status, id)
     WHERE ordering_key IS NOT NULL AND status >= 'pending';

@@ -77,6 +77,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   done        processed, and kept for replays
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
+-- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
@@ -102,6 +103,7 @@ CREATE TABLE inbox_messages (
     not_before      TEXT,
     done_at         TEXT,
     delayed_since   TEXT,
+    is_retry        INTEGER NOT NULL DEFAULT 1,
     lost_leases     INTEGER NOT NULL DEFAULT 0,
     created_at      TEXT,
     rerun           TEXT,
@@ -111,7 +113,7 @@ CREATE TABLE inbox_messages (
     declined_by     TEXT,
     UNIQUE (message_id, consumer_name)
 );
-CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, next_attempt_at, id) WHERE status = 'pending';
+CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, is_retry, next_attempt_at, id) WHERE status = 'pending';
 CREATE INDEX inbox_messages_claimed ON inbox_messages (claimed_at) WHERE claimed_at IS NOT NULL;
 CREATE INDEX inbox_messages_order ON inbox_messages (consumer_name, ordering_key, status, id)
     WHERE ordering_key IS NOT NULL AND status >= 'pending';

@@ -32,6 +32,7 @@ ON DUPLICATE KEY UPDATE
     done_at = IF(status IN ('done', 'dead', 'stopped'), NULL, done_at),
     delayed_since = IF(status IN ('done', 'dead', 'stopped'), NULL, delayed_since),
     rerun = IF(status IN ('done', 'dead', 'stopped'), NULL, rerun),
+    is_retry = IF(status IN ('done', 'dead', 'stopped'), 1, is_retry),
     lost_leases = IF(status IN ('done', 'dead', 'stopped'), 0, lost_leases),
     status = IF(status IN ('done', 'dead', 'stopped'), 'pending', status);
 

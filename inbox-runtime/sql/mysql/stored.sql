@@ -15,16 +15,16 @@ WHERE consumer_name = $1 AND message_id IN ({ids});
 -- name: store
 -- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, created_at, status, stored_at, received_at, not_before, next_attempt_at)
+    ordering_key, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
 VALUES {rows};
 
 -- name: store_row
 -- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
-({parameters}, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), NULL, UTC_TIMESTAMP(6));
+({parameters}, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), NULL, UTC_TIMESTAMP(6));
 
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
-({parameters}, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
+({parameters}, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
     TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND,
     GREATEST(UTC_TIMESTAMP(6), TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND));
 
@@ -40,7 +40,7 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at),
     message_type, origin, origin_id, recipients, declined_by
 FROM {messages}
-WHERE status = 'pending' AND consumer_name = $1 AND {is_subscribed}
+WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= UTC_TIMESTAMP(6)
     AND ($3 = 0 OR next_attempt_at > TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND
         OR (next_attempt_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND AND id >= $4))

@@ -16,8 +16,8 @@ WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
 -- name: store
 -- Stores new messages. The values are arrays, because the server takes longer to plan a list than to run it.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, created_at, status, stored_at, received_at, not_before, next_attempt_at)
-SELECT id, consumer, source, headers, payload, type, key, to_timestamp(created / 1e6),
+    ordering_key, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
+SELECT id, consumer, source, headers, payload, type, key, to_timestamp(created / 1e6), 0,
     CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, statement_timestamp(), statement_timestamp(),
     timestamptz 'epoch' + due * interval '1 microsecond',
     GREATEST(statement_timestamp(), timestamptz 'epoch' + due * interval '1 microsecond')
@@ -75,12 +75,12 @@ WHERE id = ANY (ARRAY (
 -- The scan starts at the due time $6, in microseconds since 1970, and the id $7. If it reaches the limit, its last row
 -- returns its due time.
 -- The process takes every type from the sources $8, and the types $10 from the sources $9. It can identify the messages
--- of the sources $11.
-PREPARE {name} (text, bigint, text, text, bigint, bigint, bigint, text[], text[], text[], text[]) AS
+-- of the sources $11. $12 is 1 for retries and replays, and 0 for new messages.
+PREPARE {name} (text, bigint, text, text, bigint, bigint, bigint, text[], text[], text[], text[], integer) AS
 WITH due AS MATERIALIZED (
     SELECT id, next_attempt_at AS at
     FROM {messages}
-    WHERE status = 'pending' AND consumer_name = $1 AND next_attempt_at <= statement_timestamp()
+    WHERE status = 'pending' AND consumer_name = $1 AND is_retry = $12 AND next_attempt_at <= statement_timestamp()
         AND (source = ANY ($8) OR (source, message_type) IN (SELECT * FROM unnest($9, $10)) OR recipients IS NOT NULL)
         AND (message_id IS NOT NULL OR source = ANY ($11))
         AND (next_attempt_at, id) >=

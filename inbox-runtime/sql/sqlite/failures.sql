@@ -32,6 +32,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     done_at = NULL,
     delayed_since = NULL,
     rerun = NULL,
+    is_retry = 1,
     lost_leases = 0,
     status = 'pending'
 WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));

@@ -15,17 +15,17 @@ WHERE consumer_name = $1 AND message_id IN ({ids});
 -- name: store
 -- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, created_at, status, stored_at, received_at, not_before, next_attempt_at)
+    ordering_key, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
 VALUES {rows};
 
 -- name: store_row
 -- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
-({parameters}, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+({parameters}, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'));
 
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
-({parameters}, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+({parameters}, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch'),
     max(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch')));
 
@@ -41,7 +41,7 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000,
     message_type, origin, origin_id, recipients, declined_by
 FROM {messages}
-WHERE status = 'pending' AND consumer_name = $1 AND {is_subscribed}
+WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE
 ORDER BY next_attempt_at, id LIMIT $2;

@@ -13,7 +13,7 @@ use crate::barrier::Barrier;
 use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
-    Backlog, Breaker, BrokerReceiver, Cursor, Dispatcher, Flag, Job, LaneBacklog, Processor, Queue,
+    Backlog, Breaker, BrokerReceiver, Dispatcher, DueRows, Job, LaneBacklog, Processor, Queue,
     Route, SourceChecks, Subscriber, WorkerKind,
 };
 use crate::inbox::Inbox;
@@ -243,8 +243,8 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
                 .saturating_mul(batch.unwrap_or(1))
                 .saturating_add(config.max_calls(specs())),
             prefetch: config.prefetch(specs()),
-            is_due: Flag::default(),
-            cursor: Cursor::default(),
+            new: DueRows::default(),
+            retries: DueRows::default(),
         }
     };
     Backlog::new(config.consumers().into_iter().map(lane).collect())

@@ -28,6 +28,14 @@ pub(crate) struct LaneBacklog {
     pub(crate) capacity: usize,
     /// How many messages may be leased at a time.
     pub(crate) prefetch: usize,
+    /// The stored messages that have not been delayed or replayed.
+    pub(crate) new: DueRows,
+    /// All other rows. They are leased separately, so that a backlog of one kind does not starve the other.
+    pub(crate) retries: DueRows,
+}
+
+#[derive(Default)]
+pub(crate) struct DueRows {
     pub(crate) is_due: Flag,
     pub(crate) cursor: Cursor,
 }
@@ -35,6 +43,11 @@ pub(crate) struct LaneBacklog {
 impl LaneBacklog {
     pub(crate) fn name(&self) -> &str {
         &self.subscriptions.consumer
+    }
+
+    /// Returns whether new messages may be due, and whether retries may be.
+    pub(crate) fn due(&self) -> [bool; 2] {
+        [&self.new, &self.retries].map(|rows| rows.is_due.is_raised())
     }
 }
 
@@ -66,11 +79,15 @@ impl Backlog {
     }
 
     /// Does nothing for a consumer of another process.
-    pub(crate) fn record_due(&self, consumer: &str) {
+    pub(crate) fn record_stored(&self, consumer: &str) {
         if let Some(lane) = self.lane(consumer) {
-            lane.is_due.raise();
-            self.wake_leaser.notify_one();
+            self.record_due(&lane.new);
         }
+    }
+
+    pub(crate) fn record_due(&self, rows: &DueRows) {
+        rows.is_due.raise();
+        self.wake_leaser.notify_one();
     }
 
     pub(crate) fn record_stale(&self) {

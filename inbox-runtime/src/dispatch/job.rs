@@ -89,7 +89,7 @@ impl<Db: InboxDatabase> Job<Db> {
             .and_then(|waited| receipt.at.checked_sub(waited));
         let row = receipt.row.as_deref();
         let is_retry = match row {
-            Some(row) => row.waited.is_some(),
+            Some(row) => row.is_retry,
             // No retry waits at a source without delays. Its redeliveries follow a restart, and keep their order.
             None => receipt.is_redelivered && route.capabilities.max_delay.is_some(),
         };

@@ -35,7 +35,7 @@ mod source_checks;
 mod wait;
 mod worker;
 
-pub(crate) use backlog::{Backlog, Cursor, Flag, LaneBacklog};
+pub(crate) use backlog::{Backlog, DueRows, LaneBacklog};
 pub(crate) use breaker::Breaker;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub(crate) use dispatcher::Dispatcher;

@@ -261,6 +261,8 @@ pub(crate) struct LeasedRow {
     pub(crate) is_done: AtomicBool,
     /// The ordering key whose first unfinished row this is.
     pub(crate) ordering_key: Option<StoredKey>,
+    /// Whether the row was leased as a retry or a replay.
+    pub(crate) is_retry: bool,
     pub(crate) lost_leases: u32,
     /// See [`Message::rerun`].
     pub(crate) rerun: Option<String>,

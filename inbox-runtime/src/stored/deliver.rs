@@ -44,6 +44,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         dispatcher: &Arc<Dispatcher<Db>>,
         leases: &Arc<Leases<Db>>,
         lane: usize,
+        is_retry: bool,
         message: LeasedMessage,
     ) {
         // A lease takes only rows whose source this process has.
@@ -83,6 +84,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             is_stored_mode: is_identified && (message.age.is_some() || backlog.is_stored),
             is_done: false.into(),
             ordering_key: message.ordering_key,
+            is_retry,
             lost_leases: message.lost_leases,
             rerun: message.rerun,
             waited: message.waited,

@@ -25,6 +25,9 @@ use crate::process::LeasedRow;
 /// How long a round waits for a lock, and how soon a write to a locked row is retried. Renewals wait meanwhile.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// One for the share of each kind of row, and one for the rest. The limit keeps a busy lane from delaying renewals.
+const MAX_SCANS_PER_LANE: usize = 3;
+
 pub(crate) struct Leaser<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
     leases: Arc<Leases<Db>>,
@@ -112,7 +115,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             let mut lanes = backlog.lanes.iter().enumerate();
             let has_work = backlog.has_stale.is_raised()
                 || lanes.any(|(number, lane)| {
-                    lane.is_due.is_raised() && self.leases.wanted(number) > 0
+                    lane.due().contains(&true) && self.leases.wanted(number) > 0
                 });
             if (has_work && !stop.is_cancelled()) || next.is_some_and(|next| next <= now) {
                 return true;
@@ -179,7 +182,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             unless_busy(reaped, &mut session).await?;
         }
         for lane in 0..self.dispatcher.backlog.lanes.len() {
-            with_timeout(STATEMENT_LIMIT, "leasing", self.lease(&mut session, lane)).await?;
+            with_timeout(STATEMENT_LIMIT, "leasing", self.fill(&mut session, lane)).await?;
         }
         while let Some((consumer, finished)) = self.turns.pop_first() {
             let advancing = self.advance_keys(&mut session, consumer, &finished);
@@ -207,6 +210,13 @@ impl<Db: InboxDatabase> Leaser<Db> {
         };
         self.unwritten.extend(write.map(|write| (row.lease, write)));
         if let (Disposition::Ack, Some(ordering_key)) = (disposition, row.ordering_key.clone()) {
+            // The row behind a replayed one is probably replayed too. Any other such head is left to the poller.
+            if row.is_retry
+                && let Some(lane) = self.dispatcher.backlog.lane(&row.consumer)
+            {
+                lane.retries.cursor.rewind(lane.new.cursor.reached());
+                lane.retries.is_due.raise();
+            }
             let (consumer, row) = (row.consumer.clone(), row.lease.row);
             self.turns
                 .entry(consumer)
@@ -303,50 +313,80 @@ impl<Db: InboxDatabase> Leaser<Db> {
             begin: &self.begin,
             subscriptions,
             finished,
-            reached: lane.map_or(Position::START, |lane| lane.cursor.reached()),
+            reached: lane.map_or(Position::START, |lane| lane.new.cursor.reached()),
             worker: &self.name,
             duration: self.dispatcher.cx.settings.lease,
+            is_retry: false,
             limit: 0,
             from: Position::START,
         }
     }
 
-    async fn lease(&mut self, session: &mut Session<Db>, lane: usize) -> sqlx::Result<()> {
-        let (dispatcher, limit) = (&self.dispatcher, self.leases.wanted(lane));
+    /// Fills a lane's window. Retries and new messages each get their share, and then what the others have left.
+    async fn fill(&mut self, session: &mut Session<Db>, lane: usize) -> sqlx::Result<()> {
+        let (dispatcher, mut wanted) = (Arc::clone(&self.dispatcher), self.leases.wanted(lane));
         let backlog = &dispatcher.backlog.lanes[lane];
         if self.turns.contains_key(backlog.name()) {
-            backlog.is_due.raise();
+            backlog.new.is_due.raise();
         }
-        if limit == 0 || dispatcher.cx.stop.is_cancelled() || !backlog.is_due.take() {
-            return Ok(());
+        for _ in 0..MAX_SCANS_PER_LANE {
+            let (is_retry, limit) = match backlog.due() {
+                [false, false] => break,
+                [true, true] => self.leases.share(lane, wanted),
+                [_, is_retry] => (is_retry, wanted),
+            };
+            wanted -= self.lease(session, lane, is_retry, limit).await?;
+        }
+        Ok(())
+    }
+
+    /// Leases and delivers up to `limit` rows of one kind, and returns their number.
+    async fn lease(
+        &mut self,
+        session: &mut Session<Db>,
+        lane: usize,
+        is_retry: bool,
+        limit: usize,
+    ) -> sqlx::Result<usize> {
+        let dispatcher = &self.dispatcher;
+        let backlog = &dispatcher.backlog.lanes[lane];
+        let rows = if is_retry {
+            &backlog.retries
+        } else {
+            &backlog.new
+        };
+        if limit == 0 || dispatcher.cx.stop.is_cancelled() || !rows.is_due.take() {
+            return Ok(0);
         }
         // The first poll after the resume finds the lane due again.
         if dispatcher.is_paused(backlog.name()) {
-            return Ok(());
+            return Ok(0);
         }
         if self.leases.is_empty() {
             self.renewed_at = Instant::now();
         }
         let finished = self.turns.remove(backlog.name()).unwrap_or_default();
         let terms = LeaseTerms {
+            is_retry,
             limit,
-            from: backlog.cursor.take_start(),
+            from: rows.cursor.take_start(),
             ..self.terms(&backlog.subscriptions, &finished)
         };
         let mut reached = dispatcher.backlog.horizon();
         let leased = advance_and_lease(session, terms).await?;
-        if leased.len() == limit {
+        let count = leased.len();
+        if count == limit {
             let last = leased.iter().map(|message| message.position).max();
             reached = reached.min(last.unwrap_or_default());
-            backlog.is_due.raise();
+            rows.is_due.raise();
         }
-        backlog.cursor.advance(reached);
+        rows.cursor.advance(reached);
         for message in leased {
             self.deliverer
-                .deliver(dispatcher, &self.leases, lane, message)
+                .deliver(dispatcher, &self.leases, lane, is_retry, message)
                 .await;
         }
-        Ok(())
+        Ok(count)
     }
 }
 

@@ -48,7 +48,7 @@ struct Held {
 impl State {
     fn remove(&mut self, token: &SettleToken) -> Option<Held> {
         let held = self.held.remove(&token.number())?;
-        self.windows[held.lane].leave(held.since.elapsed());
+        self.windows[held.lane].leave(held.row.is_retry, held.since.elapsed());
         Some(held)
     }
 
@@ -86,7 +86,7 @@ impl<Db: InboxDatabase> Leases<Db> {
                 .for_each(|earlier| earlier.is_lost |= earlier.row.lease.row == row.lease.row);
         }
         state.last_token += 1;
-        state.windows[lane].enter();
+        state.windows[lane].enter(row.is_retry);
         let held = Held {
             row,
             lane,
@@ -101,6 +101,11 @@ impl<Db: InboxDatabase> Leases<Db> {
     /// Returns how many messages to lease for a lane now.
     pub(super) fn wanted(&self, lane: usize) -> usize {
         self.lock().windows[lane].wanted()
+    }
+
+    /// See [`Window::share`].
+    pub(super) fn share(&self, lane: usize, wanted: usize) -> (bool, usize) {
+        self.lock().windows[lane].share(wanted)
     }
 
     pub(super) fn is_empty(&self) -> bool {

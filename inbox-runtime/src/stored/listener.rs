@@ -18,7 +18,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
             &dispatcher.cx.pool,
             dispatcher.cx.session_config.statements(),
             |heard| match heard {
-                Notification::Stored(consumer) => dispatcher.backlog.record_due(consumer),
+                Notification::Stored(consumer) => dispatcher.backlog.record_stored(consumer),
                 Notification::Published => dispatcher.cx.published.notify_one(),
                 // Poll for messages that arrived while no connection was listening.
                 Notification::Listening => {

@@ -112,10 +112,11 @@ impl<Db: InboxDatabase> Poller<Db> {
             }
         }
         self.breaker_closings = Some(found.breaker_closings);
-        for (lane, first_due) in lanes.iter().zip(found.first_due) {
+        let all_rows = lanes.iter().flat_map(|lane| [&lane.new, &lane.retries]);
+        for (rows, first_due) in all_rows.zip(found.first_due.into_flattened()) {
             if let Some(position) = first_due {
-                lane.cursor.rewind(position);
-                dispatcher.backlog.record_due(lane.name());
+                rows.cursor.rewind(position);
+                dispatcher.backlog.record_due(rows);
             }
         }
         if found.has_stale {

@@ -121,7 +121,9 @@ async fn enqueue<Db: InboxDatabase>(
 /// Stores a batch, then acks and removes the finished jobs. A failed batch is retried in halves.
 async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
     let (dispatcher, count) = (settler.dispatcher, batch.len());
-    let cursor = &dispatcher.backlog.lanes[batch[0].placement.subscriber.lane].cursor;
+    let cursor = &dispatcher.backlog.lanes[batch[0].placement.subscriber.lane]
+        .new
+        .cursor;
     let reached = cursor.reached();
     let results = transact(&mut settler.conn, batch, reached).await;
     // Leases may have passed the new rows before they were committed.
@@ -164,7 +166,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
     if results.is_ok() {
         dispatcher
             .backlog
-            .record_due(batch[0].placement.key().consumer);
+            .record_stored(batch[0].placement.key().consumer);
     }
     let finished = batch.extract_if(.., |arrival| arrival.job.status == Status::Finished);
     let finished = Vec::from_iter(finished.map(|arrival| Taken::unowned(arrival.job)));

@@ -11,6 +11,9 @@ pub(super) struct Window {
     max: usize,
     size: usize,
     held: usize,
+    /// How many of those are retries or replays.
+    retries: usize,
+    was_last_a_retry: bool,
 }
 
 impl Window {
@@ -21,6 +24,8 @@ impl Window {
             max,
             size: min,
             held: 0,
+            retries: 0,
+            was_last_a_retry: false,
         }
     }
 
@@ -33,13 +38,24 @@ impl Window {
         }
     }
 
+    /// Divides `wanted` leases while both retries and new messages are due. Returns `true` if retries are next, and how
+    /// many leases bring that kind up to half of the window.
+    pub(super) fn share(&self, wanted: usize) -> (bool, usize) {
+        let new = self.held - self.retries;
+        let is_retry = self.retries < new || (self.retries == new && !self.was_last_a_retry);
+        let missing = (self.retries.abs_diff(new) + wanted).div_ceil(2);
+        (is_retry, missing.min(wanted))
+    }
+
     /// Returns `true` if a message that has waited this long for a worker should be left to other processes.
     pub(super) fn is_hoarding(&self, waited: Duration) -> bool {
         self.held > self.min && waited >= FAST * 4
     }
 
-    pub(super) const fn enter(&mut self) {
+    pub(super) fn enter(&mut self, is_retry: bool) {
         self.held += 1;
+        self.retries += usize::from(is_retry);
+        self.was_last_a_retry = is_retry;
     }
 
     /// Shrinks the window to its minimum, because messages have become slow.
@@ -47,8 +63,9 @@ impl Window {
         self.size = self.min;
     }
 
-    pub(super) fn leave(&mut self, took: Duration) {
+    pub(super) fn leave(&mut self, is_retry: bool, took: Duration) {
         self.held -= 1;
+        self.retries -= usize::from(is_retry);
         let step = if took < FAST { 1 } else { -1 };
         self.size = self
             .size
@@ -66,9 +83,9 @@ mod tests {
         let mut window = Window::new(4, 20);
         let leased = [0, 0, 0, 0, 1, 1].map(|seconds| {
             let wanted = window.wanted();
-            (0..wanted).for_each(|_| window.enter());
+            (0..wanted).for_each(|_| window.enter(false));
             assert_eq!(window.wanted(), 0);
-            (0..wanted).for_each(|_| window.leave(Duration::from_secs(seconds)));
+            (0..wanted).for_each(|_| window.leave(false, Duration::from_secs(seconds)));
             wanted
         });
         assert_eq!(leased, [4, 8, 16, 20, 20, 4]);

@@ -79,6 +79,7 @@ impl Storing for Postgres {
         let taken = terms.subscriptions;
         let (consumer, worker, nonce) = (text(&*taken.consumer), text(terms.worker), Nonce::new());
         let (limit, duration) = (terms.limit, terms.duration.as_micros());
+        let is_retry = u8::from(terms.is_retry);
         let (time, id) = (terms.from.time, terms.from.row);
         let subscriptions = format!(
             "{},{},{},{}",
@@ -96,7 +97,7 @@ impl Storing for Postgres {
         let lease = pipeline.execute(
             Prepared::Lease,
             format_args!(
-                "{consumer},{limit},{worker},'{nonce}',{duration},{time},{id},{subscriptions}"
+                "{consumer},{limit},{worker},'{nonce}',{duration},{time},{id},{subscriptions},{is_retry}"
             ),
         );
         pipeline.push("COMMIT");

@@ -207,7 +207,8 @@ impl<Db: InboxDatabase> Process<Db> {
                 backlog
                     .lanes
                     .iter()
-                    .for_each(|lane| backlog.record_due(lane.name()));
+                    .flat_map(|lane| [&lane.new, &lane.retries])
+                    .for_each(|rows| backlog.record_due(rows));
             } else if is_delivered && !found.has_leases {
                 return found.next_due;
             }

@@ -41,8 +41,8 @@ async fn leases_behind_an_old_transaction_do_not_read_the_finished_rows_again() 
         .await
         .unwrap();
     let history = format!(
-        "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at) \
-         SELECT 'billing', n, 'past', '', '', now() - interval '1 hour' FROM generate_series(1, {FINISHED}) AS n"
+        "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, is_retry, next_attempt_at) \
+         SELECT 'billing', n, 'past', '', '', 0, now() - interval '1 hour' FROM generate_series(1, {FINISHED}) AS n"
     );
     fleet.sandbox.run(&history).await;
     fleet

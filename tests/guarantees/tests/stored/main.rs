@@ -15,6 +15,8 @@ mod consumers;
 #[cfg(feature = "servers")]
 mod failing;
 #[cfg(feature = "servers")]
+mod fairness;
+#[cfg(feature = "servers")]
 mod groups;
 #[cfg(feature = "servers")]
 mod history;

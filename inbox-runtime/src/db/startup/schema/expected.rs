@@ -143,6 +143,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
             ("not_before", Time, Sometimes),
             ("done_at", Time, Sometimes),
             ("delayed_since", Time, Sometimes),
+            ("is_retry", Integer(4), ByDefault("1")),
             ("lost_leases", Integer(4), ByDefault("0")),
             ("created_at", Time, Sometimes),
             ("rerun", NOTE, Sometimes),

@@ -50,6 +50,8 @@ pub(crate) struct LeaseTerms<'a> {
     /// The lease holder's name, for display only.
     pub(crate) worker: &'a str,
     pub(crate) duration: Duration,
+    /// Whether to lease retries and replays, or new messages.
+    pub(crate) is_retry: bool,
     pub(crate) limit: usize,
     /// Where the scan for due rows starts. SQLite ignores it, because it keeps no old index entries.
     pub(crate) from: Position,
@@ -260,7 +262,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<()> {
         let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
             Some(due) => format!(
-                "{RELEASED}, stored_at = {0}, delayed_since = COALESCE(delayed_since, {0}), next_attempt_at = {due}",
+                "{RELEASED}, is_retry = 1, stored_at = {0}, delayed_since = COALESCE(delayed_since, {0}), \
+                 next_attempt_at = {due}",
                 Db::CURRENT_TIME
             ),
             None => format!("{RELEASED}, {}", old_place::<Db>()),

@@ -25,8 +25,8 @@ pub(crate) struct Poll {
     pub(crate) horizon: Position,
     /// Whether the reaper has work: an expired lease, or an ordering key that was not advanced.
     pub(crate) has_stale: bool,
-    /// For each consumer, the position of its first due message.
-    pub(crate) first_due: Vec<Option<Position>>,
+    /// For each consumer, the positions of its first due new message and of its first due retry.
+    pub(crate) first_due: Vec<[Option<Position>; 2]>,
     /// The consumers that an operator has paused.
     pub(crate) paused: BTreeSet<String>,
     pub(crate) standbys: RecordedStandbys,
@@ -56,18 +56,24 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 Db::text_literal(&subscriptions.consumer),
                 subscriptions.condition::<Db>(),
             );
-            let pending =
-                format!("FROM {table} WHERE status = 'pending' AND consumer_name = {name}");
+            let first_and_next = list([0, 1], |is_retry| {
+                let pending = format!(
+                    "FROM {table} WHERE status = 'pending' AND consumer_name = {name} AND is_retry = {is_retry}"
+                );
+                format!(
+                    "(SELECT {due_time} {pending} AND {is_due} AND {since} AND {is_subscribed} \
+                      ORDER BY next_attempt_at LIMIT 1), \
+                     (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
+                      ORDER BY next_attempt_at LIMIT 1)",
+                    time = Db::epoch_microseconds("next_attempt_at"),
+                )
+            });
             format!(
-                "(SELECT {due_time} {pending} AND {is_due} AND {since} AND {is_subscribed} \
-                  ORDER BY next_attempt_at LIMIT 1), \
-                 (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
-                  ORDER BY next_attempt_at LIMIT 1), \
+                "{first_and_next}, \
                  (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL), \
                  (SELECT {closed_at} FROM {records} WHERE consumer_name = {name}), \
                  (SELECT standbys FROM {records} WHERE consumer_name = {name})",
                 closed_at = Db::epoch_microseconds("breaker_closed_at"),
-                time = Db::epoch_microseconds("next_attempt_at"),
             )
         });
         let has_stale = match from == Position::START {
@@ -87,17 +93,22 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let (mut first_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut standbys = RecordedStandbys::new();
         let mut breaker_closings = BTreeSet::new();
-        for (Subscriptions { consumer, .. }, column) in consumers.iter().zip((2..).step_by(5)) {
-            if let Some(time) = row.optional_integer(column + 3)? {
+        for (Subscriptions { consumer, .. }, column) in consumers.iter().zip((2..).step_by(7)) {
+            if let Some(time) = row.optional_integer(column + 5)? {
                 breaker_closings.insert((consumer.clone(), from_micros(time)));
             }
-            if let Some(required) = Standbys::read(&row, column + 4)? {
+            if let Some(required) = Standbys::read(&row, column + 6)? {
                 standbys.insert(Owner::Consumer(consumer.clone()), required);
             }
-            let is_paused = row.flag(column + 2)?;
-            let due = row.optional_integer(column)?.filter(|_| !is_paused);
-            first_due.push(due.map(Position::at));
-            times.extend(row.optional_integer(column + 1)?.map(from_micros));
+            let is_paused = row.flag(column + 4)?;
+            let due = [
+                row.optional_integer(column)?,
+                row.optional_integer(column + 2)?,
+            ];
+            first_due.push(due.map(|time| time.filter(|_| !is_paused).map(Position::at)));
+            for next in [column + 1, column + 3] {
+                times.extend(row.optional_integer(next)?.map(from_micros));
+            }
             if is_paused {
                 paused.insert(consumer.clone());
             }

@@ -70,7 +70,10 @@ pub(in crate::db) async fn lease_rowwise<Db: Storing>(
             .await?;
     }
     let is_subscribed = terms.subscriptions.condition::<Db>();
-    let select = Query::<Db>::new(sql.select_due.fill(&[("is_subscribed", &is_subscribed)]));
+    let select = Query::<Db>::new(sql.select_due.fill(&[
+        ("is_subscribed", &is_subscribed),
+        ("is_retry", if terms.is_retry { "1" } else { "0" }),
+    ]));
     let rows = select
         .id(&*terms.subscriptions.consumer)
         .integer(terms.limit)

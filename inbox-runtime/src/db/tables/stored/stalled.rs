@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::rows::StoredRows;
-use crate::db::driver::dialect::Dialect;
+use crate::db::driver::dialect::{Dialect, list};
 use crate::db::driver::query::Query;
 
 /// The number of a consumer's delayed and scheduled messages to search, from each end of the index.
@@ -32,17 +32,23 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let ago = |time: Duration| Db::now_plus(&format!("(-{})", time.as_micros()));
         let pending = format!("FROM {table} WHERE status = 'pending' AND consumer_name");
-        let sample = |order| {
+        let samples = [(0, "ASC"), (0, "DESC"), (1, "ASC"), (1, "DESC")].map(|(is_retry, order)| {
             format!(
-                "(SELECT id, ordering_key, not_before, next_attempt_at, COALESCE(delayed_since, stored_at) AS since \
-                 {pending} = $1 AND next_attempt_at > {now} ORDER BY next_attempt_at {order} LIMIT {SAMPLE})"
+                "SELECT * FROM (SELECT id, ordering_key, not_before, next_attempt_at, \
+                 COALESCE(delayed_since, stored_at) AS since {pending} = $1 AND is_retry = {is_retry} \
+                 AND next_attempt_at > {now} ORDER BY next_attempt_at {order} LIMIT {SAMPLE}) AS sample"
             )
-        };
+        });
+        let overdue = list([0, 1], |is_retry| {
+            format!(
+                "(SELECT id {pending} = $1 AND is_retry = {is_retry} AND next_attempt_at < {} \
+                 ORDER BY next_attempt_at LIMIT 1)",
+                ago(max_lag)
+            )
+        });
         let is_unscheduled = format!("(not_before IS NULL OR not_before <= {now})");
         let select = format!(
-            "WITH sampled AS (SELECT * FROM {soonest} AS soonest UNION SELECT * FROM {latest} AS latest) SELECT \
-             (SELECT id {pending} = $1 \
-              AND next_attempt_at < {lag_ago} ORDER BY next_attempt_at LIMIT 1) AS overdue_id, \
+            "WITH sampled AS ({samples}) SELECT COALESCE({overdue}) AS overdue_id, \
              (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_id, \
              (SELECT min(id) FROM sampled WHERE next_attempt_at > {delay_ahead} AND \
               (SELECT CASE WHEN {is_unscheduled} THEN 1 END FROM {table} WHERE consumer_name = $1 \
@@ -51,9 +57,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
              (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1) AS next_consumer, \
              (SELECT {earliest} FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_since",
             earliest = Db::epoch_microseconds("min(since)"),
-            soonest = sample("ASC"),
-            latest = sample("DESC"),
-            lag_ago = ago(max_lag),
+            samples = samples.join(" UNION "),
             delay_ago = ago(max_delay),
             delay_ahead = Db::now_plus(&max_delay.as_micros().to_string()),
         );
