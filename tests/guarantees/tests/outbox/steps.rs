@@ -570,6 +570,56 @@ async fn a_call_from_a_stored_handler_does_not_block_storing() {
     );
 }
 
+#[inbox_handler(consumer = "audit")]
+async fn audit(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+/// There are more calls than connections, and more than the prefetch would be without them.
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_in_flight_occupy_neither_connections_nor_workers() {
+    for handler in [sqlite::charge::handler(), stored::handler()] {
+        let (producer, card) = with_card::<Sqlite>().await;
+        let (sandbox, hold) = (&producer.sandbox, card.hold());
+        (2..=36).for_each(|n| sandbox.publish(order(&format!("m-{n}"))));
+        let builder = inbox(&producer, &card, handler).register(audit::handler());
+        let running = builder.calls_in_flight("billing", 34).start().await;
+        eventually("the calls wait", || async { card.calls() >= 34 }).await;
+        sandbox.until_count(36, "inbox_processed_messages").await;
+        assert_eq!(card.calls(), 34);
+        drop(hold);
+        sandbox.until_count(36, "ledger").await;
+        running.stop().await;
+        assert_eq!(card.calls(), 36);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_runs_alone_if_the_concurrency_is_one_or_its_message_is_a_suspect() {
+    for is_suspect in [false, true] {
+        let (producer, card) = (Producer::<Sqlite>::new().await, Card::default());
+        let (sandbox, hold) = (&producer.sandbox, card.hold());
+        let mut builder = inbox(&producer, &card, sqlite::charge::handler());
+        if is_suspect {
+            let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
+                       VALUES ('m-1', 'billing', 0, 3, '')";
+            sandbox.run(sql).await;
+        } else {
+            builder = builder.concurrency(1);
+        }
+        let running = builder.start().await;
+        sandbox.broker.publish_redelivered("orders", order("m-1"));
+        card.until_called().await;
+        sandbox.publish(order("m-2"));
+        several_polls().await;
+        assert_eq!(card.calls(), 1);
+        drop(hold);
+        sandbox.until_acked().await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_for_a_call_and_cancels_one_that_does_not_return() {
     for answers in [true, false] {
