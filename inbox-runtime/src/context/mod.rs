@@ -48,6 +48,9 @@ pub(crate) struct Context<Db: InboxDatabase> {
 
     /// One for inline handlers, and one for stored handlers.
     pub(crate) exclusive: [Exclusive; 2],
+    /// `Some` on a database with one writer. There, a handler gives up its permit during a call, because other writers
+    /// need it. A worker holds this lock for its whole pass, so that a suspect still runs alone.
+    pub(crate) passes: Option<Exclusive>,
     /// Wakes the relay when a transaction that wrote to the outbox has committed.
     pub(crate) published: Notify,
     /// `Some` if there is no relay. Guards the warning about that.
