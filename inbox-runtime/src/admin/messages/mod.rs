@@ -73,7 +73,10 @@ impl<Db: InboxDatabase> Admin<Db> {
 }
 
 impl<Db: InboxDatabase> Messages<Db> {
-    /// Lists waiting messages, sorted by consumer and due time. Those that are behind another message come last.
+    /// Lists waiting messages by consumer.
+    ///
+    /// A consumer's new messages come before its retries and replays, and both are sorted by due time. Messages that
+    /// are behind another message come last.
     ///
     /// The filter supports `consumer`, `tenant`, `message_ids`, `id` and `limit`.
     ///

@@ -265,7 +265,7 @@ pub(super) struct Target {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Waiting {
-    /// List waiting messages by consumer and due time
+    /// List waiting messages by consumer: new ones, then retries, each by due time
     List {
         #[command(flatten)]
         filter: WaitingFilter,

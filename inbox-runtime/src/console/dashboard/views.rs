@@ -276,7 +276,7 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
         }
         (filter_form(&request.params, WAITING_FIELDS, has_tenants))
         (table(&delayed, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
-        @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ", by consumer and due time." } }
+        @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ", by consumer, with new messages before retries." } }
         h2 { (heads.title) }
         (table(&heads, Some(("dead letter", "dead-letters")), |row| {
             let head = Some(blocked.entries[row].head);

@@ -163,42 +163,28 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Lists the waiting messages by consumer and due time, followed by those that are behind another message.
+    /// Lists the waiting messages in the order of the due index, followed by those that are behind another message.
     pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
-        let (mut entries, limit) = (Vec::new(), filter.page_size() as usize);
-        for is_retry in [0, 1] {
-            let pending = format!("status = 'pending' AND is_retry = {is_retry}");
-            entries.extend(
-                self.entries(filter, &pending, "next_attempt_at", limit)
-                    .await?,
-            );
+        let (select, mut entries) = (self.select_entries(""), Vec::new());
+        // Each query repeats the condition and the order of an index.
+        for (status, order) in [
+            ("status = 'pending'", "is_retry, next_attempt_at"),
+            (
+                "ordering_key IS NOT NULL AND status >= 'pending' AND status = 'waiting'",
+                "ordering_key, status",
+            ),
+        ] {
+            let limit = (filter.page_size() as usize).saturating_sub(entries.len());
+            let select = query::<Db>(filter, |matches| {
+                format!(
+                    "{select} WHERE {status}{matches} ORDER BY consumer_name, {order}, id LIMIT {limit}"
+                )
+            });
+            for row in select.all(self.conn).await? {
+                entries.push(entry(&row)?);
+            }
         }
-        entries.sort_by_cached_key(|it| (it.consumer.clone(), it.next_attempt_at, it.id));
-        entries.truncate(limit);
-        let behind = "ordering_key IS NOT NULL AND status >= 'pending' AND status = 'waiting'";
-        let left = limit - entries.len();
-        entries.extend(
-            self.entries(filter, behind, "ordering_key, status", left)
-                .await?,
-        );
         Ok(entries)
-    }
-
-    /// `condition` and `order` must repeat those of an index.
-    async fn entries(
-        &mut self,
-        filter: &Filter,
-        condition: &str,
-        order: &str,
-        limit: usize,
-    ) -> sqlx::Result<Vec<WaitingEntry>> {
-        let select = self.select_entries("");
-        let select = query::<Db>(filter, |matches| {
-            format!(
-                "{select} WHERE {condition}{matches} ORDER BY consumer_name, {order}, id LIMIT {limit}"
-            )
-        });
-        select.all(self.conn).await?.iter().map(entry).collect()
     }
 
     /// Returns the message in a row, if it is waiting.
