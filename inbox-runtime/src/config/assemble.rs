@@ -232,17 +232,17 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
         let specs = || config.specs().filter(|spec| spec.consumer == consumer);
         let batch = specs().filter_map(|spec| Some(spec.batch?.max)).max();
         let has_ordinary = specs().any(|spec| config.calls_of(&spec).is_none());
-        let workers = if has_ordinary {
-            config.workers_of(consumer)
-        } else {
-            0
-        };
+        let ordinary = config
+            .workers_of(consumer)
+            .saturating_mul(batch.unwrap_or(1));
+        let calls = config.max_calls(specs());
         LaneBacklog {
             subscriptions: subscriptions(config, consumer),
             is_stored: specs().any(|spec| spec.is_stored()),
-            capacity: workers
-                .saturating_mul(batch.unwrap_or(1))
-                .saturating_add(config.max_calls(specs())),
+            capacity: match has_ordinary {
+                true => ordinary..=ordinary.saturating_add(calls),
+                false => calls..=calls,
+            },
             prefetch: config.prefetch(specs()),
             new: DueRows::default(),
             retries: DueRows::default(),

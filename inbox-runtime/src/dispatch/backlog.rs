@@ -1,5 +1,6 @@
 //! Flags for work that is due in the database. Other tasks raise them, and the leaser acts on them.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -24,8 +25,9 @@ pub(crate) struct LaneBacklog {
     pub(crate) subscriptions: Subscriptions,
     /// Whether the consumer has a stored handler.
     pub(crate) is_stored: bool,
-    /// How many messages the lane's workers can handle concurrently.
-    pub(crate) capacity: usize,
+    /// How many messages the lane's workers can handle concurrently. With both kinds of workers, it depends on the
+    /// messages.
+    pub(crate) capacity: RangeInclusive<usize>,
     /// How many messages may be leased at a time.
     pub(crate) prefetch: usize,
     /// The stored messages that have not been delayed or replayed.

@@ -91,7 +91,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             unreadable,
         });
         let recorded_type = message.message_type.filter(|_| row.recipients().is_none());
-        let token = leases.add(lane, Arc::clone(&row));
+        let token = leases.add(lane, Arc::clone(&row), received.original.payload.len());
         let delivery = Delivery::new(received.original, token).redelivered(row.lost_leases > 0);
         let settle = Arc::<Leases<Db>>::clone(leases);
         let (original, receipt) = Receipt::split(delivery, Peer::Broker, settle, slot, Some(row));

@@ -39,6 +39,8 @@ struct State {
 struct Held {
     row: Arc<LeasedRow>,
     lane: usize,
+    /// The size of its payload.
+    bytes: usize,
     since: Instant,
     /// Whether a worker has picked it up.
     is_started: bool,
@@ -48,7 +50,8 @@ struct Held {
 impl State {
     fn remove(&mut self, token: &SettleToken) -> Option<Held> {
         let held = self.held.remove(&token.number())?;
-        self.windows[held.lane].leave(held.row.is_retry, held.since.elapsed());
+        let took = held.since.elapsed();
+        self.windows[held.lane].leave(held.row.is_retry, held.bytes, held.is_started, took);
         Some(held)
     }
 
@@ -66,7 +69,7 @@ impl<Db: InboxDatabase> Leases<Db> {
     pub(super) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
         let lanes = dispatcher.backlog.lanes.iter();
         let windows = lanes
-            .map(|lane| Window::new(lane.capacity, lane.prefetch))
+            .map(|lane| Window::new(lane.capacity.clone(), lane.prefetch))
             .collect();
         Self {
             dispatcher,
@@ -77,7 +80,7 @@ impl<Db: InboxDatabase> Leases<Db> {
         }
     }
 
-    pub(super) fn add(&self, lane: usize, row: Arc<LeasedRow>) -> SettleToken {
+    pub(super) fn add(&self, lane: usize, row: Arc<LeasedRow>, bytes: usize) -> SettleToken {
         let state = &mut *self.lock();
         if row.lost_leases > 0 {
             state
@@ -86,10 +89,11 @@ impl<Db: InboxDatabase> Leases<Db> {
                 .for_each(|earlier| earlier.is_lost |= earlier.row.lease.row == row.lease.row);
         }
         state.last_token += 1;
-        state.windows[lane].enter(row.is_retry);
+        state.windows[lane].enter(row.is_retry, bytes);
         let held = Held {
             row,
             lane,
+            bytes,
             since: Instant::now(),
             is_started: false,
             is_lost: false,
@@ -199,9 +203,11 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
     }
 
     fn is_revoked(&self, token: &SettleToken) -> bool {
-        let mut state = self.lock();
+        let state = &mut *self.lock();
         let is_lost = state.held.get_mut(&token.number()).is_none_or(|held| {
-            held.is_started = true;
+            if !std::mem::replace(&mut held.is_started, true) && state.windows[held.lane].start() {
+                self.dispatcher.backlog.wake_leaser.notify_one();
+            }
             held.is_lost
         });
         // A revoked delivery is never settled.
