@@ -125,7 +125,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
         },
         session_config,
         exclusive: [Exclusive::default(), Exclusive::default()],
-        passes: (Db::MAX_CONCURRENCY == Some(1)).then(Exclusive::default),
         published: Notify::new(),
         without_relay: relay.is_none().then(Once::new),
         monitor,

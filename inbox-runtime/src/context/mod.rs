@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use inbox_core::{Mode, StateMap};
 use sqlx::Pool;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::classifiers::Classifiers;
@@ -48,9 +48,6 @@ pub(crate) struct Context<Db: InboxDatabase> {
 
     /// One for inline handlers, and one for stored handlers.
     pub(crate) exclusive: [Exclusive; 2],
-    /// `Some` on a database with one writer. There, a handler gives up its permit during a call, because other writers
-    /// need it. A worker holds this lock for its whole pass, so that a suspect still runs alone.
-    pub(crate) passes: Option<Exclusive>,
     /// Wakes the relay when a transaction that wrote to the outbox has committed.
     pub(crate) published: Notify,
     /// `Some` if there is no relay. Guards the warning about that.
@@ -148,11 +145,11 @@ impl<Db: InboxDatabase> Context<Db> {
         &self.exclusive[usize::from(mode == Mode::Stored && self.concurrency.get() > 1)]
     }
 
-    /// On a database with one writer, waits until no handler runs. SQLite's own lock is unfair, so a busy worker would
-    /// starve other tasks.
-    pub(crate) async fn write_permit(&self) -> Option<Permit> {
+    /// On a database with one writer, waits for the turn of a background task. SQLite's own lock is unfair, so a busy
+    /// worker would starve it. There is only one [`Slot`], so a task that has it must not call this.
+    pub(crate) async fn write_permit(&self) -> Option<OwnedSemaphorePermit> {
         match Db::MAX_CONCURRENCY {
-            Some(1) => Some(self.exclusive_among(Mode::Inline).exclusive().await),
+            Some(1) => self.sessions.occupy_slot().await,
             _ => None,
         }
     }
@@ -162,7 +159,7 @@ impl<Db: InboxDatabase> Context<Db> {
     pub(crate) async fn write_permit_with<T>(
         &self,
         connecting: impl Future<Output = sqlx::Result<T>>,
-    ) -> sqlx::Result<(Option<Permit>, T)> {
+    ) -> sqlx::Result<(Option<OwnedSemaphorePermit>, T)> {
         let permit = self.write_permit().await;
         let limit = if permit.is_some() {
             POOL_WAIT

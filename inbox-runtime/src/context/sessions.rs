@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 use sqlx::pool::CloseEvent;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -63,7 +63,7 @@ pub(crate) struct Sessions<Db: InboxDatabase> {
     pool: Pool<Db>,
     config: Arc<SessionConfig<Db>>,
     /// One for each of the [`SessionLimits`], in the order in which they are acquired.
-    limits: [Semaphore; 3],
+    limits: [Arc<Semaphore>; 3],
     /// Counts the tasks that wait for a slot.
     waiting: TaskTracker,
     write_pause: Option<WritePause>,
@@ -90,7 +90,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
             pool,
             config,
             limits: [limits.workers, limits.handlers, limits.total]
-                .map(|limit| Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
+                .map(|limit| Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)))),
             waiting: TaskTracker::new(),
             write_pause: (Db::MAX_CONCURRENCY == Some(1)).then(WritePause::new),
             idle,
@@ -103,7 +103,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
     pub(crate) async fn slot(&self, purpose: Purpose) -> Slot<'_> {
         let _waiting = self.waiting.token();
         let [workers, handlers, total] = &self.limits;
-        let limits: &[&Semaphore] = match purpose {
+        let limits: &[&Arc<Semaphore>] = match purpose {
             Purpose::Worker => &[workers, handlers, total],
             Purpose::Direct => &[handlers, total],
             Purpose::Step => &[total],
@@ -121,6 +121,12 @@ impl<Db: InboxDatabase> Sessions<Db> {
             has_taken_session: false,
             release_at: None,
         }
+    }
+
+    /// Keeps one slot from being used. Like a step, the caller passes the messages that wait.
+    pub(super) async fn occupy_slot(&self) -> Option<OwnedSemaphorePermit> {
+        let [.., total] = &self.limits;
+        Arc::clone(total).acquire_owned().await.ok()
     }
 
     /// Returns `true` if a slot and its session may be kept for another message.

@@ -29,7 +29,7 @@ impl WritePause {
         }))
     }
 
-    /// Returns the end of the pause, if one is due. The caller's permit keeps the inbox's other writers out meanwhile.
+    /// Returns the end of the pause, if one is due. The caller's slot keeps the inbox's other writers out meanwhile.
     pub(super) fn before_write(&self) -> Option<Instant> {
         let (mut burst, now) = (self.burst(), Instant::now());
         if now >= burst.end + PAUSE {

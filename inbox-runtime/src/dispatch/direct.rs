@@ -57,8 +57,6 @@ struct Shared<Db: InboxDatabase> {
     in_flight: InFlight,
     /// The failures that the database has not recorded, kept for the message's next call.
     histories: Mutex<HashMap<Identity, History>>,
-    /// Lets one call at a time wait for the write permit, so that many calls do not starve the other writers.
-    write_turnstile: tokio::sync::Mutex<()>,
 }
 
 /// A message for [`Inbox::process`](crate::Inbox::process), with details about its delivery.
@@ -220,7 +218,6 @@ impl<Db: InboxDatabase> Processor<Db> {
             calls: TaskTracker::new(),
             in_flight: InFlight::default(),
             histories: Mutex::default(),
-            write_turnstile: tokio::sync::Mutex::default(),
         }))
     }
 
@@ -291,7 +288,6 @@ impl<Db: InboxDatabase> Shared<Db> {
         let mut call = Call {
             dispatcher: &self.dispatcher,
             conn: Connection::new(&self.cx, Purpose::Direct),
-            write_turnstile: &self.write_turnstile,
             route,
             content: received.content(),
             is_redelivered: request.is_redelivered,
@@ -423,7 +419,6 @@ type Target<'h, Db> = Result<
 struct Call<'a, Db: InboxDatabase> {
     dispatcher: &'a Dispatcher<Db>,
     conn: Connection<'a, Db>,
-    write_turnstile: &'a tokio::sync::Mutex<()>,
     route: &'a Route<Db>,
     content: Content<'a>,
     is_redelivered: bool,
@@ -469,13 +464,10 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         };
         let mut message = route.message(content, handler, history);
         message.is_redelivered = self.is_redelivered;
-        let first = self.write_turnstile.lock().await;
-        let permit = conn.cx.write_permit().await;
-        drop(first);
         let outcome = match target {
             Ok((handler, id, created_at)) => {
                 message.created_at = *created_at;
-                let group = Group::new(handler, once((message, id)), false, permit);
+                let group = Group::new(handler, once((message, id)), false, None);
                 process::process(conn, group, &mut NoLookahead, &mut Recorder).await[0]
             }
             Err((_, invalid)) => {

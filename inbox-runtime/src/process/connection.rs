@@ -14,7 +14,7 @@ use super::report::{commit_failed, infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
-use crate::context::{Context, Permit, Purpose, Slot};
+use crate::context::{Context, Purpose, Slot};
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
 };
@@ -126,13 +126,9 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         self.try_session_for(self.purpose).await
     }
 
-    /// Like [`try_session`](Self::try_session), for the lease or the result of a step. Also takes the write permit.
-    pub(super) async fn step_session(&mut self) -> Result<(Session<Db>, Option<Permit>), Retry> {
-        if Db::MAX_CONCURRENCY == Some(1) {
-            self.release();
-        }
-        let permit = self.cx.write_permit().await;
-        Ok((self.try_session_for(Purpose::Step).await?, permit))
+    /// Like [`try_session`](Self::try_session), for the lease or the result of a step.
+    pub(super) async fn step_session(&mut self) -> Result<Session<Db>, Retry> {
+        self.try_session_for(Purpose::Step).await
     }
 
     async fn try_session_for(&mut self, purpose: Purpose) -> Result<Session<Db>, Retry> {

@@ -31,8 +31,6 @@ pub(crate) struct Group<'a, Db: InboxDatabase> {
     /// Whether none of the messages has been tried before.
     pub(super) is_fresh: bool,
     pub(super) permit: Option<Permit>,
-    /// See [`Context::passes`]. It is acquired before `permit`.
-    pub(super) pass_permit: Option<Permit>,
     pub(super) started_at: Instant,
 }
 
@@ -300,7 +298,6 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
             members: messages.map(|(it, id)| Member::new(it, id)).collect(),
             is_fresh,
             permit,
-            pass_permit: None,
             started_at: Instant::now(),
         }
     }

@@ -18,7 +18,6 @@ use super::outcome::Retry;
 use super::report::{commit_failed, infrastructure, report_collision, statement};
 use super::suspended::{Request, Suspended};
 use crate::connection::with_timeout;
-use crate::context::Permit;
 use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState, StepWrite};
 use crate::observe::FailPoint;
 
@@ -34,10 +33,6 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     let cx = conn.cx;
     conn.roll_back(session).await;
     conn.release();
-    // Other writers should not wait for an external service.
-    if Db::MAX_CONCURRENCY == Some(1) {
-        group.permit = None;
-    }
     let (handler, member) = group.first();
     let mut suspended = Suspended::new(cx, handler, member.incoming(cx, handler)).await;
     let mut calls = Calls {
@@ -187,7 +182,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
             lease,
             result,
         };
-        let (mut session, _permit) = self.conn.step_session().await?;
+        let mut session = self.conn.step_session().await?;
         let limit = cx.settings.claim_timeout + cx.settings.commit_timeout;
         let writing = Box::pin(session.write_step(&cx.begin, &write));
         let written = with_timeout(limit, what, writing).await;
@@ -200,7 +195,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         if self.leased.is_empty() {
             return Ok(());
         }
-        let (mut session, _permit) = self.begin().await?;
+        let mut session = self.begin().await?;
         statement(
             "renewing the lease of a step",
             session.steps(self.key).renew(self.lease),
@@ -213,7 +208,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         if self.leased.is_empty() {
             return Ok(());
         }
-        let (mut session, _permit) = self.begin().await?;
+        let mut session = self.begin().await?;
         statement(
             "ending the lease of a step",
             session.steps(self.key).release(self.lease),
@@ -222,9 +217,9 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         self.conn.commit(session).await
     }
 
-    async fn begin(&mut self) -> Result<(Session<Db>, Option<Permit>), Retry> {
-        let (mut session, permit) = self.conn.step_session().await?;
+    async fn begin(&mut self) -> Result<Session<Db>, Retry> {
+        let mut session = self.conn.step_session().await?;
         statement("BEGIN", session.begin(&self.conn.cx.begin)).await?;
-        Ok((session, permit))
+        Ok(session)
     }
 }

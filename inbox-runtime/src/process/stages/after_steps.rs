@@ -17,14 +17,6 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
 ) -> Result<Session<Db>, Abort<Db>> {
-    if group.permit.is_none() {
-        group.permit = Some(
-            conn.cx
-                .exclusive_among(group.handler.spec.mode)
-                .shared()
-                .await,
-        );
-    }
     let session = conn.session_despite_shutdown().await?;
     conn.keep(session);
     let mut session = insert_claims(conn, group, Start::Ordinary).await?;

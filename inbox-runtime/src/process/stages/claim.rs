@@ -55,9 +55,6 @@ async fn wait_for_permit<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
 ) -> Result<(), Retry> {
     let cx = conn.cx;
-    if let (Some(passes), None) = (&cx.passes, &group.permit) {
-        group.pass_permit = cx.unless_stopped(passes.shared()).await;
-    }
     let exclusive = cx.exclusive_among(group.handler.spec.mode);
     group.permit = group.permit.take().or_else(|| exclusive.try_shared());
     if group.permit.is_none() {

@@ -55,10 +55,6 @@ pub(super) async fn count_exclusively<Db: InboxDatabase>(
     let cx = conn.cx;
     group.permit = None;
     conn.release();
-    if let Some(passes) = &cx.passes {
-        group.pass_permit = None;
-        group.pass_permit = cx.unless_stopped(passes.exclusive()).await;
-    }
     let permit = cx
         .unless_stopped(cx.exclusive_among(group.handler.spec.mode).exclusive())
         .await;
