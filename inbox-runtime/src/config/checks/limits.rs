@@ -87,8 +87,8 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
     let (consumers, concurrency) = (config.consumers(), config.concurrency());
     if let Some(limit) = Db::MAX_CONCURRENCY.filter(|limit| concurrency > *limit) {
         problems.push(format!(
-            "concurrency({concurrency}): {} writes one transaction at a time; set the concurrency to {limit}",
-            Db::NAME
+            "concurrency({concurrency}): {} writes one transaction at a time; set the concurrency to {limit}{}",
+            Db::NAME, hint_for_steps(config)
         ));
     }
     for (name, calls) in &config.calls_in_flight {
@@ -135,9 +135,17 @@ fn check_pool<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>
     if pool < needed {
         problems.push(format!(
             "the pool has at most {pool} connections, but the inbox needs {needed}: {workers} for workers and {} for \
-             background tasks ({}); raise `max_connections` or lower the concurrency",
+             background tasks ({}); raise `max_connections` or lower the concurrency{}",
             tasks.len(),
-            tasks.join(", ")
+            tasks.join(", "), hint_for_steps(config)
         ));
+    }
+}
+
+fn hint_for_steps<Db: InboxDatabase>(config: &Config<Db>) -> &'static str {
+    if config.specs().any(|spec| spec.has_steps) {
+        "; for more concurrent steps, use `calls_in_flight`, which needs no connections"
+    } else {
+        ""
     }
 }
