@@ -467,7 +467,8 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         let outcome = match target {
             Ok((handler, id, created_at)) => {
                 message.created_at = *created_at;
-                let group = Group::new(handler, once((message, id)), false, None);
+                let may_start = &|| !self.dispatcher.is_paused(handler.spec.consumer);
+                let group = Group::new(handler, once((message, id)), false, None, may_start);
                 process::process(conn, group, &mut NoLookahead, &mut Recorder).await[0]
             }
             Err((_, invalid)) => {

@@ -21,8 +21,8 @@ use super::route::Route;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase, Session};
 use crate::observe::Event;
 use crate::process::{
-    Action, Blocked, Cause, Connection, Finished, Group, Invalid, NoLookahead, Options, Outcome,
-    Recorder, Recovery, Registered, Retry, process,
+    Action, Blocked, Cause, Connection, Finished, Group, Invalid, MayStart, NoLookahead, Options,
+    Outcome, Recorder, Recovery, Registered, Retry, process,
 };
 
 /// The status for a handler that returns no response.
@@ -36,6 +36,7 @@ pub(super) async fn run<Db: InboxDatabase>(
     handler: &Registered<Db>,
     job: &mut Job<Db>,
     id: &MessageId,
+    may_start: MayStart<'_>,
 ) -> Outcome {
     let mut response = Response::new(NO_CONTENT);
     let mut refusal = Refusal(Reply::Failed);
@@ -44,12 +45,10 @@ pub(super) async fn run<Db: InboxDatabase>(
         payload_hash: hash_with_target(message.content.original),
         // The client should learn immediately that a copy is in flight. A single writer's lock does not indicate that.
         has_short_claim_timeout: Db::MAX_CONCURRENCY != Some(1),
-        // The claim may wait out an outage, and the client may hang up meanwhile.
-        is_revocable_after_claim: true,
         fails_on_collision: true,
         response: Some(&mut response),
     };
-    let group = Group::new(handler, once((message, id)), false, None);
+    let group = Group::new(handler, once((message, id)), false, None, may_start);
     let outcome = process(conn, group, &mut NoLookahead, &mut refusal).await[0];
     let (reply, outcome) = match outcome {
         Ok(Finished::Processed | Finished::Duplicate) => (Reply::Response(response), outcome),

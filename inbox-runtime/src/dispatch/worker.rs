@@ -57,25 +57,34 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         if let Some(delay) = park_until.and_then(|at| at.checked_duration_since(Instant::now())) {
             return Box::pin(settler.park(&mut first.job, &first.id, delay)).await;
         }
+        // If the consumer is paused or its breaker opens while the group waits, `gather` must decide again.
+        let (dispatcher, breaker) = (self.dispatcher, &group.subscriber.breaker);
+        let (must_run, was_closed) = (first.job.has_pending_writes(), breaker.is_closed());
+        let may_start = &|| {
+            let has_opened = was_closed && !breaker.is_closed();
+            must_run || !(has_opened || dispatcher.is_paused(handler.spec.consumer))
+        };
         if first.job.route.has_clients() {
             let running = Box::pin(request::run(
                 &mut settler.conn,
                 handler,
                 &mut first.job,
                 &first.id,
+                may_start,
             ));
             let outcome = running.await;
             first.job.inform_breaker(outcome);
             return first.job.record(Some(&first.id), outcome);
         }
         let lookahead = &mut Reservation {
-            dispatcher: self.dispatcher,
+            dispatcher,
             worker: self.number,
             next: &mut self.next,
         };
         let messages = group.entries.iter_mut();
         let messages = messages.map(|entry| (entry.job.message(), &entry.id));
-        let messages = Group::new(handler, messages, group.is_fresh, group.permit.take());
+        let permit = group.permit.take();
+        let messages = Group::new(handler, messages, group.is_fresh, permit, may_start);
         let outcomes = process(&mut settler.conn, messages, lookahead, &mut Recorder).await;
         for (position, outcome) in outcomes.into_iter().enumerate() {
             let entry = &mut group.entries[position];

@@ -24,6 +24,9 @@ use crate::observe::FailPoint;
 /// One outcome for each member of a group.
 pub(super) type Outcomes = SmallVec<[Outcome; 1]>;
 
+/// Tells whether the caller still wants a group to run, which may have waited long for its permit and its session.
+pub(crate) type MayStart<'a> = &'a (dyn Fn() -> bool + Sync);
+
 pub(crate) struct Group<'a, Db: InboxDatabase> {
     pub(super) handler: &'a Registered<Db>,
     /// At least one, in order of arrival.
@@ -31,6 +34,7 @@ pub(crate) struct Group<'a, Db: InboxDatabase> {
     /// Whether none of the messages has been tried before.
     pub(super) is_fresh: bool,
     pub(super) permit: Option<Permit>,
+    may_start: MayStart<'a>,
     pub(super) started_at: Instant,
 }
 
@@ -292,14 +296,21 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         messages: impl Iterator<Item = (Message<'a>, &'a MessageId)>,
         is_fresh: bool,
         permit: Option<Permit>,
+        may_start: MayStart<'a>,
     ) -> Self {
         Self {
             handler,
             members: messages.map(|(it, id)| Member::new(it, id)).collect(),
             is_fresh,
             permit,
+            may_start,
             started_at: Instant::now(),
         }
+    }
+
+    /// Returns `true` if the group must return to the caller before its handler starts.
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.first_message().is_revoked() || !(self.may_start)()
     }
 
     pub(super) fn is_single(&self) -> bool {

@@ -46,8 +46,6 @@ pub(crate) struct Options<'a> {
     pub(crate) payload_hash: Option<PayloadHash>,
     /// Whether the claim gives up quickly if a copy holds it.
     pub(crate) has_short_claim_timeout: bool,
-    /// Whether a revocation during the claim still keeps the handler from running.
-    pub(crate) is_revocable_after_claim: bool,
     /// Whether another payload under a known id is a failure regardless of the settings, and never a duplicate.
     pub(crate) fails_on_collision: bool,
     /// The response to store in the claim. The handler's response replaces it, as does the stored one for a duplicate.
@@ -89,10 +87,6 @@ impl<'a> Message<'a> {
 
     pub(super) fn is_revoked(&self) -> bool {
         self.revocation.is_some_and(Revocable::is_revoked)
-    }
-
-    pub(super) fn is_revoked_after_claim(&self) -> bool {
-        self.options.is_revocable_after_claim && self.is_revoked()
     }
 
     /// Returns the hash that tells a copy from another message with the same id.

@@ -24,7 +24,7 @@ mod transform;
 pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
 pub(crate) use connection::{Connection, Turnstiles};
 pub(crate) use failure::Blocked;
-pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
+pub(crate) use group::{Group, GroupClaims, Lookahead, MayStart, NoLookahead, claims};
 pub(crate) use handler::{Registered, listens_to, takes_type};
 pub(crate) use message::{History, LeasedRow, Message, Options, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};

@@ -28,7 +28,8 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     if group.has_no_claim() {
         return Ok(session);
     }
-    if group.first_message().is_revoked_after_claim() {
+    // The claim may have waited out an outage, or for other suspects.
+    if group.is_withdrawn() {
         conn.roll_back(session).await;
         return Err(Retry::REQUEUE.into());
     }
@@ -49,7 +50,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
 }
 
 /// Waits while another message runs exclusively, or all sessions are in use. Nothing starts after the shutdown, or for
-/// a revoked delivery.
+/// a withdrawn group.
 async fn wait_for_permit<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
@@ -62,7 +63,7 @@ async fn wait_for_permit<Db: InboxDatabase>(
         group.permit = cx.unless_stopped(exclusive.shared()).await;
     }
     conn.admit(&group.handler.turnstiles).await?;
-    if cx.stop.is_cancelled() || group.members[0].message.is_revoked() {
+    if cx.stop.is_cancelled() || group.is_withdrawn() {
         if let Some((session, _)) = conn.claimed_ahead.take() {
             conn.roll_back(session).await;
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::proxy::Proxied as _;
 use inbox_guarantees::round_trips::RoundTrips;
 use inbox_guarantees::script::{Script, Step};
@@ -12,6 +13,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase as _, bill, eventually, on_each_database,
     order,
 };
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     HandlerError, Inbox, InboxDatabase, MessageId, Outcome, Processor, SourceConfig, State, Steps,
     Tx, inbox_handler,
@@ -94,6 +96,49 @@ async fn a_step_result_is_stored_while_transactions_hold_all_other_sessions() {
     may_end.store(true, SeqCst);
     tokio::try_join!(in_step, in_transaction).unwrap();
     assert_eq!(sandbox.ledger().await, ["no-call", "m-0"]);
+}
+
+#[tokio::test]
+async fn messages_that_wait_for_a_session_do_not_start_after_a_pause() {
+    let sandbox = Postgres::fresh(4).await;
+    let may_end = Arc::new(AtomicBool::new(false));
+    let script = Script::default().always("no-call", [Step::Until(Arc::clone(&may_end))]);
+    let builder = sandbox.inbox().register(postgres::meet_in_step::handler());
+    let builder = builder
+        .state(Arc::new(Barrier::new(1)))
+        .state(script.clone());
+    let builder = builder.concurrency(1).calls_in_flight("billing", 8);
+    let inbox = builder
+        .poll_interval(Duration::from_millis(20))
+        .build()
+        .await
+        .unwrap();
+    let (admin, monitor, running) = (inbox.admin(), inbox.monitor(), Running::start(inbox));
+    sandbox.publish(order("no-call"));
+    eventually("a transaction is open", || async {
+        script.runs("no-call") == 1
+    })
+    .await;
+    for id in ids(4) {
+        sandbox.publish(order(&id));
+    }
+    eventually("they are delivered", || async {
+        sandbox.broker.queue_state("orders").ready == 0
+    })
+    .await;
+
+    admin.pause("billing", "ada").await.unwrap();
+    eventually("the pause is noticed", || async {
+        monitor.health().alerts.has(AlertKind::Paused)
+    })
+    .await;
+    may_end.store(true, SeqCst);
+    eventually("all are settled", || async {
+        sandbox.broker.settled().len() >= 5
+    })
+    .await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger().await, ["no-call"]);
 }
 
 #[inbox_handler(consumer = "billing")]
