@@ -12,7 +12,7 @@ use super::literals::text;
 use super::pipeline::{Pipeline, State};
 use crate::db::database::{Backend, Replicating};
 use crate::db::driver::dialect::list;
-use crate::db::driver::query::{Query, QueryResults, Row, all_rows, one_row, out_of_sync};
+use crate::db::driver::query::{Query, QueryResults, Row, all_rows, one_row, out_of_sync, run};
 use crate::db::startup::inspect::{Finding, InspectOptions};
 use crate::db::worker::durability::{Replication, Server};
 
@@ -102,6 +102,17 @@ pub(super) fn stronger_level() -> String {
         format!(r#""{}":{{{row}}}"#, LEVELS[a])
     });
     format!("'{{{rows}}}'::jsonb")
+}
+
+/// Raises `synchronous_commit` to its default for the open transaction, if the session has lowered it. Behind a pooler,
+/// any client may have done that, so the inbox must not adopt that level as the pool's.
+pub(super) async fn ignore_weaker_session(conn: &mut PgConnection) -> sqlx::Result<()> {
+    let raise = format!(
+        "SELECT set_config(name, {} -> setting ->> reset_val, true) FROM pg_settings \
+         WHERE name = 'synchronous_commit' AND source = 'session'",
+        stronger_level()
+    );
+    run::<Postgres>(conn, raise).await
 }
 
 /// Adds COMMIT and returns its position. If the inbox waits for standbys, the statement before it identifies the

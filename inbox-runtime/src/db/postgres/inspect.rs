@@ -66,6 +66,9 @@ pub(super) async fn inspect(
     findings.extend(Finding::commits_elsewhere("foreign tables", &foreign));
     findings.extend(durability::check(&mut tx, options).await?);
     let settings = Settings::read(&mut tx).await?;
+    if options.behind_pooler {
+        durability::ignore_weaker_session(&mut tx).await?;
+    }
     let set_by_pool = set_by_pool(&mut tx).await?;
     // This comes last, because an error aborts the transaction.
     let (name, value) = CHECK_CONNECTION;
@@ -138,7 +141,8 @@ pub(super) async fn inspect(
             set_for_worker,
             set_for_pool,
             checks_connection: probe.is_ok(),
-            synchronous_commit: settings.synchronous_commit,
+            synchronous_commit: pool_value("synchronous_commit")
+                .map_or(settings.synchronous_commit, str::to_owned),
             idle_limit: settings.idle_limit,
             worker_timeouts,
             version: settings.version,

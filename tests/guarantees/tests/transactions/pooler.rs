@@ -424,8 +424,6 @@ async fn record_commit_level(
 async fn a_neighbors_setting_is_neither_inherited_nor_reset() {
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox));
-    let inbox = builder(pool.clone()).register(record_commit_level::handler());
-    let inbox = inbox.behind_transaction_pooler().build().await.unwrap();
     for mut session in both_sessions(&pool).await {
         session
             .execute("SET synchronous_commit = remote_write")
@@ -433,6 +431,8 @@ async fn a_neighbors_setting_is_neither_inherited_nor_reset() {
             .unwrap();
         session.commit().await.unwrap();
     }
+    let inbox = builder(pool.clone()).register(record_commit_level::handler());
+    let inbox = inbox.behind_transaction_pooler().build().await.unwrap();
     assert_eq!(inbox.process(order("m-1")).await, Ok(Outcome::Processed));
     assert_eq!(
         sandbox.count("ledger WHERE msg_id <> 'remote_write'").await,
