@@ -193,6 +193,8 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if self.dispatcher.backlog.has_stored()
             && self.release_at.is_none_or(|at| at > Instant::now())
         {
+            // A new session is in a transaction until its first use, which this round may not have made.
+            with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
             self.session = Some(session);
         } else {
             let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
