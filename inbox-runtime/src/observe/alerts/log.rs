@@ -13,14 +13,15 @@ use super::active::Alerts;
 /// the inbox inspects a queue. The inbox reports the relevant failures itself, together with how to fix them. Append
 /// `,inbox_runtime=debug` to log every message.
 ///
+/// It also turns off sqlx's log of slow statements, because their text can contain step results and saved responses.
+///
 /// # Examples
 ///
 /// ```
 /// let filter = std::env::var("RUST_LOG").unwrap_or(inbox_runtime::LOG_FILTER.into());
 /// tracing_subscriber::fmt().with_env_filter(filter).init();
 /// ```
-pub const LOG_FILTER: &str =
-    "info,sqlx=warn,lapin=off,async_nats=off,rdkafka=off,librdkafka=off,aws_smithy_runtime=error";
+pub const LOG_FILTER: &str = "info,sqlx=warn,sqlx::query=off,lapin=off,async_nats=off,rdkafka=off,librdkafka=off,aws_smithy_runtime=error";
 
 /// How long an alert must last to be logged as an error. A server restart or a single fault clears sooner.
 pub(crate) const ALERT_AFTER: Duration = Duration::from_mins(2);
