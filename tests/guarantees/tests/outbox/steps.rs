@@ -493,8 +493,9 @@ async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
     process(&producer, &card, variants::handler()).await;
     let texts = producer.sandbox.dead_letter_texts().await;
     assert_eq!(texts.len(), cases.len(), "{texts:#?}");
-    for ((_, words), text) in cases.iter().zip(texts) {
-        assert!(text.contains(words), "{words}: {text}");
+    for (_, words) in cases {
+        let matching = texts.iter().filter(|text| text.contains(words));
+        assert_eq!(matching.count(), 1, "{words}: {texts:#?}");
     }
     assert_eq!(
         (card.calls(), producer.sandbox.claims_total().await),

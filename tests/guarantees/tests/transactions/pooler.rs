@@ -347,8 +347,14 @@ async fn an_undeclared_pooler_loses_no_message() {
     pool.set_connect_options(through_pooler(&sandbox));
     let deliveries = (0..12).map(async |n| {
         let message = order(&format!("m-{}", n / 2));
-        if pooled.process(message.clone()).await.is_err() {
-            let _ = direct.process(message).await.unwrap();
+        let is_finished = async |inbox: &Inbox<Postgres>| {
+            !matches!(
+                inbox.process(message.clone()).await.unwrap(),
+                Outcome::Retry(_)
+            )
+        };
+        if !is_finished(&pooled).await {
+            eventually("the redelivery is finished", || is_finished(&direct)).await;
         }
     });
     futures_util::future::join_all(deliveries).await;

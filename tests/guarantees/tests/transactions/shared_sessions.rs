@@ -213,10 +213,11 @@ async fn a_call_costs_two_round_trips_and_its_session_is_reset_when_the_inbox_is
     let _warm_up = trips.take();
     assert_eq!(inbox.process(order("m-1")).await, Ok(Outcome::Processed));
     let seen = trips.take();
-    // BEGIN and the claim, the handler's two statements, and the fence and COMMIT.
+    // BEGIN, the claim and the history; the handler's two statements; the fence and COMMIT. The history and its four
+    // planner settings are needed because a caller does not have to flag redeliveries.
     assert_eq!(
         Vec::from_iter(seen.iter().map(|trip| trip.statements)),
-        [2, 1, 1, 2],
+        [7, 1, 1, 2],
         "{seen:?}"
     );
 
@@ -233,7 +234,8 @@ async fn a_backlog_and_many_calls_take_turns_on_one_session() {
     let script = Script::default().always("m-0", [Step::Until(Arc::clone(&may_end))]);
     let builder = sandbox
         .inbox_on(sandbox.lazy_pool(2))
-        .source("direct", SourceConfig::without_broker());
+        .source("direct", SourceConfig::without_broker())
+        .shared_id_space(["direct", "orders"]);
     let builder = builder
         .register(charge::handler())
         .state(script.clone())
