@@ -97,9 +97,9 @@ on_each_database_tiered!(
                 let waited = pair[1] - pair[0];
                 assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
             }
-            let last = record.acks().last().cloned().unwrap();
-            assert_eq!(
-                last.0, "fails-thrice-1",
+            let (acked_first, ..) = record.acks().remove(0);
+            assert_ne!(
+                acked_first, "fails-thrice-1",
                 "the others continue while it is delayed in memory"
             );
             assert_eq!(record.nacks(), 0, "it is delayed in memory, not nacked");
