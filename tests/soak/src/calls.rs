@@ -87,7 +87,7 @@ on_each_database!(
             inbox
                 .register(pay::handler())
                 .state(is_gated)
-                .concurrency(workers::<Db>(3))
+                .concurrency(workers::<Self>(3))
                 .calls_in_flight("payouts", WAVE)
                 // Leaves room for copies.
                 .prefetch(4 * WAVE)
