@@ -11,18 +11,23 @@ redis_bin() {
 }
 redis_installed() { [ -x "$(redis_bin)" ] && command -v redis-cli >/dev/null; }
 redis_ports() { echo client; }
-redis_start() {
-    local sync=no listen=(--port "$(port redis client)")
-    ! requires_tls || listen=(--port 0 --tls-port "$(port redis client)" --tls-ca-cert-file "$CERTIFICATES/ca.pem"
-        --tls-cert-file "$CERTIFICATES/server.pem" --tls-key-file "$CERTIFICATES/server.key")
+redis_start() { redis_serve redis --appendonly yes; }
+redis_serve() { # redis_serve SERVER ARGUMENT...
+    local sync=no listen=(--port "$(port "$1" client)")
+    ! requires_tls || listen=(--port 0 --tls-port "$(port "$1" client)" --tls-ca-cert-file "$CERTIFICATES/ca.pem"
+        --tls-cert-file "$CERTIFICATES/server.pem" --tls-key-file "$CERTIFICATES/server.key" --tls-replication yes
+        --tls-client-cert-file "$CERTIFICATES/client.pem" --tls-client-key-file "$CERTIFICATES/client.key")
     [ "${SERVICES_DURABLE:-0}" != 1 ] || sync=always
-    launch redis main "$(redis_bin)" --bind 127.0.0.1 "${listen[@]}" --dir "$(folder redis)" \
-        --appendonly yes --appendfsync "$sync" --save ''
+    # shellcheck disable=SC2086 # one word for each argument
+    launch "$1" main "$(redis_bin)" "${@:2}" --bind 127.0.0.1 "${listen[@]}" --dir "$(folder "$1")" \
+        --appendfsync "$sync" --save '' ${REDIS_EXTRA_ARGS:-}
 }
-redis_ready() {
+redis_ask() { # redis_ask SERVER COMMAND...
     local tls=()
     ! requires_tls ||
         tls=(--tls --cacert "$CERTIFICATES/ca.pem" --cert "$CERTIFICATES/client.pem" --key "$CERTIFICATES/client.key")
-    [ "$(redis-cli -h 127.0.0.1 -p "$(port redis client)" "${tls[@]}" ping)" = PONG ]
+    timeout 5 redis-cli -h 127.0.0.1 -p "$(port "$1" client)" "${tls[@]}" "${@:2}"
 }
+redis_responds() { [ "$(redis_ask "$1" ping)" = PONG ]; }
+redis_ready() { redis_responds redis; }
 redis_env() { echo "REDIS_URL=redis://127.0.0.1:$(port redis client)"; }

@@ -106,7 +106,7 @@ impl OwnServer {
     }
 
     /// Runs `tests/services VERB DIR ARGUMENTS...`.
-    pub(crate) fn run(&self, verb: &str, arguments: &[&str]) {
+    pub fn run(&self, verb: &str, arguments: &[&str]) {
         let output = Command::new(&self.script)
             .arg(verb)
             .arg(&self.folder)
