@@ -186,13 +186,17 @@ impl Locator {
         let Some(endpoint) = self.fixed() else {
             return system.to_owned();
         };
-        let shown = redacted(&endpoint.address);
-        let places = shown.trim_matches('`').rsplit('@').next();
-        let places = places.unwrap_or_default().split(',');
-        let mut places =
-            Vec::from_iter(places.map(|place| split_scheme(place.trim()).1.trim_end_matches('/')));
-        places.sort_unstable();
-        format!("{system}:{}", places.join(","))
+        let mut nodes = Vec::new();
+        for url in urls(&endpoint.address).into_iter().map(redacted_url) {
+            let place = split_scheme(&url).1.rsplit('@').next().unwrap_or_default();
+            let (hosts, path) = place.split_at(place.find('/').unwrap_or(place.len()));
+            // Each node has the path, because two virtual hosts or databases on one node are different brokers.
+            let path = path.trim_end_matches('/').replace(',', "%2C");
+            let hosts = hosts.split(',').map(str::trim);
+            nodes.extend(hosts.map(|host| format!("{host}{path}")));
+        }
+        nodes.sort_unstable();
+        format!("{system}:{}", nodes.join(","))
     }
 
     pub(super) async fn endpoint(&self) -> Result<Endpoint, SourceError> {
@@ -236,11 +240,29 @@ impl fmt::Debug for Locator {
     }
 }
 
+/// Splits a list at each comma that a scheme follows. Any other comma may be part of a password.
+pub(super) fn urls(address: &str) -> Vec<&str> {
+    let (mut urls, mut start) = (Vec::new(), 0);
+    for (comma, _) in address.match_indices(',') {
+        let (scheme, _) = split_scheme(address[comma + 1..].trim_start());
+        if !scheme.is_empty() {
+            urls.push(address[start..comma].trim());
+            start = comma + 1;
+        }
+    }
+    urls.push(address[start..].trim());
+    urls
+}
+
 /// Formats an address or a list of them for logs. Hides possible secrets, even in a malformed address.
-///
-/// A password may contain any separator, so everything up to the last `@` is treated as credentials.
 pub(super) fn redacted(address: &str) -> String {
-    let (scheme, rest) = split_scheme(address);
+    let shown = Vec::from_iter(urls(address).into_iter().map(redacted_url));
+    format!("`{}`", shown.join(","))
+}
+
+/// A password may contain any separator, so everything up to the last `@` is treated as credentials.
+fn redacted_url(url: &str) -> String {
+    let (scheme, rest) = split_scheme(url);
     let (login, places) = match rest.rsplit_once('@') {
         None => (String::new(), rest),
         Some((login, places)) => match login.split_once(':') {
@@ -253,10 +275,11 @@ pub(super) fn redacted(address: &str) -> String {
     };
     let places = places.split('?').next().unwrap_or_default();
     // `user:password` without a host looks like `host:port`.
-    if login.is_empty() && !places.split(',').all(has_plausible_port) {
-        return "`***`".to_owned();
+    let mut without_login = places.split(',').skip(usize::from(!login.is_empty()));
+    if !without_login.all(has_plausible_port) {
+        return "***".to_owned();
     }
-    format!("`{scheme}{login}{places}`")
+    format!("{scheme}{login}{places}")
 }
 
 /// The scheme with its `://`, if there is one, and the rest.
@@ -273,8 +296,8 @@ fn split_scheme(url: &str) -> (&str, &str) {
     }
 }
 
-fn has_plausible_port(url: &str) -> bool {
-    let (_, place) = split_scheme(url.trim());
+fn has_plausible_port(place: &str) -> bool {
+    let place = place.trim();
     let ipv6 = place
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'));
@@ -299,14 +322,23 @@ mod tests {
             ("amqp://h?password=secret", "`amqp://h`"),
             ("nats://secret@h", "`nats://***@h`"),
             ("nats://u:a,secret,b@h", "`nats://u:***@h`"),
-            ("nats://secret@h:1,nats://secret@g:1", "`nats://***@g:1`"),
+            (
+                "nats://secret@h:1,nats://secret@g:1",
+                "`nats://***@h:1,nats://***@g:1`",
+            ),
+            ("amqp://u:secret@h,amqp://u:secret", "`amqp://u:***@h,***`"),
+            ("amqp://u:secret@h,u:secret", "`***`"),
+            (
+                "amqp://h?password=secret, amqp://u:secret@g",
+                "`amqp://h,amqp://u:***@g`",
+            ),
             ("u:secret@h", "`***@h`"),
             ("amqp://u:secret", "`***`"),
             ("amqp:u:secret", "`***`"),
             ("amqp://h:5672/v", "`amqp://h:5672/v`"),
             (
                 "a:1, SASL_SSL://b:2,[::1]:3",
-                "`a:1, SASL_SSL://b:2,[::1]:3`",
+                "`a:1,SASL_SSL://b:2,[::1]:3`",
             ),
             ("", "``"),
         ] {
@@ -323,6 +355,8 @@ mod tests {
             ("amqps://u:se,c@ret@h:1/v?heartbeat=5", "x:h:1/v"),
             ("redis://:secret@h/", "x:h"),
             ("b:2, SSL://a:1", "x:a:1,b:2"),
+            ("amqp://u:p@b/v?heartbeat=5,amqp://u:p@a/v", "x:a/v,b/v"),
+            ("redis://:secret@a,b/1", "x:a/1,b/1"),
         ] {
             assert_eq!(Locator::Fixed(address.into()).broker_name("x"), name);
         }

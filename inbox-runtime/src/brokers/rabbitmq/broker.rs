@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use inbox_core::{BoxError, SourceError};
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use lapin::tcp::{AMQPUriTcpExt as _, AsyncTcpStream};
@@ -11,11 +12,17 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::amqp::{is_soft, reason};
 use super::wire;
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted, urls};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 /// Applies unless the URL sets `connection_timeout`, in milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a node has to accept a connection before the next one is also tried.
+const HEAD_START: Duration = Duration::from_secs(1);
+
+/// With the server's default of 60, a frozen node would stall its clients for two minutes.
+const HEARTBEAT_SECS: u16 = 10;
 
 /// The connection settings for a RabbitMQ server or cluster, used to create sources and publishers.
 ///
@@ -41,14 +48,33 @@ pub struct RabbitMq {
     connection_name: Option<String>,
 }
 
+/// One URL of a list, with its credentials applied.
+struct Node {
+    address: AMQPUri,
+    tls: Option<Tls>,
+    /// The URL without secrets.
+    shown: String,
+}
+
 impl RabbitMq {
     /// Creates the settings for the server at `url`, which has the form `amqp://user:password@host:port/vhost`.
     ///
     /// If the URL has no path, the virtual host is `/`. To select that one explicitly, write `/%2f`. The `amqps://`
     /// scheme uses [TLS](crate::guide::tls).
     ///
+    /// For a cluster, separate the nodes' URLs with commas. Each connection tries them in order, and moves on when a
+    /// node fails or has not responded for a second. The URLs must have the same scheme and virtual host. A URL without
+    /// credentials uses those of the first URL that has any.
+    ///
     /// This does not parse the URL or connect. If a source has an invalid URL,
     /// [`InboxBuilder::build`](crate::InboxBuilder::build) fails.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::RabbitMq;
+    /// let cluster = RabbitMq::new("amqp://shop:secret@rabbit-1/shop,amqp://rabbit-2/shop");
+    /// ```
     pub fn new(url: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(url.into()))
     }
@@ -83,15 +109,15 @@ impl RabbitMq {
 
     /// Sets the heartbeat interval, which must be a whole number of seconds from 1 to 65535.
     ///
-    /// A dead server is detected after about two intervals. The connection uses the shorter of this value and the
-    /// server's, which defaults to 60 seconds.
+    /// Defaults to the URL's `heartbeat` parameter, or else to 10 seconds. A dead server is detected after about two
+    /// intervals. The connection uses the shorter of this value and the server's, which defaults to 60 seconds.
     ///
     /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
     /// # use inbox_runtime::brokers::RabbitMq;
-    /// let broker = RabbitMq::new("amqp://localhost").heartbeat(Duration::from_secs(10));
+    /// let broker = RabbitMq::new("amqp://localhost").heartbeat(Duration::from_secs(30));
     /// ```
     #[must_use]
     pub const fn heartbeat(mut self, interval: Duration) -> Self {
@@ -115,14 +141,13 @@ impl RabbitMq {
 
     pub(super) fn problems(&self) -> Vec<String> {
         let endpoint = self.locator.fixed();
-        let mut problems =
-            Vec::from_iter(endpoint.and_then(|endpoint| self.target(endpoint).err()));
+        let mut problems = Vec::from_iter(endpoint.and_then(|endpoint| self.nodes(endpoint).err()));
         if let Some(interval) = self.heartbeat {
             let whole = interval.subsec_nanos() == 0;
             if !whole || !(1..=u64::from(u16::MAX)).contains(&interval.as_secs()) {
                 problems.push(format!(
                     "the RabbitMQ heartbeat {interval:?} is not a whole number of seconds from 1 to 65535: change it \
-                     in `heartbeat`, or remove it to use the server's value"
+                     in `heartbeat`, or remove it to use the default"
                 ));
             }
         }
@@ -133,6 +158,16 @@ impl RabbitMq {
         let wrong =
             |why: &str, remedy: &str| format!("the RabbitMQ URL {} {why}: {remedy}", redacted(url));
         const FORM: &str = "write it as `amqp://user:password@host:port/vhost`";
+        if url
+            .rsplit('@')
+            .next()
+            .is_some_and(|place| place.contains(','))
+        {
+            return Err(wrong(
+                "has a comma that no URL follows",
+                "write a whole URL for each node, or `%2C` for a comma in the virtual host",
+            ));
+        }
         let mut address: AMQPUri = url.parse().map_err(|problem: String| {
             // This error contains the whole URL, with the password.
             if problem.starts_with("Invalid URL") {
@@ -163,13 +198,17 @@ impl RabbitMq {
         if let Some(interval) = self.heartbeat {
             address.query.heartbeat = u16::try_from(interval.as_secs()).ok();
         }
+        address.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
         Ok(address)
     }
 
-    /// Returns the address with its credentials, and the TLS settings.
-    fn target(&self, endpoint: &Endpoint) -> Result<(AMQPUri, Option<Tls>), String> {
-        let mut address = self.address(&endpoint.address)?;
+    fn node(&self, url: &str, endpoint: &Endpoint) -> Result<Node, String> {
+        let mut address = self.address(url)?;
         let login = &mut address.authority.userinfo;
+        let mut own_first = std::iter::once(url).chain(urls(&endpoint.address));
+        if let Some(with_login) = own_first.find(|url| url.contains('@')) {
+            *login = self.address(with_login)?.authority.userinfo;
+        }
         match endpoint.credentials.clone() {
             Some(Credentials::User(user, password)) => {
                 (login.username, login.password) = (user, password)
@@ -179,14 +218,53 @@ impl RabbitMq {
             Some(Credentials::Nats(_)) => return Err(ONLY_NATS.to_owned()),
             None => {}
         }
-        let tls = endpoint.encryption(address.scheme == AMQPScheme::AMQPS)?;
-        Ok((address, tls))
+        Ok(Node {
+            tls: endpoint.encryption(address.scheme == AMQPScheme::AMQPS)?,
+            address,
+            shown: redacted(url),
+        })
     }
 
+    fn nodes(&self, endpoint: &Endpoint) -> Result<Vec<Node>, String> {
+        let nodes = urls(&endpoint.address)
+            .into_iter()
+            .map(|url| self.node(url, endpoint));
+        let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
+        // A failover must not lead to other queues, or turn off encryption.
+        for (one, next) in nodes.iter().zip(nodes.iter().skip(1)) {
+            if one.address.vhost != next.address.vhost || one.address.scheme != next.address.scheme
+            {
+                return Err(format!(
+                    "the RabbitMQ URLs {} and {} differ in their scheme or virtual host: use the same for every node",
+                    one.shown, next.shown
+                ));
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// Tries the nodes in order. The attempts overlap, so that a frozen node cannot use up the caller's timeout.
     pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
         let endpoint = self.locator.endpoint().await?;
-        let (address, tls) = self.target(&endpoint).map_err(SourceError::new)?;
-        let shown = redacted(&endpoint.address);
+        let mut untried = self.nodes(&endpoint).map_err(SourceError::new)?.into_iter();
+        let (mut attempts, mut failures) = (FuturesUnordered::new(), Vec::new());
+        loop {
+            attempts.extend(untried.next().map(|node| self.connect_to(node)));
+            match tokio::time::timeout(HEAD_START, attempts.next()).await {
+                Ok(Some(Ok(connection))) => return Ok(connection),
+                Ok(Some(Err(failure))) => failures.push(failure),
+                Ok(None) => return Err(SourceError::new(failures.join("; "))),
+                Err(_still_connecting) => {}
+            }
+        }
+    }
+
+    async fn connect_to(&self, node: Node) -> Result<Connection, String> {
+        let Node {
+            address,
+            tls,
+            shown,
+        } = node;
         let mut properties = ConnectionProperties::default();
         if let Some(name) = &self.connection_name {
             properties = properties.with_connection_name(name.as_str().into());
@@ -211,10 +289,10 @@ impl RabbitMq {
         );
         match tokio::time::timeout(limit, connecting).await {
             Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(error)) => Err(SourceError::new(connect_error(&shown, &error, encrypted))),
-            Err(_) => Err(SourceError::new(format!(
+            Ok(Err(error)) => Err(connect_error(&shown, &error, encrypted)),
+            Err(_) => Err(format!(
                 "RabbitMQ at {shown} did not respond within {limit:?}: check the host and port in the URL"
-            ))),
+            )),
         }
     }
 }
@@ -274,6 +352,10 @@ mod tests {
             ("amqp://u:secret@[::1]:5672", "IPv6"),
             ("amqp://u:secret@h/", "virtual host"),
             ("amqp://u:secret@h?heartbeat=x", "cannot be parsed"),
+            ("amqp://u:secret@a,b", "a whole URL for each node"),
+            ("amqp://u:secret@a/v,b/v", "a whole URL for each node"),
+            ("amqp://u:secret@a,amqp://u:secret", "port"),
+            ("amqp://u:secret@a,amqp://u:secret@b/v", "differ"),
         ] {
             let problems = RabbitMq::new(url).problems();
             assert_eq!(problems.len(), 1, "{url}: {problems:?}");
@@ -285,11 +367,26 @@ mod tests {
             "amqp://h/%2f",
             "amqp://u:p@h:1/v?heartbeat=5",
             "amqp://127.0.0.1:5672/v",
+            "amqp://u:p,q@a/%2f, amqp://b",
         ] {
             assert!(RabbitMq::new(url).problems().is_empty(), "{url}");
         }
         let encrypted = RabbitMq::new("amqps://h").problems();
         assert_eq!(encrypted.is_empty(), cfg!(feature = "tls"));
+    }
+
+    #[test]
+    fn a_node_has_defaults_for_the_login_and_heartbeat() {
+        let list = "amqp://a,amqp://u:first@b?heartbeat=30,amqp://u:own@c";
+        let nodes = RabbitMq::new(list).nodes(&list.into()).unwrap();
+        let settings = nodes.iter().map(|Node { address, .. }| {
+            (
+                &*address.authority.userinfo.password,
+                address.query.heartbeat,
+            )
+        });
+        let expected = [("first", Some(10)), ("first", Some(30)), ("own", Some(10))];
+        assert_eq!(Vec::from_iter(settings), expected);
     }
 
     #[test]

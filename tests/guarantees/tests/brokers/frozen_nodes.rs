@@ -97,6 +97,26 @@ async fn a_rabbitmq_publisher_reconnects() {
 }
 
 #[tokio::test]
+async fn rabbitmq_is_reached_behind_a_dead_and_a_frozen_node() {
+    let queue = rabbitmq::TestQueue::new(QueueKind::Classic).await;
+    let nodes = Nodes::of("AMQP_URL", queue.server()).await;
+    nodes.proxy.hold();
+    let [frozen, healthy] = &nodes.urls;
+    let broker = RabbitMq::new(format!(
+        "amqp://127.0.0.1:1,{frozen}?connection_timeout=3600000,{healthy}"
+    ));
+    let (publisher, message) = (broker.publisher(), order("m-1"));
+    let sandbox = Sqlite::fresh(3).await;
+    let (published, running) = tokio::join!(
+        publisher.publish(&queue.name, &message),
+        billing(&sandbox, broker.queue(&queue.name)).start()
+    );
+    published.unwrap();
+    until_billed(&sandbox, "m-1").await;
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn a_redis_publisher_reconnects() {
     let stream = redis::TestStream::new().await;
     let nodes = Nodes::of("REDIS_URL", stream.server()).await;
