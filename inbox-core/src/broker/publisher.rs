@@ -34,6 +34,9 @@ pub trait Publisher: Send + Sync {
     /// An outbox records this name, and an inbox whose relay has another one does not start until an operator accepts
     /// it. The name is logged and must stay the same across restarts, so it must not contain credentials.
     ///
+    /// Name a cluster like `kafka:a:9092,b:9092`. Two such names are one broker if they are equal up to the first colon
+    /// and share a node.
+    ///
     /// # Examples
     ///
     /// ```

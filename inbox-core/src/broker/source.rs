@@ -138,6 +138,9 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// The inbox raises an alert if processes with the same name run different consumers. Operators see the name, so it
     /// must not contain credentials. Defaults to `None`, which disables the alert.
+    ///
+    /// In a name like `orders on kafka:a,b`, the part after `on` is compared as a
+    /// [broker name](crate::Publisher::broker_name).
     fn queue_name(&self) -> Option<String> {
         None
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError, ProcessState, Status, TableStats};
 use crate::db::{InboxDatabase, StatisticsRows, StoredMessage, Timestamped, Unfinished};
+use crate::maintenance::is_same_queue;
 use crate::maintenance::partitions;
 use crate::maintenance::reports::ProcessReport;
 use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
@@ -266,7 +267,10 @@ pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
     }
     let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
     for (queue, consumers) in &readers {
-        for (_, others) in readers.iter().filter(|(other, _)| other == queue) {
+        for (_, others) in readers
+            .iter()
+            .filter(|(other, _)| is_same_queue(other, queue))
+        {
             for name in consumers.difference(others) {
                 missing.entry(name).or_default().insert(queue.as_str());
             }

@@ -15,7 +15,8 @@ use crate::db::{InboxDatabase, InspectOptions, Inspection, SessionConfig, Severi
 use crate::dispatch::{PayloadLimit, SourceChecks};
 use crate::inbox::Inbox;
 use crate::maintenance::{
-    NotRegistered, check_broker, inspect, migrate_tables, record_broker, recorded_namespace,
+    BrokerName, NotRegistered, check_broker, inspect, migrate_tables, record_broker,
+    recorded_namespace,
 };
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
@@ -48,15 +49,17 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         Err(of_database) => problems.extend_from_slice(of_database),
     }
     let cli_options = cli_options(&config.tables);
-    let mut first_broker = None;
-    if let (Some(name), Ok(inspection)) = (&config.broker_name, &inspection)
+    let publisher = config.publishers.first().filter(|_| config.checks_broker);
+    let broker = publisher.map(|it| BrokerName::new(it.as_ref(), config.broker_name.as_deref()));
+    let mut unrecorded_broker = None;
+    if let (Some(name), Ok(inspection)) = (&broker, &inspection)
         && !inspection
             .findings
             .iter()
             .any(|one| matches!(one.severity, Severity::Problem))
     {
         match check_broker(&config.pool, &inspection.statements, name, &cli_options).await {
-            Ok(is_recorded) => first_broker = (!is_recorded).then(|| name.clone()),
+            Ok(is_recorded) => unrecorded_broker = (!is_recorded).then(|| name.clone()),
             Err(problem) => problems.push(problem),
         }
     }
@@ -90,7 +93,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         _ => None,
     };
     let mut inbox = inbox.ok_or(BuildError { problems })?;
-    if let Some(name) = first_broker {
+    if let Some(name) = unrecorded_broker {
         let recorded = record_broker(&inbox.cx, &name, &cli_options).await;
         recorded.map_err(|problem| BuildError {
             problems: vec![problem],

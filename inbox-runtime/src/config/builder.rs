@@ -266,7 +266,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Adds a relay, which sends the messages in the [outbox](crate::guide::outbox) through `publisher`.
     ///
     /// An inbox can have one relay. Any number of processes can relay the same outbox, but `build()` fails if the
-    /// outbox belongs to [another broker](Publisher::broker_name). A service that only sends messages needs a relay,
+    /// outbox belongs to [another broker](Self::broker_name). A service that only sends messages needs a relay,
     /// but no sources or handlers.
     ///
     /// # Examples
@@ -279,8 +279,29 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # }
     /// ```
     pub fn relay(mut self, publisher: impl Publisher + 'static) -> Self {
-        self.config.broker_name = Some(publisher.broker_name());
         self.config.publishers.push(Arc::new(publisher));
+        self
+    }
+
+    /// Names the relay's broker, so that the outbox recognizes it at any address.
+    ///
+    /// By default, the outbox records the broker's [address](Publisher::broker_name). That cannot tell apart two
+    /// brokers that use `from_provider`, or two SQS accounts in one region. Give each broker and each virtual host its
+    /// own name, because the address is no longer compared.
+    ///
+    /// An existing outbox adopts the name from the first relay whose address it knows, so set the name before you
+    /// change the address. After that, [`build`](Self::build) fails for any other name until an operator
+    /// [accepts it](crate::admin::Outbox::accept_broker). It also fails if the name is blank.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.broker_name("payments-eu");
+    /// # }
+    /// ```
+    pub fn broker_name(mut self, name: impl Into<String>) -> Self {
+        self.config.broker_name = Some(name.into());
         self
     }
 

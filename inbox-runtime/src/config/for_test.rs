@@ -29,7 +29,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         replace_sources(config, broker);
         config.tables = config.tables.clone().prefix(prefix);
         config.migrate = true;
-        config.broker_name = None;
+        config.checks_broker = false;
         config.durability = Durability::primary();
         config.settings.retention.purge = None;
         config.settings.retention.partitions = None;

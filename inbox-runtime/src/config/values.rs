@@ -41,7 +41,8 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) propagated_headers: Vec<String>,
     /// The checks reject more than one.
     pub(super) publishers: Vec<Arc<dyn Publisher>>,
-    /// The broker that the outbox must belong to. `None` if no relay will run.
+    /// Whether the outbox must belong to the publisher's broker. The test kit sends nothing to it.
+    pub(super) checks_broker: bool,
     pub(super) broker_name: Option<String>,
     pub(super) state: StateMap,
     pub(super) repeated_state: Vec<&'static str>,
@@ -86,6 +87,7 @@ impl<Db: InboxDatabase> Config<Db> {
             classifiers: Classifiers::default(),
             propagated_headers: Vec::new(),
             publishers: Vec::new(),
+            checks_broker: true,
             broker_name: None,
             state: StateMap::new(),
             repeated_state: Vec::new(),

@@ -1,5 +1,6 @@
 //! Background work on the tables: migrations, the startup inspection, the purge, and monitoring reports.
 
+mod broker_name;
 mod consumers;
 mod id_rules;
 mod inspect;
@@ -11,6 +12,7 @@ mod relay;
 pub(crate) mod reporter;
 pub(crate) mod reports;
 
+pub(crate) use broker_name::{BrokerName, is_same_queue};
 pub(crate) use consumers::{ConsumerRecords, NotRegistered};
 pub(crate) use id_rules::FINGERPRINT_DIGITS;
 pub(crate) use inspect::inspect;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use inbox_core::__private::with_causes;
 use sqlx::Pool;
 
+use super::broker_name::BrokerName;
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, RelayRow, RelayRows, Standbys};
@@ -41,11 +42,11 @@ impl DeclaredRelay {
     }
 }
 
-/// Returns `true` if the outbox belongs to this broker, `false` if it has none yet, and otherwise a startup problem.
+/// Returns whether this name is already recorded, or a startup problem if the outbox belongs to another broker.
 pub(crate) async fn check_broker<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
-    name: &str,
+    name: &BrokerName,
     cli_options: &str,
 ) -> Result<bool, String> {
     let accepted = read_record::<Db>(pool, statements)
@@ -54,15 +55,17 @@ pub(crate) async fn check_broker<Db: InboxDatabase>(
     compare(accepted, name, cli_options)
 }
 
-/// Records the outbox's first broker. Returns a startup problem if a relay to another one was faster.
+/// Records a new name of the outbox's broker. Returns a startup problem if a relay to another one was faster.
+///
+/// Every list of nodes is recorded, so that all of a cluster's nodes can be replaced one after another.
 pub(crate) async fn record_broker<Db: InboxDatabase>(
     cx: &Context<Db>,
-    name: &str,
+    name: &BrokerName,
     cli_options: &str,
 ) -> Result<(), String> {
     let writing = update_record(cx, |record| {
-        if record.brokers.is_empty() {
-            record.brokers.push(name.to_owned());
+        if name.fits(&record.brokers) && !name.is_in(&record.brokers) {
+            record.brokers.push(name.as_str().to_owned());
         }
         record.brokers.clone()
     });
@@ -98,7 +101,7 @@ async fn update_record<Db: InboxDatabase, T>(
 
 fn compare(
     accepted: sqlx::Result<Vec<String>>,
-    name: &str,
+    name: &BrokerName,
     cli_options: &str,
 ) -> Result<bool, String> {
     let accepted = accepted.map_err(|error| {
@@ -107,9 +110,10 @@ fn compare(
             with_causes(&error)
         )
     })?;
-    if accepted.is_empty() || accepted.iter().any(|one| one == name) {
-        return Ok(!accepted.is_empty());
+    if name.fits(&accepted) {
+        return Ok(name.is_in(&accepted));
     }
+    let name = name.as_str();
     Err(format!(
         "the relay sends to `{name}`, but the outbox belongs to {}, so messages could reach the wrong broker; give \
          each service its own `.tables(..)`, or, if the broker has moved, run: inbox outbox accept-broker \

@@ -49,6 +49,11 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                 .to_owned(),
         );
     }
+    if config.broker_name.as_deref().map(str::trim) == Some("") {
+        problems.push(
+            "`broker_name` is blank; pass a name, or remove it to use the address".to_owned(),
+        );
+    }
     if config.publishers.len() > 1 {
         problems.push(
             "`.relay(..)` was called more than once, but an outbox has one publisher; for several brokers, implement \

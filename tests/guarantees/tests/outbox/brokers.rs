@@ -2,7 +2,8 @@
 
 use inbox_guarantees::{BuilderExt as _, on_each_database_tiered};
 use inbox_runtime::Inbox;
-use inbox_runtime::brokers::{MemoryBroker, Publisher as _};
+use inbox_runtime::brokers::{Kafka, MemoryBroker, Nats, Publisher, RabbitMq};
+use sqlx::Sqlite;
 
 use crate::producer::Producer;
 
@@ -48,3 +49,53 @@ on_each_database_tiered!(
         relay(&own).build().await.unwrap();
     }
 );
+
+async fn is_accepted(
+    producer: &Producer<Sqlite>,
+    publisher: impl Publisher + 'static,
+    name: Option<&str>,
+) -> bool {
+    let mut builder = producer.sandbox.builder().relay(publisher);
+    if let Some(name) = name {
+        builder = builder.broker_name(name);
+    }
+    let Err(error) = Box::pin(builder.build()).await else {
+        return true;
+    };
+    assert!(error.to_string().contains("accept-broker"), "{error}");
+    false
+}
+
+#[tokio::test]
+async fn lists_that_share_a_node_are_one_broker() {
+    let producer = Producer::new().await;
+    for (list, expected) in [
+        ("a:1,b:1", true),
+        ("c:1,d:1", false),
+        ("c:1,a:1", true),
+        ("c:1,d:1", true),
+        ("a:2", false),
+    ] {
+        let accepted = is_accepted(&producer, Kafka::new(list).publisher(), None).await;
+        assert_eq!(accepted, expected, "{list}");
+    }
+    assert!(!is_accepted(&producer, Nats::new("a:1").publisher(), None).await);
+}
+
+#[tokio::test]
+async fn a_name_is_adopted_at_a_known_address_and_then_replaces_it() {
+    let producer = Producer::new().await;
+    for (list, name, expected) in [
+        ("amqp://u:p@a/v,amqp://u:p@b/v", None, true),
+        ("amqp://a/other,amqp://b/other", None, false),
+        ("amqp://z/v", Some("main"), false),
+        ("amqp://a/v", Some("main"), true),
+        ("amqp://z/v", Some("main"), true),
+        ("amqp://a/v", Some("other"), false),
+        ("amqp://a/v", None, true),
+    ] {
+        let accepted = is_accepted(&producer, RabbitMq::new(list).publisher(), name).await;
+        assert_eq!(accepted, expected, "{list} {name:?}");
+    }
+    assert!(!is_accepted(&producer, Nats::new("a").publisher(), Some("main")).await);
+}
