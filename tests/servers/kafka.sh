@@ -20,18 +20,20 @@ kafka_fetch() {
 kafka_ports() { echo clients tls controller; }
 # These flags speed up startup, and leave CPU and memory for the tests.
 KAFKA_JVM=(-Xmx384m -XX:+UseSerialGC -XX:TieredStopAtLevel=1)
-kafka_start() {
+kafka_new_id() { head -c 16 /dev/urandom | base64 | tr '+/' 'AB' | tr -d '=\n'; }
+kafka_start() { kafka_serve kafka ''; }
+kafka_serve() { # kafka_serve SERVER SETTINGS
     local home jars listeners flush=9223372036854775807
-    home=$(folder kafka) jars=$(kafka_jars)
-    listeners=PLAINTEXT://127.0.0.1:$(port kafka clients),TLS://127.0.0.1:$(port kafka tls)
+    home=$(folder "$1") jars=$(kafka_jars)
+    listeners=PLAINTEXT://127.0.0.1:$(port "$1" clients),TLS://127.0.0.1:$(port "$1" tls)
     cat "$CERTIFICATES"/server.{key,pem} >"$home/keystore.pem"
     [ "${SERVICES_DURABLE:-0}" != 1 ] || flush=1
     # The last line wins, so the extra settings can override these.
     cat >"$home/server.properties" <<END
 process.roles=broker,controller
 node.id=1
-controller.quorum.voters=1@127.0.0.1:$(port kafka controller)
-listeners=$listeners,CONTROLLER://127.0.0.1:$(port kafka controller)
+controller.quorum.voters=1@127.0.0.1:$(port "$1" controller)
+listeners=$listeners,CONTROLLER://127.0.0.1:$(port "$1" controller)
 advertised.listeners=$listeners
 listener.security.protocol.map=PLAINTEXT:PLAINTEXT,TLS:SASL_SSL,CONTROLLER:PLAINTEXT
 listener.name.tls.sasl.enabled.mechanisms=SCRAM-SHA-512
@@ -57,6 +59,7 @@ group.initial.rebalance.delay.ms=0
 group.min.session.timeout.ms=1000
 log.cleaner.dedupe.buffer.size=8388608
 log.flush.interval.messages=$flush
+$2
 ${KAFKA_EXTRA_CONF:-}
 END
     cat >"$home/log4j2.properties" <<'END'
@@ -70,16 +73,17 @@ END
     local java=(java "${KAFKA_JVM[@]}" "-Dlog4j2.configurationFile=$home/log4j2.properties" -cp "$jars/*")
     if [ ! -e "$home/initialised" ]; then
         rm -rf "$home/data"
-        [ -s "$home/cluster" ] || head -c 16 /dev/urandom | base64 | tr '+/' 'AB' | tr -d '=\n' >"$home/cluster"
+        [ -s "$home/cluster" ] || kafka_new_id >"$home/cluster"
         "${java[@]}" kafka.tools.StorageTool format -t "$(<"$home/cluster")" -c "$home/server.properties" \
             --add-scram 'SCRAM-SHA-512=[name=inbox,password=inbox]' >>"$home/log" 2>&1 </dev/null ||
             fail "Kafka's storage could not be formatted" "tail $home/log; it needs Java 17: $(java -version 2>&1 | head -n 1)"
         : >"$home/initialised"
     fi
-    launch kafka main "${java[@]}" kafka.Kafka "$home/server.properties"
+    launch "$1" main "${java[@]}" kafka.Kafka "$home/server.properties"
 }
-kafka_ready() { # looks for the last startup message; each start has a new log
-    grep -q 'Kafka Server started' "$(folder kafka)/log" && listening "$(port kafka clients)"
+kafka_ready() { kafka_accepts kafka; }
+kafka_accepts() { # kafka_accepts SERVER: looks for the last startup message; each start has a new log
+    grep -q 'Kafka Server started' "$(folder "$1")/log" && listening "$(port "$1" clients)"
 }
 kafka_env() {
     echo "KAFKA_BROKERS=127.0.0.1:$(port kafka clients)"
