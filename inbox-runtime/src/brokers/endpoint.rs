@@ -186,12 +186,12 @@ impl Locator {
         let Some(endpoint) = self.fixed() else {
             return system.to_owned();
         };
-        let mut nodes = Vec::new();
+        let (mut nodes, mut first_path) = (Vec::new(), None);
         for url in urls(&endpoint.address).into_iter().map(redacted_url) {
             let place = split_scheme(&url).1.rsplit('@').next().unwrap_or_default();
             let (hosts, path) = place.split_at(place.find('/').unwrap_or(place.len()));
-            // Each node has the path, because two virtual hosts or databases on one node are different brokers.
-            let path = path.trim_end_matches('/').replace(',', "%2C");
+            // The first URL selects the virtual host or database. Another one on the same nodes is another broker.
+            let path = first_path.get_or_insert(path.trim_end_matches('/').replace(',', "%2C"));
             let hosts = hosts.split(',').map(str::trim);
             nodes.extend(hosts.map(|host| format!("{host}{path}")));
         }
@@ -356,7 +356,7 @@ mod tests {
             ("redis://:secret@h/", "x:h"),
             ("b:2, SSL://a:1", "x:a:1,b:2"),
             ("amqp://u:p@b/v?heartbeat=5,amqp://u:p@a/v", "x:a/v,b/v"),
-            ("redis://:secret@a,b/1", "x:a/1,b/1"),
+            ("redis://:secret@a/1,redis://b", "x:a/1,b/1"),
         ] {
             assert_eq!(Locator::Fixed(address.into()).broker_name("x"), name);
         }
