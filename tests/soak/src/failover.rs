@@ -224,7 +224,8 @@ pub(crate) async fn run(options: &Options, failovers: u32) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn start_logging(filter: &str) -> PathBuf {
+/// Writes the log of the services in this process to a new file, and returns its path.
+pub(crate) fn start_logging(filter: &str) -> PathBuf {
     let path = std::env::temp_dir().join(unique("inbox-soak") + ".log");
     let file = File::create(&path).expect("no log file");
     tracing_subscriber::fmt()

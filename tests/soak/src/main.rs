@@ -16,6 +16,7 @@ mod fleet;
 mod message;
 mod operator;
 mod options;
+mod pair;
 mod pooler;
 mod producer;
 mod progress;
