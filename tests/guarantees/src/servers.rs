@@ -74,6 +74,11 @@ impl OwnServer {
         self.command("crash");
     }
 
+    /// Kills the server and deletes its data. [`again`](Self::again) then starts an empty server on the same port.
+    pub fn erase(&self) {
+        self.command("erase");
+    }
+
     /// Suspends the server's processes. Connections stay open.
     pub fn pause(&self) {
         self.command("pause");
