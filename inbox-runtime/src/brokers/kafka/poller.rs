@@ -150,7 +150,11 @@ impl Poller {
     }
 
     fn on_revoked(&mut self, partitions: TopicPartitionList) {
-        let windows = self.stop_fetching(&partitions);
+        let windows: Vec<_> = partitions
+            .elements()
+            .iter()
+            .filter_map(|entry| self.fetcher.remove(entry.topic(), entry.partition()))
+            .collect();
         tracing::debug!(partitions = windows.len(), "partitions are revoked");
         self.member.shared.lock().revoke(&windows);
         let timeout = self.member.options.revoke_timeout;
@@ -164,22 +168,19 @@ impl Poller {
         self.committer.skip_delay();
     }
 
-    fn on_lost(&mut self, partitions: &TopicPartitionList) {
-        let windows = self.stop_fetching(partitions);
-        tracing::warn!(
-            partitions = windows.len(),
-            "the group evicted this member; its messages in flight will be redelivered to the new owners"
+    /// Ends the assignment, so that the source rejoins with a new client.
+    ///
+    /// An erased cluster also evicts its members. The old client would reject its lower leader epochs as outdated, and
+    /// never fetch again, without reporting an error.
+    fn on_lost(&self, partitions: &TopicPartitionList) {
+        let Member { client, shared, .. } = &self.member;
+        shared.lose(
+            "the Kafka group evicted this member, so its messages in flight will be redelivered"
+                .to_owned(),
         );
-        self.member.shared.lock().close_windows(&windows);
-        unassign(&self.member.client, partitions);
-    }
-
-    fn stop_fetching(&mut self, partitions: &TopicPartitionList) -> Vec<WindowId> {
-        partitions
-            .elements()
-            .iter()
-            .filter_map(|entry| self.fetcher.remove(entry.topic(), entry.partition()))
-            .collect()
+        // Otherwise the client would start to rejoin, and compete with its successor.
+        client.unsubscribe();
+        unassign(client, partitions);
     }
 
     /// Releases revoked partitions once they are settled and committed, or their deadlines have passed.

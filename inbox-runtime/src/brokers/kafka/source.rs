@@ -93,7 +93,7 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// When a partition is revoked, no more of its records start. Running handlers get
 /// [`revoke_timeout`](Self::revoke_timeout) to finish, and then the offset is committed. If the group has already
-/// evicted this member, the offset is not committed.
+/// evicted this member, the offset is not committed, and the source reconnects.
 ///
 /// The default `partition.assignment.strategy` is `cooperative-sticky`. All members of a group must use the same
 /// strategy.
@@ -109,6 +109,9 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// librdkafka reconnects automatically, and unacknowledged deliveries stay valid as long as the member remains in the
 /// group. If no broker responds for `session.timeout.ms`, the inbox closes the source and opens it again.
+///
+/// The source recovers when its cluster is replaced with an empty one. If you recreate only a topic, stop its consumers
+/// first, because librdkafka can keep its old position and skip the new records.
 ///
 /// # Examples
 ///
