@@ -80,6 +80,10 @@ impl ConsumerDeclaration {
 
     /// Sets where in the stream the consumer starts. Defaults to the oldest message.
     ///
+    /// With any other position, a running source does not recreate a consumer that disappears, because that could skip
+    /// messages. It stays down and reports the reason. If the stream is recreated, its sequence numbers start again, so
+    /// remove a [`DeliverFrom::Sequence`] before the next start.
+    ///
     /// # Examples
     ///
     /// ```
@@ -156,6 +160,12 @@ impl ConsumerDeclaration {
 
     pub(super) fn ack_wait_or_default(&self) -> Duration {
         self.ack_wait.unwrap_or(ACK_WAIT)
+    }
+
+    /// Returns `true` if a new consumer starts after the oldest message.
+    pub(super) fn skips_messages(&self) -> bool {
+        self.deliver_from
+            .is_some_and(|from| from != DeliverFrom::First)
     }
 
     /// Returns the declaration in JetStream's JSON format.

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -101,6 +101,8 @@ pub struct JetStreamSource {
     orders_by_subject: bool,
     /// Whether the last assignment was lost, possibly because of a message that the client cannot parse.
     was_lost: Arc<AtomicBool>,
+    /// Whether the source has consumed before, so that a missing consumer has lost its position.
+    was_opened: Arc<AtomicBool>,
 }
 
 impl Nats {
@@ -126,6 +128,7 @@ impl Nats {
             max_delay: MAX_DELAY,
             orders_by_subject: false,
             was_lost: Arc::default(),
+            was_opened: Arc::default(),
         }
     }
 }
@@ -232,6 +235,12 @@ impl JetStreamSource {
         let mut consumer = connection.consumer_info(id).await;
         if matches!(&consumer, Err(error) if error.is(ApiError::NO_CONSUMER)) {
             let declaration = self.declaration.as_ref().ok_or_else(|| self.missing())?;
+            if declaration.skips_messages() && self.was_opened.load(Ordering::Relaxed) {
+                return Err(SourceError::new(format!(
+                    "the {id} no longer exists, and recreating it with the declared `deliver_from` could skip \
+                     messages; remove `deliver_from`, or restart the service if that position is still correct"
+                )));
+            }
             let declared = json!({
                 "stream_name": id.stream,
                 "config": declaration.config(&id.name),
@@ -383,6 +392,7 @@ impl Source for JetStreamSource {
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
         }
+        self.was_opened.store(true, Ordering::Relaxed);
         let (id, was_lost) = (self.consumer.clone(), Arc::clone(&self.was_lost));
         assignment::open(connection, id, info, prefetch, self.is_extended, was_lost).await
     }

@@ -15,7 +15,9 @@ use inbox_guarantees::{
     unique,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats, PublishError};
+use inbox_runtime::brokers::{
+    ConsumerDeclaration, DeliverFrom, JetStreamSource, Nats, PublishError,
+};
 use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{
     Attempt, Envelope, HandlerError, InboxBuilder, MessageId, RetryPolicy, SourceConfig, State, Tx,
@@ -770,6 +772,34 @@ async fn a_deleted_consumer_is_detected_immediately() {
     for id in ["m-1", "m-2"] {
         sandbox.assert_stored_once(id).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_consumer_is_not_recreated_at_a_position_that_skips_messages() {
+    let sandbox = Postgres::fresh(6).await;
+    let stream = TestStream::without_consumer(&environment("NATS_URL"), json!({})).await;
+    stream.publish(order("m-1")).await;
+    stream.publish(order("m-2")).await;
+    let start = |from| {
+        let source = stream
+            .source()
+            .declare(ConsumerDeclaration::new().deliver_from(from));
+        of(&sandbox, &Runs::new()).source("orders", source).start()
+    };
+    let running = start(DeliverFrom::Sequence(2)).await;
+    sandbox.until_count(1, "ledger").await;
+    stream.until_all_acked().await;
+
+    stream.delete().await;
+    stream.make(json!({})).await;
+    stream.publish(order("m-3")).await;
+    until_reported(&running.monitor(), &["remove `deliver_from`"]).await;
+    running.stop().await;
+
+    let running = start(DeliverFrom::First).await;
+    sandbox.until_count(2, "ledger").await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger().await, ["m-2", "m-3"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
