@@ -10,8 +10,8 @@ redis_bin() {
     esac
 }
 redis_installed() { [ -x "$(redis_bin)" ] && command -v redis-cli >/dev/null; }
-redis_ports() { echo client; }
-redis_start() { redis_serve redis --appendonly yes; }
+redis_ports() { echo client bus; }
+redis_start() { redis_serve redis --appendonly yes --cluster-port "$(port redis bus)"; }
 redis_serve() { # redis_serve SERVER ARGUMENT...
     local sync=no listen=(--port "$(port "$1" client)")
     ! requires_tls || listen=(--port 0 --tls-port "$(port "$1" client)" --tls-ca-cert-file "$CERTIFICATES/ca.pem"

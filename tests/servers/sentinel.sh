@@ -3,7 +3,7 @@
 
 for node in "${SENTINEL[@]}"; do
     eval "${node}_installed() { redis_installed; }
-        ${node}_ports() { redis_ports; }
+        ${node}_ports() { echo client; }
         ${node}_start() { sentinel_serve $node; }
         ${node}_ready() { redis_responds $node; }
         ${node}_env() { sentinel_env $node; }"

@@ -11,7 +11,8 @@ use redis::{
     RedisResult,
 };
 
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
+use super::sentinel::find_primary;
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted, urls};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,8 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// Create a source with [`stream`](Self::stream) and a publisher with [`publisher`](Self::publisher).
 ///
-/// The address must point to the primary. Redis Cluster redirections are not followed. With Sentinel, look up the
-/// primary in [`from_provider`](Self::from_provider).
+/// The address must point to the primary, or to its [sentinels](Self::sentinel). Redis Cluster redirections are not
+/// followed: `build()` rejects a source with the fixed address of a cluster's node, and a redirected publish fails.
 ///
 /// # Examples
 ///
@@ -36,8 +37,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Durability
 ///
 /// Redis confirms a write before a replica has it, so **a failover can lose the newest entries even though they were
-/// confirmed**. A producer can guard against this by following `XADD` with `WAIT`, but
-/// [`RedisPublisher`](super::RedisPublisher) does not. A power failure also loses recent entries unless you set
+/// confirmed**. To prevent that, use [`wait_for_replicas`](super::RedisPublisher::wait_for_replicas), or follow `XADD`
+/// with `WAIT` in other clients. A power failure also loses recent entries unless you set
 /// `appendfsync always`. Without `appendonly yes`, a crash loses everything since the last snapshot.
 ///
 /// Only the producer can resend lost entries, which is safe if it reuses their message ids. Acks can be lost in the
@@ -47,6 +48,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Redis {
     pub(super) locator: Locator,
+    /// The name of the primary, if the address is that of its sentinels.
+    pub(super) service: Option<String>,
 }
 
 impl Redis {
@@ -67,7 +70,10 @@ impl Redis {
     /// ```
     pub fn new(url: impl Into<Endpoint>) -> Self {
         let locator = Locator::Fixed(url.into());
-        Self { locator }
+        Self {
+            locator,
+            service: None,
+        }
     }
 
     /// Creates settings that call `provider` for the address and credentials before each connection.
@@ -88,11 +94,50 @@ impl Redis {
         F: Future<Output = Result<Endpoint, BoxError>> + Send + 'static,
     {
         let locator = Locator::provided(provider);
-        Self { locator }
+        Self {
+            locator,
+            service: None,
+        }
+    }
+
+    /// Treats the address as a list of sentinels, and connects to the primary that they monitor as `service`.
+    ///
+    /// Separate the sentinels' URLs with commas, and include their ports. Sources and publishers ask for the primary
+    /// whenever they connect, so they follow a failover. It can still [lose messages](Self#durability).
+    ///
+    /// The first URL has the primary's database, and the credentials for all servers. [`Endpoint::user`] and
+    /// [`Endpoint::token`] override them only for the primary, so use those if the sentinels have another password or
+    /// none. Both users need `+role`, and the sentinels' also needs `+sentinel|masters`.
+    ///
+    /// TLS applies to all servers. The primary's certificate must be valid for the address that the sentinels announce.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Endpoint, Redis};
+    /// let sentinels = Endpoint::new("redis://a:26379,redis://b:26379,redis://c:26379");
+    /// let broker = Redis::new(sentinels.user("shop", "secret")).sentinel("mymaster");
+    /// let publisher = broker.publisher().wait_for_replicas(2);
+    /// ```
+    #[must_use]
+    pub fn sentinel(mut self, service: impl Into<String>) -> Self {
+        self.service = Some(service.into());
+        self
+    }
+
+    /// Returns a name that no failover changes. It includes the service, because sentinels can monitor several.
+    pub(super) fn name(&self) -> String {
+        match &self.service {
+            // A colon would start the list of nodes.
+            Some(service) => self
+                .locator
+                .broker_name(&format!("redis/{}", service.replace(':', "%3A"))),
+            None => self.locator.broker_name("redis"),
+        }
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        target(self.locator.fixed()?).err()
+        self.target(self.locator.fixed()?).err()
     }
 
     /// Opens a connection that does not reconnect. `timeout` limits the wait for each response.
@@ -101,11 +146,23 @@ impl Redis {
         timeout: Duration,
     ) -> Result<MultiplexedConnection, SourceError> {
         let endpoint = self.locator.endpoint().await?;
-        let (server, tls) = target(&endpoint).map_err(SourceError::new)?;
+        let Target {
+            nodes,
+            mut server,
+            tls,
+        } = self.target(&endpoint).map_err(SourceError::new)?;
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(Some(timeout));
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, open(server, tls.as_ref(), config))
+        let opening = async {
+            if let Some(service) = &self.service {
+                let finding = find_primary(&nodes, service, server.redis_settings(), tls.as_ref());
+                let primary = Box::pin(finding).await?;
+                server = server.set_addr(primary);
+            }
+            open(server, tls.as_ref(), config).await
+        };
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, opening)
             .await
             .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
         connected.map_err(|error| {
@@ -121,6 +178,47 @@ impl Redis {
             })
         })
     }
+
+    fn target(&self, endpoint: &Endpoint) -> Result<Target, String> {
+        let nodes = urls(&endpoint.address).into_iter().map(parse);
+        let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
+        let (([server], _) | ([server, ..], Some(_))) = (&nodes[..], &self.service) else {
+            return Err(format!(
+                "{} has several Redis servers; pass only the primary, or call `Redis::sentinel` if they are sentinels",
+                redacted(&endpoint.address)
+            ));
+        };
+        let has_tls = |node: &ConnectionInfo| matches!(node.addr(), ConnectionAddr::TcpTls { .. });
+        let tls = endpoint.encryption(nodes.iter().any(has_tls))?;
+        let login = server.redis_settings().clone();
+        let login = match &endpoint.credentials {
+            Some(Credentials::User(user, password)) => {
+                login.set_username(user).set_password(password)
+            }
+            // The URL's user is the sentinels'.
+            Some(Credentials::Token(token)) if self.service.is_some() => {
+                login.set_username("default").set_password(token)
+            }
+            Some(Credentials::Token(token)) => login.set_password(token),
+            Some(Credentials::Nats(_)) => return Err(ONLY_NATS.to_owned()),
+            None => login,
+        };
+        let server = server
+            .clone()
+            // RESP3 responses have different shapes.
+            .set_redis_settings(login.set_protocol(ProtocolVersion::RESP2))
+            .set_tcp_settings(TcpSettings::default().set_nodelay(true));
+        Ok(Target { nodes, server, tls })
+    }
+}
+
+/// A validated endpoint.
+struct Target {
+    /// The endpoint's URLs.
+    nodes: Vec<ConnectionInfo>,
+    /// The first URL, with the primary's credentials.
+    server: ConnectionInfo,
+    tls: Option<Tls>,
 }
 
 async fn open(
@@ -145,24 +243,6 @@ async fn open(
     // The task ends when the last clone of the connection is dropped.
     tokio::spawn(driver);
     Ok(connection)
-}
-
-/// Returns the address with its credentials, and the TLS settings.
-fn target(endpoint: &Endpoint) -> Result<(ConnectionInfo, Option<Tls>), String> {
-    let server = parse(&endpoint.address)?;
-    let tls = endpoint.encryption(matches!(server.addr(), ConnectionAddr::TcpTls { .. }))?;
-    let login = server.redis_settings().clone();
-    let login = match &endpoint.credentials {
-        Some(Credentials::User(user, password)) => login.set_username(user).set_password(password),
-        Some(Credentials::Token(token)) => login.set_password(token),
-        Some(Credentials::Nats(_)) => return Err(ONLY_NATS.to_owned()),
-        None => login,
-    };
-    let server = server
-        // RESP3 responses have different shapes.
-        .set_redis_settings(login.set_protocol(ProtocolVersion::RESP2))
-        .set_tcp_settings(TcpSettings::default().set_nodelay(true));
-    Ok((server, tls))
 }
 
 fn parse(url: &str) -> Result<ConnectionInfo, String> {

@@ -2,9 +2,11 @@
 
 mod assignment;
 mod broker;
+mod cluster;
 mod group;
 mod message;
 mod publisher;
+mod sentinel;
 mod server;
 mod source;
 

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::broker::Redis;
-use super::message;
+use super::{cluster, message};
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished};
 
 /// Every server accepts an entry up to this size, because its limits cannot be set below 1 MiB.
@@ -20,6 +20,9 @@ const LARGE: usize = 768 * 1024;
 
 /// How many connections a large entry must end before it counts as too large.
 const LARGE_TRIES: usize = 3;
+
+/// The Pub/Sub channel on which a new connection tests the replicas.
+const PROBE_CHANNEL: &str = "inbox:probe";
 
 /// The response to `XADD`: the entry's id, or `None` if the stream does not exist.
 type Response = RedisResult<Option<String>>;
@@ -34,7 +37,7 @@ type Response = RedisResult<Option<String>>;
 /// a connection of its own, and fails with [`Invalid`](PublishError::Invalid) if it exceeds the server's limits.
 ///
 /// An unconfirmed message counts as not published, although Redis may have added it. Redis can also lose a confirmed
-/// message; see [Durability](Redis#durability).
+/// message; see [`wait_for_replicas`](Self::wait_for_replicas).
 ///
 /// # Examples
 ///
@@ -52,6 +55,7 @@ type Response = RedisResult<Option<String>>;
 pub struct RedisPublisher {
     broker: Redis,
     confirm_timeout: Duration,
+    replicas: u32,
     connection: Arc<Mutex<Option<MultiplexedConnection>>>,
 }
 
@@ -69,6 +73,7 @@ impl Redis {
         RedisPublisher {
             broker: self.clone(),
             confirm_timeout: CONFIRM_TIMEOUT,
+            replicas: 0,
             connection: Arc::default(),
         }
     }
@@ -90,27 +95,95 @@ impl RedisPublisher {
         self
     }
 
+    /// Sets how many replicas must have a message before it counts as published. Defaults to 0.
+    ///
+    /// **Pass the number of all replicas that can be promoted.** With fewer, a failover can promote one that lacks the
+    /// message. Publishing then pauses while any of the servers is down, including a former primary.
+    ///
+    /// If too few replicas respond within a tenth of the [`confirm_timeout`](Self::confirm_timeout), publishing fails
+    /// with [`Failed`](PublishError::Failed). The entry stays in the stream, but retries add no copies until the
+    /// replicas respond again. A relay retries indefinitely, and raises an alert once the outbox lags by a minute.
+    ///
+    /// This adds a `WAIT` to each batch. The Redis user needs `+wait +publish &inbox:probe`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// let publisher = broker.publisher().wait_for_replicas(2);
+    /// # }
+    /// ```
+    #[must_use]
+    pub const fn wait_for_replicas(mut self, count: u32) -> Self {
+        self.replicas = count;
+        self
+    }
+
+    /// Connects if enough replicas respond. Each failure ends its connection, so retries cannot fill the stream.
+    async fn connect(&self) -> Result<MultiplexedConnection, SourceError> {
+        let mut conn = self.broker.connect(Duration::MAX).await?;
+        if self.replicas > 0 {
+            // Without a write, `WAIT` also counts a frozen replica. `PUBLISH` is replicated, and stores nothing.
+            let probe = redis::cmd("PUBLISH")
+                .arg((PROBE_CHANNEL, ""))
+                .exec_async(&mut conn)
+                .await;
+            probe.map_err(|error| {
+                SourceError::new(format!(
+                    "cannot test the replicas with `PUBLISH {PROBE_CHANNEL}`: {error}"
+                ))
+            })?;
+            self.replicate(&mut conn).await?;
+        }
+        Ok(conn)
+    }
+
+    /// Waits until enough replicas have everything that `conn` wrote. `WAIT` ignores the writes of other connections.
+    async fn replicate(&self, conn: &mut MultiplexedConnection) -> Result<(), SourceError> {
+        let required = self.replicas;
+        if required == 0 {
+            return Ok(());
+        }
+        // Zero would wait forever.
+        let millis = (self.confirm_timeout.as_millis() / 10).clamp(1, u32::MAX.into());
+        let found: RedisResult<u32> = redis::cmd("WAIT")
+            .arg((required, millis))
+            .query_async(conn)
+            .await;
+        match found {
+            Ok(found) if found >= required => Ok(()),
+            Ok(found) => Err(SourceError::new(format!(
+                "only {found} of {required} Redis replicas responded within {millis} ms; restore the others, or lower \
+                 `wait_for_replicas`"
+            ))),
+            Err(error) => Err(SourceError::new(format!("`WAIT` failed: {error}"))),
+        }
+    }
+
     async fn connection(&self) -> Result<MultiplexedConnection, SourceError> {
         let mut slot = self.connection.lock().await;
         match &*slot {
             Some(conn) => Ok(conn.clone()),
-            None => Ok(slot
-                .insert(self.broker.connect(Duration::MAX).await?)
-                .clone()),
+            None => Ok(slot.insert(self.connect().await?).clone()),
         }
     }
 
     async fn query(&self, adds: &Pipeline) -> Result<Vec<Response>, SourceError> {
-        let mut responses = adds.query_async(&mut self.connection().await?).await;
+        let mut conn = self.connection().await?;
+        let mut responses = adds.query_async(&mut conn).await;
         // The client only notices a closed idle connection when it uses it. At worst, the retry adds duplicates.
         if responses
             .as_ref()
             .is_err_and(RedisError::is_connection_dropped)
         {
             *self.connection.lock().await = None;
-            responses = adds.query_async(&mut self.connection().await?).await;
+            conn = self.connection().await?;
+            responses = adds.query_async(&mut conn).await;
         }
-        responses.map_err(|error| SourceError::new(format!("Redis did not respond: {error}")))
+        let responses = responses
+            .map_err(|error| SourceError::new(format!("Redis did not respond: {error}")))?;
+        self.replicate(&mut conn).await?;
+        Ok(responses)
     }
 
     /// Adds entries in one round trip, on the shared connection.
@@ -148,7 +221,10 @@ impl RedisPublisher {
             match response {
                 Err(error) if error.to_string().contains("invalid bulk length") => break,
                 Err(error) if error.is_connection_dropped() => {}
-                response => return confirmed(response),
+                response => {
+                    confirmed(response)?;
+                    return Ok(self.replicate(&mut conn).await?);
+                }
             }
             conn = self.responsive_connection().await?;
         }
@@ -160,7 +236,7 @@ impl RedisPublisher {
     }
 
     async fn responsive_connection(&self) -> Result<MultiplexedConnection, Unpublished> {
-        let mut conn = self.broker.connect(Duration::MAX).await?;
+        let mut conn = self.connect().await?;
         let pong: RedisResult<()> = redis::cmd("PING").query_async(&mut conn).await;
         match pong {
             Err(error) if error.code() != Some("NOPERM") => Err(error.into()),
@@ -181,7 +257,7 @@ impl Publisher for RedisPublisher {
     }
 
     fn broker_name(&self) -> String {
-        self.broker.locator.broker_name("redis")
+        self.broker.name()
     }
 
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
@@ -235,7 +311,7 @@ fn classify(error: RedisError) -> Unpublished {
         // The key holds a value that is not a stream.
         Some("WRONGTYPE") => Unpublished::Unroutable,
         Some("NOPERM" | "OOM") => Unpublished::Rejected(error.to_string()),
-        _ => error.into(),
+        _ => cluster::explain(&error).into(),
     }
 }
 
@@ -244,6 +320,7 @@ impl fmt::Debug for RedisPublisher {
         f.debug_struct("RedisPublisher")
             .field("broker", &self.broker)
             .field("confirm_timeout", &self.confirm_timeout)
+            .field("replicas", &self.replicas)
             .finish_non_exhaustive()
     }
 }

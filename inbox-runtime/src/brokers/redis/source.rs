@@ -15,7 +15,7 @@ use redis::{RedisError, RedisResult};
 use super::broker::Redis;
 use super::group::Group;
 use super::server::ServerInfo;
-use super::{assignment, message};
+use super::{assignment, cluster, message};
 use crate::brokers::common::sole_reader;
 
 const LEASE: Duration = Duration::from_secs(30);
@@ -172,6 +172,10 @@ impl RedisSource {
     }
 
     async fn read_settings(&self, conn: &mut MultiplexedConnection) -> RedisResult<BrokerInfo> {
+        if self.broker.locator.fixed().is_some() && cluster::is_node(conn).await? {
+            let problem = format!("cannot use {}: {}", self.group, cluster::REMEDY);
+            return Ok(BrokerInfo::new(self.capabilities()).problems([problem]));
+        }
         // `INFO` may be forbidden. If the connection was lost, the next command reports it.
         let info = redis::cmd("INFO").query_async(conn).await;
         let info = ServerInfo(info.unwrap_or_default());
@@ -196,6 +200,7 @@ impl RedisSource {
     }
 
     fn failed(&self, error: &RedisError) -> SourceError {
+        let error = cluster::explain(error);
         SourceError::new(format!("cannot use {}: {error}", self.group))
     }
 }
@@ -221,12 +226,13 @@ impl Source for RedisSource {
     }
 
     fn queue_name(&self) -> Option<String> {
-        let broker = self.broker.locator.broker_name(self.system());
+        let broker = self.broker.name();
         Some(format!("{} on {broker}", self.group))
     }
 
     fn reservations(&self) -> Vec<Reservation> {
-        vec![sole_reader(&self.broker.locator, &self.group.to_string())]
+        let broker = (&self.broker.locator, &self.broker.service);
+        vec![sole_reader(broker, &self.group.to_string())]
     }
 
     fn problems(&self) -> Vec<String> {
@@ -291,6 +297,10 @@ mod tests {
             (broker.stream("orders", ""), "has an empty name"),
             (broker.stream("a", "b").lease(Duration::ZERO), "is 0ns"),
             (broker.stream("a", "b").lease(Duration::MAX), "to 1 hour"),
+            (
+                Redis::new("redis://:hunter2@a,redis://:hunter2@b").stream("a", "b"),
+                "`Redis::sentinel`",
+            ),
             (
                 Redis::new("amqp://u:hunter2@h").stream("a", "b"),
                 "`amqp://u:***@h`",

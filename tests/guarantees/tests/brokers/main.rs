@@ -22,5 +22,6 @@ mod webhooks;
 
 mod slow {
     mod senders;
+    mod sentinel;
     mod tls;
 }

@@ -353,8 +353,37 @@ async fn a_publisher_replaces_a_connection_that_was_closed() {
     }
 }
 
+#[tokio::test]
+async fn a_publisher_adds_nothing_without_its_replicas() {
+    let stream = TestStream::new().await;
+    let publisher = Redis::new(&stream.url).publisher().wait_for_replicas(1);
+    let publisher = publisher.confirm_timeout(Duration::from_secs(10));
+    let result = publisher.publish(&stream.key, &order("m-1")).await;
+    let Err(PublishError::Failed { source, .. }) = result else {
+        panic!("{result:?}");
+    };
+    assert!(source.to_string().contains("only 0 of 1"), "{source}");
+    assert_eq!(stream.left().await, 0);
+}
+
 mod slow {
     use super::*;
+
+    #[tokio::test]
+    async fn a_node_of_a_cluster_is_refused_with_the_remedy() {
+        let server = OwnServer::start_with("redis", "REDIS_EXTRA_ARGS", "--cluster-enabled yes");
+        let (broker, sandbox) = (Redis::new(server.url("REDIS_URL")), Sqlite::fresh(3).await);
+        let built = billing(&sandbox, broker.stream("orders", GROUP))
+            .build()
+            .await;
+        let result = broker.publisher().publish("orders", &order("m-1")).await;
+        let Err(PublishError::Failed { source, .. }) = result else {
+            panic!("{result:?}");
+        };
+        for error in [built.unwrap_err().to_string(), source.to_string()] {
+            assert!(error.contains("without cluster mode"), "{error}");
+        }
+    }
 
     #[tokio::test]
     async fn build_warns_of_eviction_once_on_a_server_that_forbids_config() {

@@ -120,6 +120,19 @@ async fn redis_delivers_only_with_the_right_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn redis_with_sentinel_delivers_only_with_the_right_certificates() {
+    let servers = OwnServer::start_with("sentinel", "SERVICES_TLS", "1");
+    let sentinels = servers.url("REDIS_SENTINELS");
+    let adapter = |ca| {
+        let endpoint = Endpoint::new(&sentinels).tls(tls(ca, "client"));
+        let broker = Redis::new(endpoint).sentinel("inbox");
+        (broker.stream("orders", "billing"), broker.publisher())
+    };
+    delivers(adapter("ca"), "orders").await;
+    refuses(adapter("other-ca"), "orders", "UnknownIssuer").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn kafka_with_sasl_delivers_only_with_the_right_certificates() {
     let topic = TestTopic::new(1).await;
     let adapter = |endpoint: Endpoint| {

@@ -1,0 +1,71 @@
+//! Finds the primary with the client's Sentinel support.
+//!
+//! This happens only when a connection opens. A failover ends the old connections: the sentinels close them when they
+//! demote the primary, and commands time out if it is frozen.
+
+use std::io;
+
+use redis::sentinel::{SentinelClientBuilder, SentinelServerType};
+use redis::{ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisResult};
+
+use crate::brokers::tls::Tls;
+
+/// Returns the address of the primary of `service`. The client uses `login` to verify that server's role.
+pub(super) async fn find_primary(
+    sentinels: &[ConnectionInfo],
+    service: &str,
+    login: &RedisConnectionInfo,
+    tls: Option<&Tls>,
+) -> RedisResult<ConnectionAddr> {
+    let addresses = sentinels.iter().map(|one| match one.addr().clone() {
+        ConnectionAddr::Tcp(host, port) if tls.is_some() => ConnectionAddr::TcpTls {
+            host,
+            port,
+            insecure: false,
+            tls_params: None,
+        },
+        address => address,
+    });
+    let mut client = SentinelClientBuilder::new(addresses, service, SentinelServerType::Master)?;
+    let sentinel_login = sentinels.first().map(ConnectionInfo::redis_settings);
+    if let Some(user) = sentinel_login.and_then(RedisConnectionInfo::username) {
+        client = client.set_client_to_sentinel_username(user);
+    }
+    if let Some(password) = sentinel_login.and_then(RedisConnectionInfo::password) {
+        client = client.set_client_to_sentinel_password(password);
+    }
+    if let Some(user) = login.username() {
+        client = client.set_client_to_redis_username(user);
+    }
+    if let Some(password) = login.password() {
+        client = client.set_client_to_redis_password(password);
+    }
+    #[cfg(feature = "tls")]
+    if let Some(tls) = tls {
+        client = encrypted(client, tls);
+    }
+    let primary = client.build()?.async_get_client().await.map_err(|error| {
+        io::Error::other(format!(
+            "found no usable primary named `{service}`: {error}"
+        ))
+    })?;
+    Ok(primary.get_connection_info().addr().clone())
+}
+
+#[cfg(feature = "tls")]
+fn encrypted(client: SentinelClientBuilder, tls: &Tls) -> SentinelClientBuilder {
+    // The client takes no provider, and panics if the program has two and no default. This keeps an existing default.
+    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    let certificates = redis::TlsCertificates {
+        root_cert: tls.ca.clone(),
+        client_tls: tls.identity.clone().map(|identity| redis::ClientTlsConfig {
+            client_cert: identity.chain,
+            client_key: identity.key,
+        }),
+    };
+    client
+        .set_client_to_sentinel_tls_mode(redis::TlsMode::Secure)
+        .set_client_to_sentinel_certificates(certificates.clone())
+        .set_client_to_redis_tls_mode(redis::TlsMode::Secure)
+        .set_client_to_redis_certificates(certificates)
+}
