@@ -15,7 +15,7 @@ use crate::dispatch::{
     BrokerReceiver, Dispatcher, Job, Outcome, ProcessError, ProcessRequest, Processor, Route, nack,
     run_worker,
 };
-use crate::maintenance::{ConsumerRecords, Purge, Reporter};
+use crate::maintenance::{ConsumerRecords, Purge, Reporter, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
 use crate::process::Registered;
@@ -285,6 +285,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
                 .map(|relay| tokio::spawn(relay.run(Arc::clone(cx), handlers_ended.clone()))),
         );
         tasks.push(tokio::spawn(self.records.run(Arc::clone(cx))));
+        tasks.push(tokio::spawn(nodes::watch(Arc::clone(cx))));
         tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
         tasks.extend(
             self.reporter

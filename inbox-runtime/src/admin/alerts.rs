@@ -5,9 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError, ProcessState, Status, TableStats};
 use crate::db::{InboxDatabase, StatisticsRows, StoredMessage, Timestamped, Unfinished};
-use crate::maintenance::is_same_queue;
-use crate::maintenance::partitions;
 use crate::maintenance::reports::ProcessReport;
+use crate::maintenance::{is_same_queue, nodes, partitions};
 use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
 use crate::wording::{format_duration, list};
 
@@ -19,6 +18,19 @@ const MAX_DELAY: Duration = Duration::from_hours(1);
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 
 impl<Db: InboxDatabase> Admin<Db> {
+    /// Finds the database's nodes that are down, even if no process is running to report them.
+    pub(super) async fn node_alert(&self) -> Result<Option<Alert>, AdminError> {
+        let probing = self
+            .pool
+            .with(|pool| nodes::outage(pool, self.statements()));
+        Ok(probing.await?.map(|detail| Alert {
+            kind: AlertKind::DatabaseNodeDown,
+            subject: Subject::default(),
+            since: None,
+            detail,
+        }))
+    }
+
     /// Finds dead letters, blocked keys and problems with the outbox.
     pub(super) async fn unfinished_alerts(
         &self,

@@ -44,7 +44,8 @@ pub struct Status {
     pub consumers: BTreeMap<String, ConsumerStatus>,
     /// The processes that reported in the last ten minutes, running ones first.
     pub processes: Vec<ProcessStatus>,
-    /// Table statistics, which may be up to ten minutes old.
+    /// Table statistics, which may be up to ten minutes old. Empty if a Citus worker node is down and none are that
+    /// recent.
     pub tables: Vec<TableStats>,
 }
 
@@ -154,6 +155,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Ok(()) }
     /// ```
     pub async fn status(&self) -> Result<Status, AdminError> {
+        let node_alert = self.node_alert().await?;
         let now = self.now().await?;
         let counting = self.read(|conn, statements| {
             Box::pin(async move {
@@ -162,7 +164,10 @@ impl<Db: InboxDatabase> Admin<Db> {
                     .await
             })
         });
-        let (tables, measured_at) = self.recent_table_stats(now).await?;
+        let (tables, measured_at) = match self.recent_table_stats(now).await {
+            Err(_) if node_alert.is_some() => (Vec::new(), now),
+            stats => stats?,
+        };
         let mut status = Status {
             alerts: Vec::new(),
             unused_subscriptions: Vec::new(),
@@ -175,6 +180,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         let running = running_reports(&reports, now);
         status.add_reports(&reports, now);
         status.alerts = [
+            Vec::from_iter(node_alert),
             reported(&running),
             not_running(&status, &reports),
             partly_deployed(&running),

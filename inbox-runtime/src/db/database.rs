@@ -136,6 +136,18 @@ pub(crate) trait Storage:
         ready(Ok(()))
     }
 
+    /// Returns `true` if the server forwards statements to other nodes, which can fail separately.
+    fn has_nodes(_statements: &Self::Statements) -> bool {
+        false
+    }
+
+    /// Describes the nodes that the server cannot reach, if there are any. Requires [`has_nodes`](Self::has_nodes).
+    fn node_outage(
+        _conn: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<Option<String>>> + Send {
+        ready(Ok(None))
+    }
+
     /// Returns a SELECT of the open transactions that may have taken an id for `table`, if the server can list them.
     /// Each row has a number that identifies one until it ends, or NULL if there is none.
     #[must_use]

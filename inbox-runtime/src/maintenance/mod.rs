@@ -6,6 +6,7 @@ mod id_rules;
 mod inspect;
 mod migrate;
 mod namespace;
+pub(crate) mod nodes;
 pub(crate) mod partitions;
 pub(crate) mod purge;
 mod relay;

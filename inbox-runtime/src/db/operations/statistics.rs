@@ -1,5 +1,6 @@
 //! Measures the backlog and the size of the tables. Counts are bounded, and nothing is locked.
 
+use std::io;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use inbox_core::TableKind;
 
 use super::retention::{Expiry, PurgeTarget, is_needed};
-use crate::db::database::Partitioning;
+use crate::db::database::Storage;
 use crate::db::driver::dialect::{Dialect, age, count_up_to, time_literal};
 use crate::db::driver::query::{Query, one_row};
 use crate::db::driver::table_names::TableNames;
@@ -71,7 +72,7 @@ pub(crate) struct StatisticsRows<'c, Db: Dialect> {
     tables: &'c TableNames,
 }
 
-impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
+impl<'c, Db: Storage> StatisticsRows<'c, Db> {
     pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
         let tables = Db::table_names(statements);
         Self {
@@ -150,6 +151,12 @@ impl<'c, Db: Partitioning> StatisticsRows<'c, Db> {
     /// Measures the tables that grow.
     pub(crate) async fn sizes(&mut self, expiries: &[Expiry]) -> sqlx::Result<Vec<TableSize>> {
         let (tables, mut sizes) = (self.tables, Vec::new());
+        // Counting distributed claims would wait for as long as one of their nodes is frozen.
+        if tables.tenant.is_some()
+            && let Some(outage) = Db::node_outage(self.conn).await?
+        {
+            return Err(io::Error::other(outage).into());
+        }
         for (kind, expiring) in [
             (TableKind::Processed, Some(PurgeTarget::Claims)),
             (TableKind::Messages, Some(PurgeTarget::Stored)),

@@ -8,9 +8,9 @@ use inbox_core::__private::Backend as _;
 use inbox_core::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres};
 
-use super::citus::layout::{Layout, check_workers};
-use super::citus::objects;
+use super::citus::layout::Layout;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
+use super::citus::{nodes, objects};
 use super::dialect::{INDEX_PLANS, PostgresSql, SQL_FILES, Statements, timeouts};
 use super::literals::text;
 use super::{durability, partitions};
@@ -54,7 +54,7 @@ pub(super) async fn inspect(
     names.tenant = is_distributed.then(|| objects::name(&names.plain, "tenant"));
     let mut findings = layout.as_ref().map(Layout::problems).unwrap_or_default();
     if layout.is_some() {
-        findings.extend(check_workers(&mut tx).await?);
+        findings.extend(nodes::check(&mut tx).await?);
     }
     findings.extend(check_tables::<Postgres>(&mut tx, tables, &schema, is_distributed).await?);
     findings.extend(partitions::check_default(&mut tx, &names).await?);

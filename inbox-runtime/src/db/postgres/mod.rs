@@ -37,7 +37,7 @@ use inbox_core::__private::errors::postgres as errors;
 use inbox_core::Tables;
 use sqlx::{PgConnection, PgPool, Postgres};
 
-use self::citus::objects;
+use self::citus::{nodes, objects};
 use crate::db::database::{Backend, InboxDatabase, Storage};
 use crate::db::driver::begin::Begin;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
@@ -91,6 +91,14 @@ impl Storage for Postgres {
 
     async fn check_pooler(pool: &PgPool, is_expected: bool) -> sqlx::Result<()> {
         pooler::check(pool, is_expected).await
+    }
+
+    fn has_nodes(statements: &dialect::Statements) -> bool {
+        statements.citus.is_some()
+    }
+
+    async fn node_outage(conn: &mut PgConnection) -> sqlx::Result<Option<String>> {
+        nodes::outage(conn).await
     }
 
     /// An INSERT locks the table before it takes an id. A prepared transaction has no process, and changes its name.

@@ -61,6 +61,8 @@ impl fmt::Display for Alert {
 pub enum AlertKind {
     /// The database is unreachable.
     DatabaseDown,
+    /// The [Citus](crate::guide::citus) coordinator cannot reach a worker node. The detail names each such node.
+    DatabaseNodeDown,
     /// A commit timed out and no trial commit has succeeded yet, or ten commits in a row had an unknown outcome.
     CommitsStalled,
     /// The inbox has waited for its [standbys](crate::Durability) for two seconds or more.

@@ -4,7 +4,7 @@ use inbox_core::{TableKind, Tables};
 use sqlx::{PgConnection, Postgres};
 
 use super::objects::{name, written_tables};
-use crate::db::driver::query::{all_rows, one_row, run};
+use crate::db::driver::query::{all_rows, one_row};
 use crate::db::postgres::literals::text;
 use crate::db::startup::inspect::Finding;
 
@@ -130,20 +130,4 @@ impl Layout {
         }
         problems
     }
-}
-
-/// Reports the worker nodes that can lose a commit. A node that does not respond must not prevent startup.
-pub(in crate::db) async fn check_workers(conn: &mut PgConnection) -> sqlx::Result<Vec<Finding>> {
-    run::<Postgres>(conn, "SET LOCAL citus.node_connection_timeout = '2s'").await?;
-    let select = "SELECT concat(nodename, ':', nodeport) FROM run_command_on_workers('SHOW synchronous_commit') \
-        WHERE result = 'off'";
-    let mut findings = Vec::new();
-    for row in all_rows::<Postgres>(conn, select).await? {
-        findings.push(Finding::problem(format!(
-            "synchronous_commit = off on the worker node {}: its crash can lose a commit after the message was acked; \
-             set it to on",
-            row.text(0)?
-        )));
-    }
-    Ok(findings)
 }

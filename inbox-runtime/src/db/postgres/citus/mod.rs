@@ -12,5 +12,6 @@
 //! - DDL and forwarded settings are sent as separate queries, because Citus forwards the whole text of a query.
 
 pub(super) mod layout;
+pub(super) mod nodes;
 pub(super) mod objects;
 pub(super) mod statements;

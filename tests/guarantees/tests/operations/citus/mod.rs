@@ -3,6 +3,7 @@
 //! `tests/run --citus` runs these tests on a cluster. Otherwise they use `stand_in.sql`, which makes a plain server
 //! run the same migrations, checks and statements, but cannot show how Citus commits.
 
+use std::net::TcpListener;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::citus::{self, Layout};
@@ -12,6 +13,7 @@ use inbox_guarantees::{
     environment, eventually, from_orders, order,
 };
 use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::monitor::{Alert, AlertKind};
 use inbox_runtime::{
     Admin, Envelope, Handled, HandlerCall, HandlerError, InboxBuilder, MessageId, MigrationError,
     Partitions, Place, Retention, State, Tables, Tenant, Tx, inbox_handler, migrate,
@@ -146,18 +148,29 @@ impl Cluster {
             .to_string()
     }
 
+    /// Makes the coordinator look for a worker node on `port`, in this database only. Returns the previous port.
+    async fn move_worker(&self, port: u16) -> u16 {
+        let node = "groupid = (SELECT max(groupid) FROM pg_dist_node)";
+        let select = format!("SELECT nodeport::text FROM pg_dist_node WHERE {node}");
+        let previous = self.sandbox.texts(&select).await[0].parse().unwrap();
+        let update = format!("UPDATE pg_dist_node SET nodeport = {port} WHERE {node}");
+        Postgres::run(&self.superuser(), &update).await;
+        previous
+    }
+
+    fn superuser(&self) -> PgPool {
+        if !is_cluster() {
+            return self.sandbox.pool.clone();
+        }
+        let options = PgConnectOptions::clone(&self.sandbox.pool.connect_options());
+        PgPool::connect_lazy_with(options.username("postgres"))
+    }
+
     /// Returns `true` if `work` forces a two-phase commit. On a cluster, it must really prepare a transaction.
     async fn has_two_phases(&self, work: impl Future<Output = ()>) -> bool {
         if is_cluster() {
             // This lock keeps Citus from deleting its records of prepared transactions.
-            let admin =
-                PgConnectOptions::clone(&self.sandbox.pool.connect_options()).username("postgres");
-            let mut tx = PgPool::connect_with(admin)
-                .await
-                .unwrap()
-                .begin()
-                .await
-                .unwrap();
+            let mut tx = self.superuser().begin().await.unwrap();
             tx.execute("SELECT recover_prepared_transactions()")
                 .await
                 .unwrap();
@@ -570,4 +583,48 @@ async fn a_stored_message_waits_until_the_worker_node_has_committed_the_previous
     previous.commit().await.unwrap();
     cluster.deliver(&[]).await;
     assert_eq!(cluster.bookings().await, ["7:m-2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alert_names_a_frozen_worker_node_until_it_is_back() {
+    let cluster = Cluster::colocated().await;
+    let inbox = cluster
+        .inbox()
+        .register(inline::handler())
+        .report_interval(Duration::from_millis(100));
+    let inbox = inbox.build().await.unwrap();
+    let monitor = inbox.monitor();
+
+    // Other tests share the real nodes. Like a frozen server, this socket lets clients connect and never responds.
+    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = frozen.local_addr().unwrap();
+    let port = cluster.move_worker(address.port()).await;
+    let names_node = |alert: &Alert| {
+        alert.kind == AlertKind::DatabaseNodeDown && alert.detail.contains(&address.to_string())
+    };
+    let admin = Admin::open(cluster.sandbox.pool.clone(), &Tables::default())
+        .await
+        .unwrap();
+    let status = Box::pin(admin.status()).await.unwrap();
+    assert!(status.alerts.iter().any(names_node), "{status:?}");
+    assert!(status.tables.is_empty(), "{status:?}");
+    let _running = Running::start(inbox);
+    eventually("the process names the node", || async {
+        monitor.health().alerts.iter().any(names_node)
+    })
+    .await;
+
+    drop(frozen);
+    cluster.move_worker(port).await;
+    eventually("the alert clears", || async {
+        let status = Box::pin(admin.status()).await.unwrap();
+        !status
+            .alerts
+            .iter()
+            .chain(&monitor.health().alerts)
+            .any(names_node)
+    })
+    .await;
+    cluster.deliver(&[("7", "m-1"), ("7", "m-1")]).await;
+    assert_eq!(cluster.bookings().await, ["7:m-1"]);
 }

@@ -1,5 +1,5 @@
 -- As much of Citus's catalog and functions as the inbox uses, for a plain server. Nothing is really distributed.
-CREATE TABLE pg_dist_node AS SELECT 0 AS groupid;
+CREATE TABLE pg_dist_node (groupid, nodeport) AS VALUES (0, 0), (1, 1);
 CREATE TABLE pg_dist_local_group AS SELECT 0 AS groupid;
 CREATE TABLE pg_dist_schema (schemaid oid);
 CREATE TABLE pg_dist_partition (logicalrelid regclass PRIMARY KEY, partmethod "char", partkey text, colocationid int);
@@ -23,5 +23,8 @@ AS $$ SELECT false, '' $$;
 CREATE FUNCTION citus_schema_distribute(regnamespace) RETURNS void LANGUAGE sql
 AS $$ INSERT INTO pg_dist_schema VALUES ($1) $$;
 
-CREATE FUNCTION run_command_on_workers(text, OUT nodename text, OUT nodeport int, OUT result text) LANGUAGE sql
-AS $$ SELECT 'localhost', 1, current_setting('synchronous_commit') $$;
+-- The only worker node responds on port 1.
+CREATE FUNCTION run_command_on_workers(text, OUT nodename text, OUT nodeport int, OUT success boolean, OUT result text)
+LANGUAGE sql AS $$
+    SELECT '127.0.0.1', nodeport, nodeport = 1, current_setting('synchronous_commit') FROM pg_dist_node WHERE groupid = 1
+$$;

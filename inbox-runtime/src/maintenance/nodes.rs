@@ -1,0 +1,51 @@
+//! Watches the nodes of a distributed database.
+//!
+//! The results of messages cannot show that one node is down: those of other nodes succeed in between, and those of a
+//! frozen node only time out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sqlx::Pool;
+
+use crate::connection::{read, with_timeout};
+use crate::context::Context;
+use crate::db::InboxDatabase;
+use crate::observe::AlertKind;
+
+/// The time between probes in a process that writes no reports.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Allows for many frozen nodes, which time out one after another.
+const PROBE_LIMIT: Duration = Duration::from_secs(60);
+
+/// Describes the nodes that are down, if there are any. Takes no connection unless the database has nodes.
+pub(crate) async fn outage<Db: InboxDatabase>(
+    pool: &Pool<Db>,
+    statements: &Db::Statements,
+) -> sqlx::Result<Option<String>> {
+    if !Db::has_nodes(statements) {
+        return Ok(None);
+    }
+    let probing = read(pool, statements, |conn, _| Box::pin(Db::node_outage(conn)));
+    with_timeout(PROBE_LIMIT, "probing the database's nodes", probing).await
+}
+
+/// Keeps the alert up to date until shutdown.
+pub(crate) async fn watch<Db: InboxDatabase>(cx: Arc<Context<Db>>) {
+    let statements = cx.session_config.statements();
+    let interval = cx.settings.report_interval.unwrap_or(DEFAULT_INTERVAL);
+    let watching = async {
+        loop {
+            tokio::time::sleep(interval).await;
+            match outage(&cx.pool, statements).await {
+                Ok(detail) => cx.monitor.alerts().set(AlertKind::DatabaseNodeDown, detail),
+                // This says nothing about the nodes, so the alert stays as it is.
+                Err(error) => tracing::warn!(%error, "the database's nodes were not checked"),
+            }
+        }
+    };
+    if Db::has_nodes(statements) {
+        cx.unless_stopped::<()>(watching).await;
+    }
+}
