@@ -157,6 +157,9 @@ async fn inspect_database<Db: InboxDatabase>(
     {
         return Err(vec![format!("migrate_on_start: {}", with_causes(&error))]);
     }
+    Db::check_pooler(pool, settings.behind_pooler)
+        .await
+        .map_err(|error| vec![not_inspected(&error)])?;
     let options = InspectOptions {
         claim_timeout: settings.claim_timeout,
         max_handler: config.max_timeout(),

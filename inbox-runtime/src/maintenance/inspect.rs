@@ -15,6 +15,8 @@ use crate::observe::Clock;
 const TRIAL_LIMIT: Duration = Duration::from_secs(5);
 
 /// Checks the tables and the server's settings, reads its clock, and makes a trial claim for `handler`.
+///
+/// The caller must first check for a pooler, or else turn off the statement cache.
 pub(crate) async fn inspect<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
@@ -22,7 +24,6 @@ pub(crate) async fn inspect<Db: InboxDatabase>(
     clock: &Clock,
     handler: Option<&HandlerSpec>,
 ) -> sqlx::Result<Inspection<Db>> {
-    Db::check_pooler(pool, options.behind_pooler).await?;
     let mut conn = ConnectionGuard::new(pool.acquire().await?);
     let mut inspection = Db::inspect(&mut conn.conn, tables, options).await?;
     let sequences = Db::check_sequences(&mut conn.conn, &inspection.statements).await?;
