@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
-pub(crate) use self::sessions::{Purpose, SessionLimits, Sessions, Slot};
+pub(crate) use self::sessions::{SessionLimits, SessionPurpose, Sessions, Slot};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout};
 use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};

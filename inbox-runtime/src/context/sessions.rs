@@ -30,7 +30,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a session is needed for, which decides the limits that apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum SessionPurpose {
     Worker,
     /// A call of `Inbox::process`.
     Direct,
@@ -100,14 +100,14 @@ impl<Db: InboxDatabase> Sessions<Db> {
     }
 
     /// Waits for a slot, in order of arrival. Cancel safe.
-    pub(crate) async fn slot(&self, purpose: Purpose) -> Slot<'_> {
+    pub(crate) async fn slot(&self, purpose: SessionPurpose) -> Slot<'_> {
         let _waiting = self.waiting.token();
         let [workers, handlers, total] = &self.limits;
         let limits: &[&Arc<Semaphore>] = match purpose {
-            Purpose::Worker => &[workers, handlers, total],
-            Purpose::Direct => &[handlers, total],
-            Purpose::Step => &[total],
-            Purpose::Storing => &[],
+            SessionPurpose::Worker => &[workers, handlers, total],
+            SessionPurpose::Direct => &[handlers, total],
+            SessionPurpose::Step => &[total],
+            SessionPurpose::Storing => &[],
         };
         let mut permits = [None, None, None];
         for (permit, &limit) in permits.iter_mut().zip(limits) {

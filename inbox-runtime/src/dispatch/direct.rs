@@ -19,7 +19,7 @@ use super::job::Unrouted;
 use super::route::{Route, Subscriber};
 use super::routing::without_handler;
 use crate::backoff;
-use crate::context::{Context, Purpose};
+use crate::context::{Context, SessionPurpose};
 use crate::db::{Content, InboxDatabase, Received};
 use crate::process::{
     self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Recorder,
@@ -287,7 +287,7 @@ impl<Db: InboxDatabase> Shared<Db> {
         };
         let mut call = Call {
             dispatcher: &self.dispatcher,
-            conn: Connection::new(&self.cx, Purpose::Direct),
+            conn: Connection::new(&self.cx, SessionPurpose::Direct),
             route,
             content: received.content(),
             is_redelivered: request.is_redelivered,

@@ -18,7 +18,7 @@ use super::request;
 use super::route::Route;
 use super::wait::{DeliveryFacts, Wait, wait_for, wait_for_breaker};
 use crate::barrier::Records;
-use crate::context::{Context, Purpose};
+use crate::context::{Context, SessionPurpose};
 use crate::db::{InboxDatabase, Server};
 use crate::observe::FailPoint;
 use crate::process::{
@@ -38,7 +38,7 @@ pub(crate) struct Settler<'d, Db: InboxDatabase> {
 }
 
 impl<'d, Db: InboxDatabase> Settler<'d, Db> {
-    pub(crate) fn new(dispatcher: &'d Dispatcher<Db>, purpose: Purpose) -> Self {
+    pub(crate) fn new(dispatcher: &'d Dispatcher<Db>, purpose: SessionPurpose) -> Self {
         Self {
             dispatcher,
             conn: Connection::new(&dispatcher.cx, purpose),

@@ -11,7 +11,7 @@ use super::job::Job;
 use super::queue::Taken;
 use super::request;
 use super::settle::Settler;
-use crate::context::Purpose;
+use crate::context::SessionPurpose;
 use crate::db::InboxDatabase;
 use crate::process::{Group, GroupClaims, Lookahead, Recorder, claims, process};
 
@@ -23,7 +23,7 @@ pub(crate) async fn run_worker<Db: InboxDatabase>(
     let mut worker = Worker {
         dispatcher: &dispatcher,
         number,
-        settler: Settler::new(&dispatcher, Purpose::Worker),
+        settler: Settler::new(&dispatcher, SessionPurpose::Worker),
         next: None,
     };
     while let Some(work) = worker.take_work().await {

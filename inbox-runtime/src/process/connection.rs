@@ -14,7 +14,7 @@ use super::report::{commit_failed, infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
-use crate::context::{Context, Purpose, Slot};
+use crate::context::{Context, SessionPurpose, Slot};
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
 };
@@ -38,7 +38,7 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
     pub(crate) cx: &'cx Context<Db>,
     /// `Some` only between transactions.
     session: Option<Session<Db>>,
-    purpose: Purpose,
+    purpose: SessionPurpose,
     slot: Option<Slot<'cx>>,
     /// The open transaction of the next group, if it began in the round trip that ended the previous one.
     pub(super) claimed_ahead: Option<(Session<Db>, ClaimResults)>,
@@ -49,7 +49,7 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
 }
 
 impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
-    pub(crate) const fn new(cx: &'cx Context<Db>, purpose: Purpose) -> Self {
+    pub(crate) const fn new(cx: &'cx Context<Db>, purpose: SessionPurpose) -> Self {
         Self {
             cx,
             session: None,
@@ -68,7 +68,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         }
         let (cx, purpose) = (self.cx, self.purpose);
         let (turnstile, limit) = match purpose {
-            Purpose::Direct => (&turnstiles.direct, cx.pool.options().get_acquire_timeout()),
+            SessionPurpose::Direct => (&turnstiles.direct, cx.pool.options().get_acquire_timeout()),
             _ => (&turnstiles.workers, Duration::MAX),
         };
         let waiting = tokio::time::timeout(limit, async {
@@ -86,7 +86,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         share: Option<&'s Semaphore>,
     ) -> Option<SemaphorePermit<'s>> {
         self.release();
-        let share = share.filter(|_| self.purpose == Purpose::Worker)?;
+        let share = share.filter(|_| self.purpose == SessionPurpose::Worker)?;
         self.cx
             .abort
             .run_until_cancelled(share.acquire())
@@ -104,7 +104,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         loop {
             let opened = cx.unless_stopped(self.try_session()).await;
             let opened = opened.ok_or(Retry::REQUEUE)?;
-            if opened.is_ok() || self.purpose == Purpose::Direct {
+            if opened.is_ok() || self.purpose == SessionPurpose::Direct {
                 return opened;
             }
             self.release();
@@ -116,7 +116,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     /// Like [`session`](Self::session), but tries once even after the shutdown has begun.
     pub(super) async fn session_despite_shutdown(&mut self) -> Result<Session<Db>, Retry> {
         match self.try_session().await {
-            Err(_) if self.purpose != Purpose::Direct => self.session().await,
+            Err(_) if self.purpose != SessionPurpose::Direct => self.session().await,
             session => session,
         }
     }
@@ -128,10 +128,10 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
 
     /// Like [`try_session`](Self::try_session), for the lease or the result of a step.
     pub(super) async fn step_session(&mut self) -> Result<Session<Db>, Retry> {
-        self.try_session_for(Purpose::Step).await
+        self.try_session_for(SessionPurpose::Step).await
     }
 
-    async fn try_session_for(&mut self, purpose: Purpose) -> Result<Session<Db>, Retry> {
+    async fn try_session_for(&mut self, purpose: SessionPurpose) -> Result<Session<Db>, Retry> {
         if let Some(session) = self.session.take() {
             return Ok(session);
         }

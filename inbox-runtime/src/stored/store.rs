@@ -13,7 +13,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::backoff::PERSISTENT_AFTER;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
-use crate::context::{Context, Purpose};
+use crate::context::{Context, SessionPurpose};
 use crate::db::{InboxDatabase, Position, Session, StoreOutcome, StoredKey};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
@@ -31,7 +31,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
     mut arrivals: UnboundedReceiver<Job<Db>>,
 ) {
     let _when_it_panics = dispatcher.cx.stop.clone().drop_guard();
-    let settler = &mut Settler::new(&dispatcher, Purpose::Storing);
+    let settler = &mut Settler::new(&dispatcher, SessionPurpose::Storing);
     let mut queues: Vec<_> = dispatcher
         .backlog
         .lanes

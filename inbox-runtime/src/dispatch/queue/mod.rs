@@ -14,7 +14,7 @@ pub(crate) use self::delayed::Delayed;
 pub(super) use self::in_flight::{InFlight, InFlightGuard};
 pub(crate) use self::lane::{Class, Ordered, OrderingKey, WorkerKind};
 use self::lane::{End, Lane};
-use self::shares::{Shares, Slot};
+use self::shares::{Shares, Sublane};
 
 /// An unbounded queue. Its producers limit its size.
 pub(crate) struct Queue<T> {
@@ -32,7 +32,7 @@ struct State<T> {
     /// One for each kind of worker.
     shares: [Shares; 2],
     /// One for each worker.
-    serves: Vec<Option<Slot>>,
+    serves: Vec<Option<Sublane>>,
 }
 
 impl<T: Ordered> Queue<T> {
@@ -216,17 +216,17 @@ impl<T: Ordered> Queue<T> {
 impl<T: Ordered> State<T> {
     fn assign(&mut self, worker: usize, kind: WorkerKind) {
         let shares = &mut self.shares[kind as usize];
-        if let Some(slot) = self.serves[worker] {
-            shares.leave(slot);
+        if let Some(sublane) = self.serves[worker] {
+            shares.leave(sublane);
         }
         self.serves[worker] = shares.pick(|&(lane, class)| self.lanes[lane].has_for(worker, class));
-        if let Some(slot) = self.serves[worker] {
-            shares.enter(slot);
+        if let Some(sublane) = self.serves[worker] {
+            shares.enter(sublane);
         }
     }
 
     fn needs_worker(&self, kind: WorkerKind) -> bool {
-        let is_ready = |&(lane, class): &Slot| self.lanes[lane].has_ready(class);
+        let is_ready = |&(lane, class): &Sublane| self.lanes[lane].has_ready(class);
         self.shares[kind as usize].pick(is_ready).is_some()
     }
 }

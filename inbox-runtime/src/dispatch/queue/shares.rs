@@ -3,7 +3,7 @@
 use super::lane::{Class, WorkerKind};
 
 /// The lane and the class that a worker serves, from taking an item until it asks for the next one.
-pub(super) type Slot = (usize, Class);
+pub(super) type Sublane = (usize, Class);
 
 pub(super) struct Shares {
     lanes: Vec<Share>,
@@ -39,31 +39,31 @@ impl Shares {
     }
 
     /// Picks the least busy lane that has room and work, and in it the less busy class that has work.
-    pub(super) fn pick(&self, has_work: impl Fn(&Slot) -> bool) -> Option<Slot> {
+    pub(super) fn pick(&self, has_work: impl Fn(&Sublane) -> bool) -> Option<Sublane> {
         let in_turn = (self.turn..self.lanes.len()).chain(0..self.turn);
         let open = in_turn.filter(|lane| self.has_room(*lane));
-        let slots = open.filter_map(|lane| {
+        let sublanes = open.filter_map(|lane| {
             let Share { busy, turn, .. } = self.lanes[lane];
-            let slots = [(lane, turn), (lane, turn.other())].into_iter();
-            slots
+            let sublanes = [(lane, turn), (lane, turn.other())].into_iter();
+            sublanes
                 .filter(&has_work)
                 .min_by_key(|(_, class)| busy[usize::from(class.is_retry)])
         });
-        slots.min_by_key(|(lane, _)| self.busy(*lane))
+        sublanes.min_by_key(|(lane, _)| self.busy(*lane))
     }
 
-    pub(super) fn enter(&mut self, (lane, class): Slot) {
+    pub(super) fn enter(&mut self, (lane, class): Sublane) {
         self.lanes[lane].busy[usize::from(class.is_retry)] += 1;
         self.lanes[lane].turn = class.other();
         self.turn = lane + 1;
     }
 
-    pub(super) fn leave(&mut self, (lane, class): Slot) {
+    pub(super) fn leave(&mut self, (lane, class): Sublane) {
         self.lanes[lane].busy[usize::from(class.is_retry)] -= 1;
     }
 
-    /// Lets a slot win the next tie, because it did not use its turn.
-    pub(super) fn restore_turn(&mut self, (lane, class): Slot) {
+    /// Lets a sublane win the next tie, because it did not use its turn.
+    pub(super) fn restore_turn(&mut self, (lane, class): Sublane) {
         self.lanes[lane].turn = class;
         self.turn = lane;
     }
