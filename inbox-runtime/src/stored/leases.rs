@@ -48,6 +48,13 @@ struct Held {
 }
 
 impl State {
+    /// Records that a worker has picked up a lease. Returns `true` if the leaser should look for more.
+    fn mark_started(&mut self, token: &SettleToken) -> bool {
+        self.held.get_mut(&token.number()).is_some_and(|held| {
+            !std::mem::replace(&mut held.is_started, true) && self.windows[held.lane].start()
+        })
+    }
+
     fn remove(&mut self, token: &SettleToken) -> Option<Held> {
         let held = self.held.remove(&token.number())?;
         let took = held.since.elapsed();
@@ -202,14 +209,16 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
         dispositions.iter().map(|_| Ok(())).collect()
     }
 
+    /// The inbox asks this just before it starts a delivery, so the first call also counts as the start.
     fn is_revoked(&self, token: &SettleToken) -> bool {
-        let state = &mut *self.lock();
-        let is_lost = state.held.get_mut(&token.number()).is_none_or(|held| {
-            if !std::mem::replace(&mut held.is_started, true) && state.windows[held.lane].start() {
-                self.dispatcher.backlog.wake_leaser.notify_one();
-            }
-            held.is_lost
-        });
+        let mut state = self.lock();
+        if state.mark_started(token) {
+            self.dispatcher.backlog.wake_leaser.notify_one();
+        }
+        let is_lost = state
+            .held
+            .get(&token.number())
+            .is_none_or(|held| held.is_lost);
         // A revoked delivery is never settled.
         if is_lost && state.remove(token).is_some() {
             self.dispatcher.backlog.wake_leaser.notify_one();
