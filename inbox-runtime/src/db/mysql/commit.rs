@@ -6,11 +6,9 @@ use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
 use crate::db::database::{Backend, Committing, Replicating};
 use crate::db::driver::query::unbalanced_depth;
-use crate::db::tables::attempts;
 use crate::db::tables::claim::{Claims, NextClaimed};
-use crate::db::tables::stored::{FinalStatus, StoredRows};
+use crate::db::worker::bookkeeping;
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};
-use crate::db::worker::response;
 
 impl Replicating for MySql {}
 
@@ -26,21 +24,10 @@ impl Committing for MySql {
             Err(outcome) => return (outcome, None),
         };
         let (conn, statements) = backend.parts();
-        match StoredRows::<Self>::new(conn, statements)
-            .end(done.leases, FinalStatus::Done)
-            .await
-        {
+        match bookkeeping::write::<Self>(conn, statements, done).await {
             Ok(true) => {}
             Ok(false) => return (CommitOutcome::LeaseLost, None),
             Err(error) => return (bookkeeping_failed(error), None),
-        }
-        if let Err(error) = response::store::<Self>(conn, statements, done).await {
-            return (bookkeeping_failed(error), None);
-        }
-        for key in done.keys_with_failures() {
-            if let Err(error) = attempts::forget::<Self>(conn, statements, *key).await {
-                return (bookkeeping_failed(error), None);
-            }
         }
         let results = backend.xa_commit(xid).await;
         let outcome = match (results.completed(), results.error) {

@@ -1,5 +1,7 @@
 //! A worker's session, and the parts of a delivery between its claim and a durable commit.
 
+#[cfg(any(feature = "mysql", feature = "sqlite"))]
+pub(super) mod bookkeeping;
 pub(super) mod commit;
 pub(super) mod durability;
 pub(super) mod rerun;

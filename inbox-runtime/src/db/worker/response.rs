@@ -3,27 +3,10 @@
 use inbox_core::Response;
 
 use crate::db::driver::dialect::Dialect;
-use crate::db::tables::claim::{BY_KEY, ClaimKey, select};
+use crate::db::tables::claim::{ClaimKey, select};
 
 /// The status that replaces an erased response.
 const GONE: u16 = 410;
-
-/// Saves the transaction's response, if it has one.
-#[cfg(any(feature = "mysql", feature = "sqlite"))]
-pub(in crate::db) async fn store<Db: Dialect>(
-    conn: &mut Db::Connection,
-    statements: &Db::Statements,
-    done: &super::commit::CommitRequest<'_>,
-) -> sqlx::Result<()> {
-    let (Some(response), [key]) = (done.response.map(encode), done.keys) else {
-        return Ok(());
-    };
-    let processed = &Db::table_names(statements).processed;
-    let update = key.query::<Db>(format!(
-        "UPDATE {processed} SET response = $3 WHERE {BY_KEY}"
-    ));
-    update.bytes(&response).execute(conn).await.map(drop)
-}
 
 /// Loads the response of a claim. The claim must exist.
 pub(crate) async fn load<Db: Dialect>(
