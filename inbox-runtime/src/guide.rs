@@ -63,8 +63,8 @@ pub mod middleware {}
 pub mod tenants {}
 
 #[doc = include_str!("../docs/guide-links.md")]
-#[doc = include_str!("../docs/guide/throughput.md")]
-pub mod throughput {}
+#[doc = include_str!("../docs/guide/scaling.md")]
+pub mod scaling {}
 
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/stored-mode.md")]
