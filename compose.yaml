@@ -74,9 +74,17 @@ services:
       KAFKA_PROCESS_ROLES: broker,controller
       KAFKA_CONTROLLER_QUORUM_VOTERS: 1@127.0.0.1:19093
       KAFKA_CONTROLLER_LISTENER_NAMES: CONTROLLER
-      KAFKA_LISTENERS: PLAINTEXT://:19092,CONTROLLER://127.0.0.1:19093
-      KAFKA_ADVERTISED_LISTENERS: PLAINTEXT://127.0.0.1:19092
-      KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
+      KAFKA_LISTENERS: PLAINTEXT://:19092,OAUTH://:19094,CONTROLLER://127.0.0.1:19093
+      KAFKA_ADVERTISED_LISTENERS: PLAINTEXT://127.0.0.1:19092,OAUTH://127.0.0.1:19094
+      KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: PLAINTEXT:PLAINTEXT,OAUTH:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
+      KAFKA_LISTENER_NAME_OAUTH_SASL_ENABLED_MECHANISMS: OAUTHBEARER
+      KAFKA_LISTENER_NAME_OAUTH_OAUTHBEARER_SASL_JAAS_CONFIG: >-
+        org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required
+        unsecuredLoginStringClaim_sub=broker;
+      KAFKA_LISTENER_NAME_OAUTH_OAUTHBEARER_CONNECTIONS_MAX_REAUTH_MS: 3600000
+      KAFKA_AUTHORIZER_CLASS_NAME: org.apache.kafka.metadata.authorizer.StandardAuthorizer
+      KAFKA_ALLOW_EVERYONE_IF_NO_ACL_FOUND: "true"
+      KAFKA_SUPER_USERS: User:ANONYMOUS
       KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
       KAFKA_OFFSETS_TOPIC_NUM_PARTITIONS: 1
       KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: 1
@@ -85,7 +93,7 @@ services:
       KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
       KAFKA_GROUP_INITIAL_REBALANCE_DELAY_MS: 0
       KAFKA_GROUP_MIN_SESSION_TIMEOUT_MS: 1000
-    ports: ["127.0.0.1:19092:19092"]
+    ports: ["127.0.0.1:19092:19092", "127.0.0.1:19094:19094"]
     healthcheck:
       <<: *healthcheck
       test: /opt/kafka/bin/kafka-topics.sh --bootstrap-server 127.0.0.1:19092 --list
@@ -165,6 +173,7 @@ configs:
       authorization {
           users: [
               { user: inbox, password: inbox }
+              { user: reader, password: reader, permissions: { publish: { deny: "$$JS.API.STREAM.>" } } }
               { user: stranger, password: stranger, permissions: { publish: { deny: "$$JS.API.CONSUMER.MSG.NEXT.>" } } }
           ]
       }

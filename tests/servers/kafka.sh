@@ -17,7 +17,7 @@ kafka_fetch() {
         fail "Maven could not fetch the jars of Apache Kafka" \
             "give Maven a way to the central repository (~/.m2/settings.xml); its output is in $jars.log"
 }
-kafka_ports() { echo clients tls controller; }
+kafka_ports() { echo clients tls oauth controller; }
 # These flags speed up startup, and leave CPU and memory for the tests.
 KAFKA_JVM=(-Xmx384m -XX:+UseSerialGC -XX:TieredStopAtLevel=1)
 kafka_new_id() { head -c 16 /dev/urandom | base64 | tr '+/' 'AB' | tr -d '=\n'; }
@@ -26,6 +26,7 @@ kafka_serve() { # kafka_serve SERVER SETTINGS
     local home jars listeners flush=9223372036854775807
     home=$(folder "$1") jars=$(kafka_jars)
     listeners=PLAINTEXT://127.0.0.1:$(port "$1" clients),TLS://127.0.0.1:$(port "$1" tls)
+    listeners+=,OAUTH://127.0.0.1:$(port "$1" oauth)
     cat "$CERTIFICATES"/server.{key,pem} >"$home/keystore.pem"
     [ "${SERVICES_DURABLE:-0}" != 1 ] || flush=1
     # The last line wins, so the extra settings can override these.
@@ -35,10 +36,18 @@ node.id=1
 controller.quorum.voters=1@127.0.0.1:$(port "$1" controller)
 listeners=$listeners,CONTROLLER://127.0.0.1:$(port "$1" controller)
 advertised.listeners=$listeners
-listener.security.protocol.map=PLAINTEXT:PLAINTEXT,TLS:SASL_SSL,CONTROLLER:PLAINTEXT
+listener.security.protocol.map=PLAINTEXT:PLAINTEXT,TLS:SASL_SSL,OAUTH:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
 listener.name.tls.sasl.enabled.mechanisms=SCRAM-SHA-512
 listener.name.tls.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
 listener.name.tls.ssl.client.auth=required
+# Accepts unsigned JWTs. Any reauthentication limit makes a session end when its token expires.
+listener.name.oauth.sasl.enabled.mechanisms=OAUTHBEARER
+listener.name.oauth.oauthbearer.sasl.jaas.config=\
+    org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required unsecuredLoginStringClaim_sub=broker;
+listener.name.oauth.oauthbearer.connections.max.reauth.ms=3600000
+authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
+allow.everyone.if.no.acl.found=true
+super.users=User:ANONYMOUS
 ssl.keystore.type=PEM
 ssl.keystore.location=$home/keystore.pem
 ssl.truststore.type=PEM
@@ -87,5 +96,6 @@ kafka_accepts() { # kafka_accepts SERVER: looks for the last startup message; ea
 }
 kafka_env() {
     echo "KAFKA_BROKERS=127.0.0.1:$(port kafka clients)"
+    echo "KAFKA_OAUTH_BROKERS=127.0.0.1:$(port kafka oauth)"
     echo "KAFKA_TLS_BROKERS=127.0.0.1:$(port kafka tls)"
 }

@@ -50,6 +50,7 @@ http: "127.0.0.1:$(port "$1" monitor)"
 authorization {
     users: [
         { user: inbox, password: inbox }
+        { user: reader, password: reader, permissions: { publish: { deny: "\$JS.API.STREAM.>" } } }
         { user: stranger, password: stranger, permissions: { publish: { deny: "\$JS.API.CONSUMER.MSG.NEXT.>" } } }
     ]
 }
