@@ -47,7 +47,8 @@ pub struct Capabilities {
     /// How long after the first delivery the broker can deliver a message again, even if it was acked.
     ///
     /// This happens when a stream is read again or a topic's offsets are reset. The inbox's retention must be longer
-    /// than this window. `None` means that the window is unknown, and [`Duration::MAX`] means that it is unlimited.
+    /// than this window. `None` means that the broker reports no window, and [`Duration::MAX`] that it is unlimited.
+    /// If it has one that cannot be read, call [`BrokerInfo::unknown_window()`].
     pub redelivery_window: Option<Duration>,
     /// The broker's name for the redelivery window, for use in error messages, such as JetStream's `max_age`.
     pub redelivery_setting: Option<&'static str>,
@@ -169,7 +170,7 @@ impl Capabilities {
         self
     }
 
-    /// Sets how long after the first delivery a message can be delivered again. By default, this is unknown.
+    /// Sets how long after the first delivery a message can be delivered again. By default, there is no window.
     #[must_use]
     pub const fn redelivery_window(mut self, window: Duration) -> Self {
         self.redelivery_window = Some(window);
@@ -249,6 +250,8 @@ pub struct BrokerInfo {
     /// Risky settings that may be intentional, and settings that could not be checked. Warnings do not prevent startup.
     /// The inbox logs each one when it first appears.
     pub warnings: Vec<String>,
+    /// The reason why the broker's redelivery window could not be read, if any.
+    pub unknown_window: Option<String>,
 }
 
 impl BrokerInfo {
@@ -259,6 +262,7 @@ impl BrokerInfo {
             capabilities,
             problems: Vec::new(),
             warnings: Vec::new(),
+            unknown_window: None,
         }
     }
 
@@ -273,6 +277,34 @@ impl BrokerInfo {
     #[must_use]
     pub fn warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
         self.warnings.extend(warnings);
+        self
+    }
+
+    /// Adds a warning that `settings` were not checked, for example because a permission is missing.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let info = inbox_core::BrokerInfo::new(inbox_core::Capabilities::new());
+    /// let info = info.not_checked("the eviction policy", "`INFO` is denied");
+    /// assert_eq!(info.warnings, ["not checked: the eviction policy, because `INFO` is denied"]);
+    /// ```
+    #[must_use]
+    pub fn not_checked(self, settings: &str, why: &str) -> Self {
+        self.warnings([format!("not checked: {settings}, because {why}")])
+    }
+
+    /// Reports that the broker's redelivery window could not be read, so the application must declare it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let info = inbox_core::BrokerInfo::new(inbox_core::Capabilities::new());
+    /// let info = info.unknown_window("`sqs:GetQueueAttributes` is denied");
+    /// ```
+    #[must_use]
+    pub fn unknown_window(mut self, why: impl Into<String>) -> Self {
+        self.unknown_window = Some(why.into());
         self
     }
 }

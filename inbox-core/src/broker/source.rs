@@ -158,6 +158,9 @@ pub trait Source: Send + Sync + 'static {
     /// [`open`](Self::open), where a problem keeps the source closed until it is fixed. The default implementation
     /// returns [`capabilities`](Self::capabilities) without contacting the broker.
     ///
+    /// If the broker withholds a setting, report that with [`BrokerInfo::not_checked`], and also with
+    /// [`BrokerInfo::unknown_window()`] if the redelivery window depends on it.
+    ///
     /// # Errors
     ///
     /// Returns an error if the broker is unreachable. Startup then continues with [`capabilities`](Self::capabilities),

@@ -4,7 +4,7 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use inbox_core::{BoxError, SourceError};
@@ -22,7 +22,7 @@ const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// A *provider* is the async function passed to `from_provider` on `RabbitMq`, `Nats`, `Kafka` or `Redis`. It is called
 /// whenever a source or publisher opens a new connection, so you can change a password or address without a restart.
-/// Existing connections are not affected.
+/// Existing connections are not affected, except that Kafka [refreshes their tokens](Self::token_expires_at).
 ///
 /// If a provider returns an error, panics or takes more than 10 seconds, the broker is treated as unavailable: sources
 /// retry and publishes fail. The error appears in the log and the health report, so it must not contain secrets. During
@@ -40,6 +40,8 @@ const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Endpoint {
     pub(super) address: String,
     pub(super) credentials: Option<Credentials>,
+    #[cfg_attr(not(feature = "kafka"), allow(dead_code))]
+    pub(super) token_expires_at: Option<SystemTime>,
     tls: Option<Tls>,
 }
 
@@ -60,6 +62,7 @@ impl Endpoint {
         Self {
             address: address.into(),
             credentials: None,
+            token_expires_at: None,
             tls: None,
         }
     }
@@ -80,8 +83,8 @@ impl Endpoint {
 
     /// Sets a token to use instead of a user and password.
     ///
-    /// This is the server's token for NATS, an OAuth 2 token for RabbitMQ, or the `requirepass` value for Redis. Kafka
-    /// does not support it.
+    /// This is the server's token for NATS, an OAuth 2 token for RabbitMQ, the `requirepass` value for Redis, or an
+    /// OAUTHBEARER token for Kafka, where it requires the `tls` feature.
     ///
     /// # Examples
     ///
@@ -92,6 +95,25 @@ impl Endpoint {
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.credentials = Some(Credentials::Token(token.into()));
+        self
+    }
+
+    /// Sets when the [token](Self::token) expires, so that Kafka's clients can refresh it in time.
+    ///
+    /// Each client calls the provider again after half of the remaining time, but at most once a second. By default, it
+    /// does so every 30 seconds. If a call fails, the client keeps its token and retries. Other brokers ignore this.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::{Endpoint, Tls};
+    /// # fn example(token: String, expiry: std::time::SystemTime) {
+    /// let endpoint = Endpoint::new("kafka.example.com:9098").tls(Tls::new()).token(token).token_expires_at(expiry);
+    /// # }
+    /// ```
+    #[must_use]
+    pub const fn token_expires_at(mut self, time: SystemTime) -> Self {
+        self.token_expires_at = Some(time);
         self
     }
 

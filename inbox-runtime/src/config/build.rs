@@ -245,13 +245,8 @@ async fn inspect_broker(source: &SourceConfig, checks: &SourceChecks) -> BrokerI
         Ok(Err(error)) => with_causes(&error),
         Err(_) => format!("the broker did not respond within {INSPECT_TIMEOUT:?}"),
     };
-    tracing::warn!(
-        source = %checks.source,
-        system = source.system(),
-        error = %why,
-        "the broker's settings cannot be read; they will be checked when the source is opened"
-    );
-    BrokerInfo::new(source.capabilities())
+    let why = format!("they cannot be read yet ({why}); the source stays closed until then");
+    BrokerInfo::new(source.capabilities()).not_checked("the broker's settings", &why)
 }
 
 /// The error returned by [`InboxBuilder::build`](crate::InboxBuilder::build). It lists every problem that was found.

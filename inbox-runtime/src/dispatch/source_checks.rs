@@ -53,7 +53,7 @@ impl SourceChecks {
             .map(|problem| format!("source `{}`: {problem}", self.source))
             .collect();
         problems.extend(self.check_ack_deadline(&info.capabilities));
-        problems.extend(self.check_retention(&info.capabilities));
+        problems.extend(self.check_retention(info));
         problems.extend(self.check_payload_limit(&info.capabilities));
         problems
     }
@@ -100,11 +100,20 @@ impl SourceChecks {
     }
 
     /// Claims must outlive the last redelivery of their message, unless its creation time shows that it is late.
-    fn check_retention(&self, capabilities: &Capabilities) -> Option<String> {
+    fn check_retention(&self, info: &BrokerInfo) -> Option<String> {
         let mut handlers = self.handlers.iter().chain(&self.stored);
         if handlers.all(|spec| spec.created_at.is_some()) {
             return None;
         }
+        if let (Some(why), None) = (&info.unknown_window, self.limits.redelivery_window) {
+            return Some(format!(
+                "the redelivery window of source `{}` is unknown, because {why}, so a message could outlive its claim \
+                 and be processed twice; call `SourceConfig::redelivery_window` with the age of the oldest message \
+                 that could be redelivered or replayed",
+                self.source
+            ));
+        }
+        let capabilities = &info.capabilities;
         let (stated, known) = (
             self.limits.redelivery_window,
             capabilities.redelivery_window,

@@ -187,7 +187,8 @@ impl SourceConfig {
     /// the [retention](crate::InboxBuilder::retention) is at least an hour longer than the window.
     ///
     /// Defaults to [the window that the source reports](crate::guide::retention#redelivery-windows). You can declare a
-    /// shorter one for Kafka, NATS and HTTP endpoints. For other sources, the longer of the two applies.
+    /// shorter one for Kafka, NATS and HTTP endpoints. For other sources, the longer of the two applies. You must
+    /// declare a window if the source is not allowed to read the broker's.
     ///
     /// # Examples
     ///

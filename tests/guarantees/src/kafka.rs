@@ -191,12 +191,34 @@ impl TestTopic {
             &[0, 0, 0, 1, 0, 0, 0, 0], // one partition: 0
             &sized(&record_batch(headers, payload)),
         ];
+        self.request(&request, 22 + self.name.len()).await
+    }
+
+    /// Adds ACLs that let authenticated users only read and write the topic. The client has no API for ACLs.
+    pub async fn restrict(&self) {
+        let (read, write) = (3, 4);
+        for operation in [read, write] {
+            let request = [
+                &[0, 30, 0, 1, 0, 0, 0, 1][..], // CreateAcls, version 1, correlation id
+                &[0xff, 0xff, 0, 0, 0, 1, 2],   // no client id, one ACL, for a topic
+                &sized(self.name.as_bytes())[2..],
+                &[3], // a literal name
+                &sized(b"User:*")[2..],
+                &sized(b"*")[2..], // any host
+                &[operation, 3],   // allow
+            ];
+            assert_eq!(self.request(&request, 16).await, 0, "no ACL");
+        }
+    }
+
+    /// Sends a request in Kafka's protocol, and returns the error code at `position` in the response.
+    async fn request(&self, request: &[&[u8]], position: usize) -> i16 {
         let mut broker = TcpStream::connect(&self.brokers).await.expect("no broker");
         broker
             .write_all(&sized(&request.concat()))
             .await
             .expect("not sent");
-        let mut head = vec![0; 22 + self.name.len()];
+        let mut head = vec![0; position];
         broker.read_exact(&mut head).await.expect("no response");
         broker.read_i16().await.expect("no error code")
     }

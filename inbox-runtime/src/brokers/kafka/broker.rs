@@ -9,12 +9,15 @@ use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::types::RDKafkaConfRes;
 
-use super::context::Client;
+use super::context::{Client, Context};
+use super::token::Token;
 use crate::brokers::common::lock;
 use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const BROKERS: &str = "bootstrap.servers";
+const MECHANISM: &str = "sasl.mechanisms";
+const OAUTHBEARER: &str = "OAUTHBEARER";
 const PROTOCOL: &str = "security.protocol";
 
 /// How long a client that timed out is polled for the cause.
@@ -55,6 +58,10 @@ impl Kafka {
     /// The user and password become `sasl.username` and `sasl.password`. You must also [`set`](Self::set)
     /// `sasl.mechanisms`, and `security.protocol` unless you use [`Endpoint::tls`].
     ///
+    /// A [token](Endpoint::token) selects the mechanism OAUTHBEARER, and is [refreshed](Endpoint::token_expires_at)
+    /// without leaving the group. rdkafka cannot read a topic's settings with a token, so you must declare each
+    /// source's [redelivery window](crate::SourceConfig::redelivery_window).
+    ///
     /// # Examples
     ///
     /// ```
@@ -85,6 +92,9 @@ impl Kafka {
     /// require the `tls` feature. For `gssapi`, `zstd` or a CMake build, add `rdkafka` to your dependencies and
     /// enable the corresponding feature there.
     ///
+    /// `topic.metadata.refresh.interval.ms` defaults to 10 seconds, so that clients soon notice new partitions and
+    /// leave a broker that hangs.
+    ///
     /// # Examples
     ///
     /// ```
@@ -102,6 +112,8 @@ impl Kafka {
         let mut config = ClientConfig::new();
         // Otherwise rdkafka takes the level from the `log` crate.
         config.set_log_level(RDKafkaLogLevel::Warning);
+        // A frozen broker keeps its connections open, so only a refresh reveals that its partitions have moved.
+        config.set("topic.metadata.refresh.interval.ms", "10000");
         for (name, value) in defaults {
             config.set(*name, *value);
         }
@@ -111,14 +123,14 @@ impl Kafka {
         config
     }
 
-    /// Adds the current address and credentials to the configuration of a new client.
+    /// Adds the current address and credentials to the configuration of a new client, and returns it with its token.
     pub(super) async fn locate(
         &self,
         mut config: ClientConfig,
-    ) -> Result<ClientConfig, SourceError> {
+    ) -> Result<(ClientConfig, Option<Token>), SourceError> {
         let endpoint = self.locator.endpoint().await?;
         apply(&endpoint, &mut config).map_err(SourceError::new)?;
-        Ok(config)
+        Ok((config, Token::start(&self.locator, endpoint)))
     }
 
     /// Returns the effective name and value of the setting with these aliases, if the user set it.
@@ -159,11 +171,15 @@ fn apply(endpoint: &Endpoint, config: &mut ClientConfig) -> Result<(), String> {
                 .set("sasl.username", user)
                 .set("sasl.password", password);
         }
+        Some(Credentials::Token(_)) if cfg!(feature = "tls") => {
+            // The client would apply a setting and its alias in no particular order.
+            config.remove("sasl.mechanism").set(MECHANISM, OAUTHBEARER);
+        }
+        // librdkafka includes OAUTHBEARER only if it is built with OpenSSL.
         Some(Credentials::Token(_)) => {
-            return Err(String::from(
-                "Kafka does not support `Endpoint::token`: use `Endpoint::user`, or let librdkafka fetch tokens with \
-                 `sasl.oauthbearer.method`",
-            ));
+            return Err(
+                "`Endpoint::token` for Kafka requires the `tls` feature: enable it".to_owned(),
+            );
         }
         Some(Credentials::Nats(_)) => return Err(ONLY_NATS.to_owned()),
         None => {}
@@ -175,7 +191,9 @@ fn apply(endpoint: &Endpoint, config: &mut ClientConfig) -> Result<(), String> {
 }
 
 fn encrypt(tls: &Tls, config: &mut ClientConfig) {
-    let uses_sasl = config.get("sasl.username").is_some() || protocol(config).starts_with("sasl");
+    let uses_sasl = config.get("sasl.username").is_some()
+        || config.get(MECHANISM) == Some(OAUTHBEARER)
+        || protocol(config).starts_with("sasl");
     config.set(PROTOCOL, if uses_sasl { "sasl_ssl" } else { "ssl" });
     if let Some(ca) = &tls.ca {
         config.set("ssl.ca.pem", String::from_utf8_lossy(ca));
@@ -216,6 +234,19 @@ pub(super) fn brokers(config: &ClientConfig) -> &str {
     config.get(BROKERS).unwrap_or_default()
 }
 
+/// Creates a consumer that is ready to send requests.
+pub(super) fn consumer(config: &ClientConfig, token: Option<Token>) -> Result<Client, SourceError> {
+    let has_token = token.is_some();
+    let client: Client = config
+        .create_with_context(Context::new(token))
+        .map_err(|error| SourceError::new(config_error(&error)))?;
+    if has_token {
+        // The client does not connect until a poll has served its first event, which asks for the token.
+        client.poll(Duration::ZERO);
+    }
+    Ok(client)
+}
+
 /// Explains a timeout. librdkafka reports bad credentials and TLS errors only when it is polled.
 pub(super) fn connect_error(
     config: &ClientConfig,
@@ -240,7 +271,7 @@ pub(super) fn connect_error(
         Some(RDKafkaErrorCode::SSL) => ("failed the TLS handshake", TLS_REMEDY),
         Some(_) => (
             "rejected the credentials",
-            "check the user and password (`sasl.username`, `sasl.password`) and `sasl.mechanisms`",
+            "check the token, or the user and password (`sasl.username`, `sasl.password`) and `sasl.mechanisms`",
         ),
         None if protocol(config).ends_with("ssl") => ("does not respond", TLS_REMEDY),
         None => (
@@ -335,6 +366,7 @@ mod tests {
             (PROTOCOL, "plaintext", "ssl"),
             (PROTOCOL, "SASL_PLAINTEXT", "sasl_ssl"),
             ("sasl.username", "billing", "sasl_ssl"),
+            (MECHANISM, OAUTHBEARER, "sasl_ssl"),
         ] {
             let mut config = ClientConfig::new();
             encrypt(&Tls::new(), config.set(name, value));

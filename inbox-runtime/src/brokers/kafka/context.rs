@@ -1,15 +1,16 @@
-//! librdkafka's callbacks for logs, errors and rebalances.
+//! librdkafka's callbacks for logs, errors, tokens and rebalances.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use rdkafka::TopicPartitionList;
-use rdkafka::client::ClientContext;
+use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::types::RDKafkaRespErr;
 
+use super::token::Token;
 use crate::brokers::common::lock;
 
 pub(super) type Client = BaseConsumer<Context>;
@@ -18,6 +19,7 @@ pub(super) type Client = BaseConsumer<Context>;
 pub(super) struct Context {
     rebalances: Mutex<Vec<Rebalance>>,
     is_closing: AtomicBool,
+    token: Option<Token>,
     /// Set after an error that a new client with the current endpoint might avoid.
     pub(super) is_stale: Arc<AtomicBool>,
     /// Why a connection failed. Requests report only that they timed out.
@@ -33,6 +35,13 @@ pub(super) enum Rebalance {
 }
 
 impl Context {
+    pub(super) fn new(token: Option<Token>) -> Self {
+        Self {
+            token,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn take_rebalances(&self) -> Vec<Rebalance> {
         std::mem::take(&mut lock(&self.rebalances))
     }
@@ -52,6 +61,16 @@ impl Context {
 }
 
 impl ClientContext for Context {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(
+        &self,
+        _: Option<&str>,
+    ) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        let token = self.token.as_ref().map(Token::latest);
+        Ok(token.ok_or("the endpoint has no token: set one with `Endpoint::token`")?)
+    }
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
         use RDKafkaLogLevel::{Debug, Info, Notice};
         match level {

@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use inbox_core::SourceError;
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
+use rdkafka::config::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use super::broker::{brokers, config_error, connect_error};
-use super::context::{Client, Context};
+use super::broker::{brokers, connect_error, consumer};
+use super::context::Client;
 use super::message::OrderedBy;
 use super::state::Shared;
+use super::token::Token;
 use crate::brokers::common::lock;
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,6 +22,7 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The source's options, as the poller's thread needs them.
 pub(super) struct Options {
     pub(super) config: ClientConfig,
+    pub(super) token: Option<Token>,
     pub(super) topics: Vec<String>,
     pub(super) prefetch: NonZeroUsize,
     pub(super) ordered_by: OrderedBy,
@@ -55,13 +57,12 @@ pub(super) struct Member {
 impl Member {
     /// Subscribes to the topics, which must exist.
     pub(super) fn subscribe(options: Options, shared: Arc<Shared>) -> Result<Self, SourceError> {
-        let mut client = Client::from_config_and_context(&options.config, Context::default())
-            .map_err(|error| SourceError::new(config_error(&error)))?;
+        let mut client = consumer(&options.config, options.token.clone())?;
         let waking = Arc::clone(&shared);
         client.set_nonempty_callback(move || waking.wake_poller());
         let topics: Vec<&str> = options.topics.iter().map(String::as_str).collect();
         for topic in &topics {
-            check_topic(&options.config, &client, topic)?;
+            check_topic(&options.config, &client, topic, METADATA_TIMEOUT)?;
         }
         client.subscribe(&topics).map_err(|error| {
             SourceError::new(format!(
@@ -108,7 +109,9 @@ impl Member {
             Code::AutoOffsetReset => {
                 "the group has no valid offset, and `auto.offset.reset` is `error`: set the group's offsets"
             }
-            Code::Authentication | Code::SaslAuthenticationFailed => "check the user and password",
+            Code::Authentication | Code::SaslAuthenticationFailed => {
+                "check the token, or the user and password"
+            }
             // The client would refetch these records forever and block their partition.
             Code::NotImplemented => {
                 "this build does not support the records' compression: add `rdkafka` to your dependencies and enable \
@@ -182,9 +185,15 @@ pub(super) const fn is_unreadable(error: &KafkaError) -> bool {
     )
 }
 
-fn check_topic(config: &ClientConfig, client: &Client, topic: &str) -> Result<(), SourceError> {
+/// Checks that the brokers respond, and that the topic exists and is accessible.
+pub(super) fn check_topic(
+    config: &ClientConfig,
+    client: &Client,
+    topic: &str,
+    timeout: Duration,
+) -> Result<(), SourceError> {
     let metadata = client
-        .fetch_metadata(Some(topic), METADATA_TIMEOUT)
+        .fetch_metadata(Some(topic), timeout)
         .map_err(|error| connect_error(config, client, &error))?;
     let error = match metadata.topics().iter().find(|found| found.name() == topic) {
         Some(found) => found.error().map(Code::from),

@@ -16,6 +16,7 @@ mod poller;
 mod publisher;
 mod source;
 mod state;
+mod token;
 mod topic;
 mod window;
 

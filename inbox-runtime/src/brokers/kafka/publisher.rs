@@ -146,8 +146,8 @@ impl KafkaPublisher {
         let mut defaults = DEFAULTS.to_vec();
         defaults.push(("message.timeout.ms", &limit));
         let config = self.cluster.config(&defaults, &self.settings);
-        let config = self.cluster.locate(config).await?;
-        let context = Context::default();
+        let (config, token) = self.cluster.locate(config).await?;
+        let context = Context::new(token);
         let is_stale = Arc::clone(&context.is_stale);
         let connection_error = Arc::clone(&context.connection_error);
         // Does not block: it connects in the background.

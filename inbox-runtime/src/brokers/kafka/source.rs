@@ -14,6 +14,7 @@ use rdkafka::config::ClientConfig;
 use super::broker::{Kafka, Settings, config_error, is_on};
 use super::member::{Fencing, Options};
 use super::message::{ID, OrderedBy};
+use super::topic::Topics;
 use super::{assignment, topic};
 use crate::brokers::common::{identifies_by_key, sole_reader};
 
@@ -448,12 +449,18 @@ impl Source for KafkaSource {
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let mut capabilities = self.capabilities();
         if limits.redelivery_window.is_some() && self.max_payload.is_some() {
-            return Ok(BrokerInfo::new(capabilities));
+            let why = "the topics' settings are not read if you declare both the window and `max_payload`";
+            return Ok(BrokerInfo::new(capabilities).not_checked("unclean leader election", why));
         }
 
         let config = self.cluster.config(&[], &self.settings);
-        let config = self.cluster.locate(config).await?;
-        let topics = topic::describe(config, self.topics.iter().cloned().collect()).await?;
+        let topics = match self.cluster.locate(config).await? {
+            (config, None) => {
+                topic::describe(config, self.topics.iter().cloned().collect()).await?
+            }
+            // That client never polls the queue on which librdkafka asks for a token.
+            (_, Some(_)) => Topics::unreadable("rdkafka's admin client cannot use a token"),
+        };
         if limits.redelivery_window.is_none() {
             capabilities.redelivery_window = topics.retention;
             capabilities.redelivery_setting = Some("retention.ms + segment.ms");
@@ -462,14 +469,22 @@ impl Source for KafkaSource {
         if self.max_payload.is_none() {
             capabilities.max_payload = topics.max_payload;
         }
-        Ok(BrokerInfo::new(capabilities).warnings(topics.warnings))
+        let info = BrokerInfo::new(capabilities).warnings(topics.warnings);
+        Ok(match topics.unreadable {
+            Some(why) => info
+                .not_checked("retention, message size and unclean leader election", &why)
+                .unknown_window(why),
+            None => info,
+        })
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         self.fencing.check()?;
+        let (config, token) = self.cluster.locate(self.config()).await?;
         let options = Options {
             fencing: self.fencing.clone(),
-            config: self.cluster.locate(self.config()).await?,
+            config,
+            token,
             topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,

@@ -6,10 +6,10 @@ use inbox_core::SourceError;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
-use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 
-use super::broker::{config_error, connect_error};
-use super::context::{Client, Context};
+use super::broker::{config_error, connect_error, consumer};
+use super::member::check_topic;
 
 /// Shorter than the startup timeout, so that the cause of a timeout can still be reported.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -20,6 +20,8 @@ pub(super) struct Topics {
     pub(super) retention: Option<Duration>,
     pub(super) max_payload: Option<u64>,
     pub(super) warnings: Vec<String>,
+    /// Why the settings of at least one topic are unknown.
+    pub(super) unreadable: Option<String>,
 }
 
 /// Reads the topics' settings on a blocking thread, because creating and closing a client blocks.
@@ -31,6 +33,11 @@ pub(super) async fn describe(
     config.remove("group.id");
     let runtime = tokio::runtime::Handle::current();
     let describing = move || {
+        // rdkafka drops the error of each topic, so a missing topic would look like one whose settings are denied.
+        let probe = consumer(&config, None)?;
+        for name in &names {
+            check_topic(&config, &probe, name, RESPONSE_TIMEOUT)?;
+        }
         let client: AdminClient<DefaultClientContext> = config
             .create()
             .map_err(|error| SourceError::new(config_error(&error)))?;
@@ -39,14 +46,14 @@ pub(super) async fn describe(
             .map(|name| ResourceSpecifier::Topic(name))
             .collect();
         let options = AdminOptions::new().request_timeout(Some(RESPONSE_TIMEOUT));
-        let responses = runtime
-            .block_on(client.describe_configs(&topics, &options))
-            .map_err(
-                |error| match config.create_with_context::<_, Client>(Context::default()) {
-                    Ok(other) => connect_error(&config, &other, &error),
-                    Err(error) => SourceError::new(config_error(&error)),
-                },
-            )?;
+        let responses = match runtime.block_on(client.describe_configs(&topics, &options)) {
+            Err(KafkaError::AdminOp(RDKafkaErrorCode::UnsupportedFeature)) => {
+                return Ok(Topics::unreadable(
+                    "the brokers do not support DescribeConfigs",
+                ));
+            }
+            responses => responses.map_err(|error| connect_error(&config, &probe, &error))?,
+        };
         let mut found = Topics::default();
         for (name, response) in names.iter().zip(responses) {
             found.add(name, response);
@@ -64,19 +71,19 @@ pub(super) async fn describe(
 }
 
 impl Topics {
+    pub(super) fn unreadable(why: &str) -> Self {
+        Self {
+            unreadable: Some(why.to_owned()),
+            ..Self::default()
+        }
+    }
+
     fn add(&mut self, name: &str, response: Result<ConfigResource, RDKafkaErrorCode>) {
-        let topic = match response {
-            Ok(topic) => topic,
-            Err(RDKafkaErrorCode::UnknownTopicOrPartition | RDKafkaErrorCode::UnknownTopic) => {
-                // The topic may be created later. Until then, opening the source fails.
-                return;
-            }
-            Err(code) => {
-                return self.warnings.push(format!(
-                    "the settings of the topic `{name}` cannot be read ({code}), so its `retention.ms` is not compared \
-                     with the inbox's retention"
-                ));
-            }
+        let Some(topic) = response.ok().filter(|it| it.get("retention.ms").is_some()) else {
+            self.unreadable = Some(format!(
+                "reading the settings of the topic `{name}` needs the DESCRIBE_CONFIGS permission"
+            ));
+            return;
         };
         let value = |setting: &str| topic.get(setting).and_then(|entry| entry.value.as_deref());
         let time = |setting: &str| {
@@ -139,7 +146,9 @@ mod tests {
                 ("max.message.bytes", "5"),
             ]),
         );
-        topics.add("c", Err(RDKafkaErrorCode::TopicAuthorizationFailed));
+        assert_eq!(topics.unreadable, None);
+        topics.add("c", topic(&[]));
+        assert!(topics.unreadable.is_some());
         assert_eq!(topics.retention, Some(Duration::from_secs(69)));
         assert_eq!(topics.max_payload, Some(7));
     }

@@ -1,14 +1,12 @@
 //! A NATS connection, and requests to JetStream's JSON API.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
 
 use async_nats::connection::State;
 use async_nats::{Client, Event, RequestErrorKind};
 use inbox_core::BoxError;
 use serde_json::Value;
-
-use crate::brokers::common::lock;
+use tokio::sync::watch;
 
 /// A connection that does not reconnect.
 #[derive(Clone)]
@@ -20,19 +18,26 @@ pub(super) struct Connection {
 
 /// The server's latest `-ERR`, such as a missing permission. It names no request, so it is appended to later errors.
 #[derive(Clone, Default)]
-pub(super) struct LastError(Arc<Mutex<String>>);
+pub(super) struct LastError(watch::Sender<String>);
 
 impl LastError {
     pub(super) fn record(&self, event: &Event) {
         if let Event::ServerError(error) = event {
-            *lock(&self.0) = format!(" (server error: {error})");
+            self.0.send_replace(format!(" (server error: {error})"));
         }
+    }
+
+    /// Waits until the server next denies a publish to `subject`. Such a request gets no response.
+    async fn denial(&self, subject: &str) {
+        let denial = format!("Permissions Violation for Publish to \"{subject}\"");
+        let mut errors = self.0.subscribe();
+        while errors.changed().await.is_ok() && !errors.borrow().contains(&denial) {}
     }
 }
 
 impl fmt::Display for LastError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&lock(&self.0))
+        f.write_str(&self.0.borrow())
     }
 }
 
@@ -66,6 +71,8 @@ pub(super) enum ApiError {
     Rejected { code: u64, description: String },
     #[error("JetStream is not responding; check that it is enabled for this account and domain")]
     NoJetStream,
+    #[error("the user may not publish to `{0}`")]
+    Denied(String),
     /// The response is missing or cannot be parsed.
     #[error("{0}")]
     Failed(BoxError),
@@ -114,7 +121,12 @@ impl Connection {
     ) -> Result<Value, ApiError> {
         let subject = self.subject(verb);
         let body = body.map(Value::to_string).unwrap_or_default();
-        let response = self.client.request(subject, body.into()).await;
+        let response = tokio::select! {
+            // Listens before the request is sent.
+            biased;
+            () = self.last_error.denial(&subject) => return Err(ApiError::Denied(subject.clone())),
+            response = self.client.request(subject.clone(), body.into()) => response,
+        };
         let response = response.map_err(|error| match error.kind() {
             RequestErrorKind::NoResponders => ApiError::NoJetStream,
             _ => ApiError::Failed(error.into()),

@@ -9,6 +9,7 @@ use super::declaration::{ACK_WAIT, ConsumerDeclaration};
 
 #[derive(Debug, Clone)]
 pub(super) struct ConsumerInfo {
+    /// Null if the user may not read it.
     stream: Value,
     consumer: Value,
     /// Null if the consumer does not exist yet.
@@ -34,6 +35,10 @@ impl ConsumerInfo {
     /// Returns `true` if a later `CONSUMER.INFO` describes the same consumer with the same settings.
     pub(super) fn is_unchanged(&self, consumer: &Value) -> bool {
         consumer["created"] == self.created && consumer["config"] == self.consumer
+    }
+
+    pub(super) fn is_stream_known(&self) -> bool {
+        !self.stream.is_null()
     }
 
     /// Returns the shortest time that the server waits for an ack. `backoff` overrides `ack_wait`.

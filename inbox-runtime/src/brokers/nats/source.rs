@@ -81,6 +81,9 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 ///   [redelivery window](crate::SourceConfig::redelivery_window).
 /// - `max_deliver` is greater than the handlers' `max_attempts`.
 ///
+/// If `STREAM.INFO` is denied, the stream is not checked, and you must declare the redelivery window. The source cannot
+/// work without `CONSUMER.INFO`, because it needs the consumer's `ack_wait`.
+///
 /// Prefer an unlimited `max_deliver`, because every crash uses up a delivery. With a limit, retries wait in memory or
 /// are parked instead of being nacked.
 ///
@@ -229,6 +232,7 @@ impl JetStreamSource {
                     id.stream
                 )));
             }
+            Err(ApiError::Denied(_)) => serde_json::Value::Null,
             response => response
                 .map_err(|error| failed("failed to read the stream's configuration", error))?,
         };
@@ -367,6 +371,16 @@ impl Source for JetStreamSource {
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), limits);
         let mut broker_info = BrokerInfo::new(capabilities).problems(problems);
         let ConsumerId { stream, name } = &self.consumer;
+        if !info.is_stream_known() {
+            let subject = connection.subject(&format!("STREAM.INFO.{stream}"));
+            let why = ApiError::Denied(subject).to_string();
+            broker_info = broker_info
+                .not_checked(
+                    "the stream's settings, and whether it deletes unread messages",
+                    &why,
+                )
+                .unknown_window(why);
+        }
         let settings = info.lossy_settings();
         if !settings.is_empty() {
             broker_info.warnings.push(format!(

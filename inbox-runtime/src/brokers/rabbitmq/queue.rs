@@ -4,7 +4,7 @@
 //! and names the first difference. This module corrects a guess until the server accepts it. Policies cannot be
 //! discovered this way.
 
-use inbox_core::SourceError;
+use inbox_core::{BrokerInfo, SourceError};
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::FieldTable;
@@ -158,24 +158,24 @@ impl Queue {
         })
     }
 
-    /// Reports settings that are allowed but may lose messages.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let (name, mut warnings) = (&self.name, Vec::new());
+    /// Warns of settings that are unknown, or that are allowed but may lose messages.
+    pub(super) fn add_warnings(&self, mut info: BrokerInfo) -> BrokerInfo {
+        let name = &self.name;
         if let Some(refusal) = &self.refusal {
-            warnings.push(format!(
-                "the settings of the queue `{name}` cannot be checked ({refusal}); the check needs the `configure` \
-                 permission and a queue name that fits in the server's error messages: make sure that the queue is \
-                 durable, is not `auto_delete`, and has no low delivery limit"
-            ));
+            let why = format!(
+                "reading the settings of the queue `{name}` needs the `configure` permission and a queue name that \
+                 fits in the server's error messages ({refusal})"
+            );
+            info = info.not_checked("durability, `auto_delete`, expiry and limits", &why);
         }
         let settings = self.lossy_settings();
         if !settings.is_empty() {
-            warnings.push(format!(
+            info.warnings.push(format!(
                 "the queue `{name}` can drop unprocessed messages because of the settings {settings:?}: make it \
                  durable, remove `x-expires`, and add a dead letter exchange if it has a TTL or length limit"
             ));
         }
-        warnings
+        info
     }
 
     fn lossy_settings(&self) -> Vec<&str> {

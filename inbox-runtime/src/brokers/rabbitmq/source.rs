@@ -440,8 +440,8 @@ impl Source for RabbitMqSource {
         }
         let queue = self.read_settings(&self.broker.connect().await?).await?;
         broker_info.capabilities.redelivers_in_order = self.redelivers_in_order(&queue, limits);
-        Ok(broker_info
-            .warnings(queue.warnings())
+        Ok(queue
+            .add_warnings(broker_info)
             .problems(queue.problem())
             .problems(self.limit_problem(Some(&queue), limits)))
     }

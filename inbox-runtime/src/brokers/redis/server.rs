@@ -1,5 +1,7 @@
 //! Checks the server's version and eviction policy. Uses `INFO`, because managed servers forbid `CONFIG`.
 
+use inbox_core::BrokerInfo;
+
 pub(super) struct ServerInfo(pub(super) String);
 
 impl ServerInfo {
@@ -9,20 +11,30 @@ impl ServerInfo {
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
     }
 
+    pub(super) fn check(&self, mut info: BrokerInfo) -> BrokerInfo {
+        for (field, requirement) in [
+            ("redis_version", "that Redis is version 7 or newer"),
+            (
+                "maxmemory_policy",
+                "that `maxmemory-policy` is `noeviction`",
+            ),
+        ] {
+            if self.get(field).is_none() {
+                info = info.not_checked(requirement, "`INFO` is denied or does not report it");
+            }
+        }
+        info.problems(self.problem()).warnings(self.warning())
+    }
+
     /// Before Redis 7, `XAUTOCLAIM` does not return the ids of trimmed entries.
-    pub(super) fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<String> {
         let version = self.get("redis_version")?;
         let major: u32 = version.split('.').next()?.parse().ok()?;
         (major < 7).then(|| format!("Redis {version} is too old; use Redis 7 or newer, or Valkey"))
     }
 
-    pub(super) fn warning(&self) -> Option<String> {
-        let Some(policy) = self.get("maxmemory_policy") else {
-            return Some(
-                "cannot read Redis's `maxmemory-policy`; allow `INFO`, or make sure that it is `noeviction`"
-                    .to_owned(),
-            );
-        };
+    fn warning(&self) -> Option<String> {
+        let policy = self.get("maxmemory_policy")?;
         // The `volatile-*` policies only evict keys that have an expiry.
         (policy.starts_with("allkeys") && self.get("maxmemory") != Some("0")).then(|| {
             format!(

@@ -179,9 +179,7 @@ impl RedisSource {
         // `INFO` may be forbidden. If the connection was lost, the next command reports it.
         let info = redis::cmd("INFO").query_async(conn).await;
         let info = ServerInfo(info.unwrap_or_default());
-        let mut broker_info = BrokerInfo::new(self.capabilities())
-            .problems(info.problem())
-            .warnings(info.warning());
+        let mut broker_info = info.check(BrokerInfo::new(self.capabilities()));
         if !self.group.exists(conn).await?
             && let Some(oldest) = self.group.oldest(conn).await?
         {

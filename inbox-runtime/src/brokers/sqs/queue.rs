@@ -35,9 +35,13 @@ pub(super) struct Settings {
 }
 
 impl Queue {
-    pub(super) async fn settings(&self) -> Result<Settings, SourceError> {
-        let settings = self.settings_at(&self.url).await;
-        settings.map_err(|error| unreadable(&self.url, &error))
+    /// Returns `None` if access is denied.
+    pub(super) async fn settings(&self) -> Result<Option<Settings>, SourceError> {
+        match self.settings_at(&self.url).await {
+            Ok(settings) => Ok(Some(settings)),
+            Err(error) if is_denial(error.code()) => Ok(None),
+            Err(error) => Err(unreadable(&self.url, &error)),
+        }
     }
 
     /// Returns `None` if the queue is missing or access is denied, which is common for dead-letter queues.

@@ -16,6 +16,9 @@ use crate::brokers::common::sole_reader;
 
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
+/// Applies if the queue's own timeout cannot be read. Every receive states its timeout, so the two need not match.
+const DEFAULT_VISIBILITY: Duration = Duration::from_secs(30);
+
 /// Messages with longer delays are parked. In SQS they would get closer to expiring, and block their FIFO group.
 const MAX_DELAY: Duration = Duration::from_mins(1);
 
@@ -24,8 +27,8 @@ const MAX_RECEIVES: u32 = 5;
 
 /// A source that reads a standard or FIFO SQS queue.
 ///
-/// Created by [`Sqs::queue`]. The source needs the permissions `sqs:ReceiveMessage`, `sqs:DeleteMessage`,
-/// `sqs:ChangeMessageVisibility` and `sqs:GetQueueAttributes`.
+/// Created by [`Sqs::queue`]. The source needs the permissions `sqs:ReceiveMessage`, `sqs:DeleteMessage` and
+/// `sqs:ChangeMessageVisibility`. Its [checks](#checks) need `sqs:GetQueueAttributes`.
 ///
 /// Each request returns at most ten messages, so a prefetch of a few dozen is faster and cheaper than a small one.
 ///
@@ -90,6 +93,10 @@ const MAX_RECEIVES: u32 = 5;
 ///   inbox assumes the maximum of 14 days for it.
 /// - `maxReceiveCount` is greater than 5, or greater than the handlers' `max_attempts` if that is lower. Leave a
 ///   margin, because crashes and shutdowns also use up receives.
+///
+/// Without `sqs:GetQueueAttributes` on the source's own queue, you must declare the
+/// [redelivery window](crate::SourceConfig::redelivery_window). Retries then never wait in SQS, and the visibility
+/// timeout defaults to 30 seconds.
 #[derive(Debug, Clone)]
 pub struct SqsSource {
     queue: Queue,
@@ -236,6 +243,17 @@ impl SqsSource {
         capabilities
     }
 
+    fn without_settings(&self) -> BrokerInfo {
+        let mut capabilities = self.capabilities_with(self.visibility.or(Some(DEFAULT_VISIBILITY)));
+        capabilities.settle_window.get_or_insert(MAX_VISIBILITY);
+        // A nacked message might expire, or reach `maxReceiveCount`.
+        capabilities.max_delay = None;
+        let why = "`sqs:GetQueueAttributes` is denied";
+        BrokerInfo::new(capabilities)
+            .not_checked("retention, message size and `maxReceiveCount`", why)
+            .unknown_window(why)
+    }
+
     /// Returns the dead-letter queue's retention period, and the name of the combined window for error messages.
     async fn dead_letter_retention(
         &self,
@@ -308,7 +326,9 @@ impl Source for SqsSource {
     }
 
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        let settings = self.queue.settings().await?;
+        let Some(settings) = self.queue.settings().await? else {
+            return Ok(self.without_settings());
+        };
         let (dead_letter_retention, setting) = self
             .dead_letter_retention(settings.dead_letter_queue.as_deref())
             .await?;
@@ -348,7 +368,10 @@ impl Source for SqsSource {
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let visibility = match self.visibility {
             Some(stated) => stated,
-            None => self.queue.settings().await?.visibility,
+            None => {
+                let settings = self.queue.settings().await?;
+                settings.map_or(DEFAULT_VISIBILITY, |settings| settings.visibility)
+            }
         };
         Ok(assignment::open(
             self.queue.clone(),

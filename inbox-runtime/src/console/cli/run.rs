@@ -115,7 +115,7 @@ async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> Com
         output.value(&format!("{word}s"), texts);
     }
     output.print(match can_start {
-        true => "An inbox can start on this database.",
+        true => "An inbox can start on this database. Brokers and handlers were not checked.",
         false => {
             "An inbox cannot start on this database. If tables are missing, run `inbox migrate`."
         }

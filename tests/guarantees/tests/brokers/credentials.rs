@@ -126,7 +126,7 @@ async fn redis_reconnects_with_a_new_password_and_does_not_log_it() {
     survives_a_rotation(&vault, source, publisher, set_password("hunter3@/%")).await;
     let log = log.text();
     assert!(
-        log.contains("allow `INFO`") && !log.contains("hunter"),
+        log.contains("not checked") && !log.contains("hunter"),
         "{log}"
     );
 }
@@ -135,7 +135,8 @@ async fn redis_reconnects_with_a_new_password_and_does_not_log_it() {
 fn wanting(password: &str) -> &'static str {
     format!(
         "auto.create.topics.enable=true\n\
-         listener.security.protocol.map=PLAINTEXT:SASL_PLAINTEXT,TLS:SASL_SSL,CONTROLLER:PLAINTEXT\n\
+         listener.security.protocol.map=PLAINTEXT:SASL_PLAINTEXT,TLS:SASL_SSL,OAUTH:SASL_PLAINTEXT,\
+         CONTROLLER:PLAINTEXT\n\
          sasl.enabled.mechanisms=PLAIN\n\
          sasl.mechanism.inter.broker.protocol=PLAIN\n\
          listener.name.plaintext.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required \

@@ -7,6 +7,7 @@ mod frozen_nodes;
 mod group_settle;
 mod kafka;
 mod nats;
+mod permissions;
 mod rabbitmq;
 mod rabbitmq_adapter;
 mod rabbitmq_queues;

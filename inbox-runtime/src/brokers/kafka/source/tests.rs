@@ -108,3 +108,13 @@ fn a_static_member_does_not_rebalance_cooperatively_by_default() {
     let source = source.set("group.instance.id", "pod-1");
     assert_eq!(source.config().get(STRATEGY), None);
 }
+
+#[test]
+fn metadata_is_refreshed_every_ten_seconds_by_default() {
+    const INTERVAL: &str = "topic.metadata.refresh.interval.ms";
+    assert_eq!(source().config().get(INTERVAL), Some("10000"));
+    assert_eq!(
+        source().set(INTERVAL, "500").config().get(INTERVAL),
+        Some("500")
+    );
+}
