@@ -50,7 +50,8 @@ impl TestTopic {
 
     /// Creates the topic, or recreates it after it was deleted.
     pub async fn make(&self, settings: &[(&str, &str)]) {
-        let mut topic = NewTopic::new(&self.name, self.partitions, TopicReplication::Fixed(1));
+        let server_default = TopicReplication::Fixed(-1);
+        let mut topic = NewTopic::new(&self.name, self.partitions, server_default);
         for (setting, value) in settings {
             topic = topic.set(setting, value);
         }
@@ -303,6 +304,25 @@ impl TestTopic {
         tokio::task::spawn_blocking(asking)
             .await
             .expect("no response")
+    }
+
+    /// Returns the id of the node that leads the first partition.
+    pub async fn leader(&self) -> usize {
+        let (brokers, name) = (self.brokers.clone(), self.name.clone());
+        let asking = move || {
+            let consumer: BaseConsumer = config(&brokers).create().expect("no consumer");
+            // A new topic takes a moment to reach every node.
+            (0..300).find_map(|_| {
+                std::thread::sleep(Duration::from_millis(100));
+                let metadata = consumer
+                    .fetch_metadata(Some(&name), LIMIT)
+                    .expect("no metadata");
+                let partition = metadata.topics().first()?.partitions().first()?;
+                usize::try_from(partition.leader()).ok()
+            })
+        };
+        let leader = tokio::task::spawn_blocking(asking).await;
+        leader.expect("no response").expect("no leader")
     }
 
     /// Waits until everything is committed.

@@ -8,6 +8,7 @@ mod broker;
 mod calls;
 mod chain;
 mod citus;
+mod clusters;
 mod consume;
 mod counts;
 mod database;
@@ -57,6 +58,7 @@ fn main() -> ExitCode {
     println!("seed {}", options.seed);
     match options.scenario {
         Scenario::Failovers(failovers) => runtime.block_on(failover::run(&options, failovers)),
+        Scenario::Clusters(chosen) => runtime.block_on(clusters::run(chosen)),
         Scenario::Rollovers(rollovers) => runtime.block_on(rollover::run(&options, rollovers)),
         Scenario::Citus(messages) => runtime.block_on(citus::kills::run(&options, messages)),
         Scenario::CitusCosts => runtime.block_on(citus::costs::run()),

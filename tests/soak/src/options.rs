@@ -4,11 +4,12 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::clusters::Cluster;
 use crate::database::Engine;
 
 const KNOWN: &str = "--seconds N, --kills N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
-                     --pooler, --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs; \
-                     tests/soak/run --help";
+                     --pooler, --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs, \
+                     --clusters NAME; tests/soak/run --help";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Scenario {
@@ -16,6 +17,8 @@ pub(crate) enum Scenario {
     Faults,
     /// Performs this number of PostgreSQL failovers.
     Failovers(u32),
+    /// Kills and freezes the leaders of these brokers' clusters.
+    Clusters(&'static [Cluster]),
     /// Creates and drops this number of partitions.
     Rollovers(usize),
     /// Kills the nodes of a Citus cluster during this number of messages.
@@ -75,6 +78,7 @@ impl Options {
                     options.choose(Scenario::Failovers(within(&name, &value()?, 1, 100_000)?))?
                 }
                 "--primary-durability" => options.standby_durability = false,
+                "--clusters" => options.choose(Scenario::Clusters(Cluster::named(&value()?)?))?,
                 "--rollovers" => {
                     options.choose(Scenario::Rollovers(within(&name, &value()?, 1, 100_000)?))?
                 }
@@ -104,7 +108,9 @@ impl Options {
     fn choose(&mut self, scenario: Scenario) -> Result<(), &'static str> {
         match std::mem::replace(&mut self.scenario, scenario) {
             Scenario::Faults => Ok(()),
-            _ => Err("choose only one of --failovers, --rollovers, --citus and --citus-costs"),
+            _ => Err(
+                "choose only one of --failovers, --clusters, --rollovers, --citus and --citus-costs",
+            ),
         }
     }
 
