@@ -48,17 +48,20 @@ impl Origin<'_> {
 /// Returns the id by which a broker may drop copies of an outbox message, or `None` if the message has no id.
 ///
 /// A broker confirms the messages that it drops, so this covers everything that can lead to another claim: the
-/// destination and the type select the consumer, and the tenant is part of the claim's id.
+/// destination and the type select the consumer, and the tenant is part of the claim's id. `resend` identifies
+/// an operator's request to send the message again, which the broker must not drop either.
 #[must_use]
 pub fn deduplication_id(
     destination: &str,
     tenant: Option<&str>,
     envelope: &Envelope,
+    resend: Option<i64>,
 ) -> Option<String> {
     let message_type = envelope.type_name().unwrap_or_default();
     let (id, tenant) = (envelope.id.as_deref()?, tenant.unwrap_or_default());
     let parts = ["deduplication-id", destination, &message_type, id, tenant];
-    Some(hex(&digest(parts)))
+    let resend = resend.map(|resend| resend.to_string());
+    Some(hex(&digest(parts.into_iter().chain(resend.as_deref()))))
 }
 
 fn digest<'a>(parts: impl IntoIterator<Item = &'a str>) -> [u8; 32] {

@@ -32,8 +32,9 @@ pub struct Envelope {
     pub id: Option<String>,
     /// The id by which a broker that deduplicates may drop copies. Without one, a publisher uses the message id.
     ///
-    /// The relay derives it from the message's id, tenant, destination and type. Set it yourself if you call a
-    /// [`Publisher`](crate::Publisher) with different messages that share an id. The inbox neither reads nor stores it.
+    /// The relay derives it from the message's id, tenant, destination and type, and changes it for each resend by an
+    /// operator. Set it yourself if you call a [`Publisher`](crate::Publisher) with different messages that share an
+    /// id. The inbox neither reads nor stores it.
     pub deduplication_id: Option<String>,
     /// The broker's message type property, such as AMQP's `type`.
     pub message_type: Option<String>,

@@ -152,6 +152,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
+-- A resend gives a sent row the status `resending`, sets `resent_at`, and moves its first `sent_at` to `first_sent_at`.
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE IF NOT EXISTS inbox_outbox (
@@ -170,6 +171,8 @@ CREATE TABLE IF NOT EXISTS inbox_outbox (
     attempts         INT NOT NULL DEFAULT 0,
     failure          TEXT,
     unroutable_since DATETIME(6),
+    first_sent_at    DATETIME(6),
+    resent_at        DATETIME(6),
     sent_at          DATETIME(6),
     KEY inbox_outbox_unsent (status, id),
     KEY inbox_outbox_blocked (blocked_key, id),
@@ -229,12 +232,13 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
--- of its broker. The retention and the standbys work like those of a consumer.
+-- of its broker. The retention, the watermark and the standbys work like those of a consumer.
 CREATE TABLE IF NOT EXISTS inbox_relay (
     id                  INT NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,
     sent_retention_secs BIGINT,
     retention_reset_at  DATETIME(6),
+    watermark           DATETIME(6),
     standbys            TEXT
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 

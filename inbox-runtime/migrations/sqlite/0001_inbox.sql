@@ -154,6 +154,7 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
+-- A resend gives a sent row the status `resending`, sets `resent_at`, and moves its first `sent_at` to `first_sent_at`.
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE inbox_outbox (
@@ -172,6 +173,8 @@ CREATE TABLE inbox_outbox (
     attempts         INTEGER NOT NULL DEFAULT 0,
     failure          TEXT,
     unroutable_since TEXT,
+    first_sent_at    TEXT,
+    resent_at        TEXT,
     sent_at          TEXT
 );
 CREATE INDEX inbox_outbox_unsent ON inbox_outbox (status, id) WHERE status <> 'sent';
@@ -231,12 +234,13 @@ CREATE TABLE inbox_consumers (
 );
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
--- of its broker. The retention and the standbys work like those of a consumer.
+-- of its broker. The retention, the watermark and the standbys work like those of a consumer.
 CREATE TABLE inbox_relay (
     id                  INTEGER NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,
     sent_retention_secs INTEGER,
     retention_reset_at  TEXT,
+    watermark           TEXT,
     standbys            TEXT
 );
 

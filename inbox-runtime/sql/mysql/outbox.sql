@@ -1,4 +1,5 @@
 -- The relay's reads and updates of the outbox. The INSERT is in `inbox-core`. See ../README.md for the format.
+-- The updates skip rows that were resent, whose outcomes `db/tables/outbox/resend.rs` records.
 
 -- name: take_pending
 -- Reads the oldest new messages, with payloads of up to {small} bytes. One is ready unless its ordering key is blocked.
@@ -41,12 +42,12 @@ SELECT * FROM (
 -- 100 of 1,100 rows through the status index, and waited there for a transaction that had published and not yet
 -- committed.
 UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), blocked_key = NULL, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND length(blocked_key) IS NULL;
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent' AND length(blocked_key) IS NULL;
 
 -- name: record_sent
 -- Marks confirmed messages as sent.
 UPDATE {outbox} SET status = 'sent', sent_at = UTC_TIMESTAMP(6), blocked_key = NULL, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_postponed
 -- Postpones messages by {delay} microseconds and blocks their ordering keys. `created_at` moves so that a requested
@@ -54,7 +55,7 @@ WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
 UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_retry
 -- Like `record_postponed`, and counts the failure $1.
@@ -63,16 +64,16 @@ SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_
     status = 'waiting', blocked_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND,
     attempts = attempts + 1, failure = $1,
     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, UTC_TIMESTAMP(6)) END
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_dead
 -- Records the permanent failure $1.
 UPDATE {outbox}
 SET status = 'dead', attempts = attempts + 1, failure = $1, blocked_key = CASE WHEN {blocks_key} THEN ordering_key END,
     next_attempt_at = NULL, unroutable_since = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_blocked
 -- Queues messages behind an earlier one with the same ordering key.
 UPDATE {outbox} SET status = 'waiting', blocked_key = ordering_key, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';

@@ -1,4 +1,5 @@
 -- The relay's reads and updates of the outbox. The INSERT is in `inbox-core`. See ../README.md for the format.
+-- The updates skip rows that were resent, whose outcomes `db/tables/outbox/resend.rs` records.
 
 -- name: take_pending
 -- Reads the oldest new messages, with payloads of up to {small} bytes. One is ready unless its ordering key is blocked.
@@ -44,12 +45,12 @@ SELECT * FROM (
 -- COALESCE keeps these updates on the primary key. With stale statistics, the planner otherwise reads every unsent row:
 -- 12 ms instead of 2 for 100 of 20,000.
 UPDATE {outbox} SET status = 'sent', sent_at = statement_timestamp(), blocked_key = NULL, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent' AND blocked_key IS NULL;
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent' AND blocked_key IS NULL;
 
 -- name: record_sent
 -- Marks confirmed messages as sent.
 UPDATE {outbox} SET status = 'sent', sent_at = statement_timestamp(), blocked_key = NULL, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_postponed
 -- Postpones messages by {delay} microseconds and blocks their ordering keys. `created_at` moves so that a requested
@@ -58,7 +59,7 @@ UPDATE {outbox}
 SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = statement_timestamp() + {delay} * interval '1 microsecond'
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_retry
 -- Like `record_postponed`, and counts the failure $1.
@@ -68,16 +69,16 @@ SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_
     next_attempt_at = statement_timestamp() + {delay} * interval '1 microsecond',
     attempts = attempts + 1, failure = $1,
     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, statement_timestamp()) END
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_dead
 -- Records the permanent failure $1.
 UPDATE {outbox}
 SET status = 'dead', attempts = attempts + 1, failure = $1, blocked_key = CASE WHEN {blocks_key} THEN ordering_key END,
     next_attempt_at = NULL, unroutable_since = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_blocked
 -- Queues messages behind an earlier one with the same ordering key.
 UPDATE {outbox} SET status = 'waiting', blocked_key = ordering_key, next_attempt_at = NULL
-WHERE id IN ({ids}) AND COALESCE(status, '') <> 'sent';
+WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';

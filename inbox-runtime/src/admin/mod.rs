@@ -36,8 +36,8 @@ pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status};
 pub use crate::db::{
     AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, DeadLetterState,
     Filter, MessageRecord, OutboxEntry, OutboxSize, OutboxState, Partition, Reassignment,
-    RecordKind, ReplayRecord, ReplayRequest, StoredDeadLetter, StoredEntry, StoredMessage,
-    Unfinished, UnknownReason, WaitingEntry, WaitingState,
+    RecordKind, ReplayRecord, ReplayRequest, ResendReport, StoredDeadLetter, StoredEntry,
+    StoredMessage, Unfinished, UnknownReason, WaitingEntry, WaitingState,
 };
 pub use crate::maintenance::reports::MessageCounts;
 pub use crate::settings::Subscription;

@@ -1,20 +1,26 @@
-//! The public methods for unsent outbox messages.
+//! The public methods for outbox messages.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::{Envelope, MAX_DESTINATION_BYTES};
 
 use super::validate::{check_filter, check_text};
-use super::{Admin, AdminError, Filter, Page};
-use crate::db::{FailureText, InboxDatabase, OutboxEntry, OutboxRows, OutboxSize, OutboxState};
+use super::{Admin, AdminError, Filter, Page, Progress};
+use crate::db::{
+    FailureText, InboxDatabase, OutboxEntry, OutboxRows, OutboxSize, OutboxState, ResendReport,
+};
 
 /// The number of messages changed per transaction.
 const BATCH_SIZE: u32 = 1000;
 
+/// The pause between the batches of a resend, which lets workers write to a SQLite file.
+const PAUSE: Duration = Duration::from_millis(20);
+
 const SUBJECT: &str = "the outbox";
 
-/// A handle for managing unsent outbox messages. Created by [`Admin::outbox`].
+/// A handle for managing outbox messages. Created by [`Admin::outbox`].
 ///
 /// The [guide](crate::guide::outbox) explains when an outbox message is dead-lettered.
 ///
@@ -43,7 +49,7 @@ pub struct Outbox<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Returns a handle that lists, retries, redirects and discards unsent outbox messages.
+    /// Returns a handle that lists, retries, redirects, discards and resends outbox messages.
     #[must_use]
     pub fn outbox(&self) -> Outbox<Db> {
         Outbox {
@@ -181,7 +187,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Deletes an unsent message, which unblocks later messages with the same key.
     ///
-    /// If an earlier attempt to send the message was not confirmed, the broker may have received it anyway.
+    /// If an earlier attempt to send the message was not confirmed, the broker may have received it anyway. A message
+    /// that is being [resent](Self::resend) is not deleted, but counts as sent again.
     ///
     /// `id` is the row id from [`list`](Self::list), not the message id. `by` is the operator's name for the audit log.
     ///
@@ -202,7 +209,98 @@ impl<Db: InboxDatabase> Outbox<Db> {
         };
         let action = format!("discard outbox message {id}");
         self.admin
-            .audited(by, action, work, |()| "deleted".to_owned())
+            .audited(by, action, work, |()| "discarded".to_owned())
+            .await
+    }
+
+    /// Counts the messages that [`resend`](Self::resend) would send again, and those that it cannot recover.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn count_sent(&self, filter: &Filter) -> Result<ResendReport, AdminError> {
+        let supported = ["destination", "tenant", "since", "until"];
+        check_filter(filter, "resending messages", &[&supported])?;
+        let reading = self.admin.read(|conn, statements| {
+            Box::pin(async move {
+                OutboxRows::<Db>::new(conn, *statements)
+                    .count_sent(filter)
+                    .await
+            })
+        });
+        reading.await
+    }
+
+    /// Sends sent messages again with their original ids and creation times, after a broker or a receiver lost them.
+    ///
+    /// **A receiver applies the messages again if it has no inbox, no longer has their claims, or uses a broker's id.**
+    /// Follow the [runbook](crate::guide::restoring#resending-messages).
+    ///
+    /// The filter supports `destination`, `tenant`, `since` and `until`. An empty one selects every retained message.
+    /// A message that was resent before belongs to every period from its first sending to its last.
+    ///
+    /// Returns when the messages are queued, and calls `progress` after each batch. Relays then send them alongside
+    /// new messages, and [`OutboxSize::resending`] counts those that are left. `by` is the operator's name for the
+    /// audit log.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported, a relay keeps the outbox locked for too long, or a statement
+    /// fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the messages that were already queued are still sent. Call it again to resend the whole
+    /// period, including those.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let filter = Filter::new().destination("charges");
+    /// let report = admin.outbox().resend(&filter, "ada", |progress| println!("{progress}")).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn resend(
+        &self,
+        filter: &Filter,
+        by: &str,
+        mut progress: impl FnMut(Progress) + Send,
+    ) -> Result<ResendReport, AdminError> {
+        let total = self.count_sent(filter).await?.messages;
+        let work = async {
+            let last = self.admin.write(SUBJECT, |session, _| {
+                Box::pin(async move { session.outbox().last_id_after_round().await })
+            });
+            let (last, mut after, mut done) = (last.await?, 0, 0);
+            loop {
+                let reading = self.admin.read(|conn, statements| {
+                    Box::pin(async move {
+                        let mut rows = OutboxRows::<Db>::new(conn, *statements);
+                        rows.sent_ids(filter, after, last, BATCH_SIZE).await
+                    })
+                });
+                let ids = &reading.await?;
+                let Some(&end) = ids.last() else { break };
+                let writing = self.admin.write(SUBJECT, move |session, _| {
+                    Box::pin(async move { session.outbox().resend(ids).await })
+                });
+                done += writing.await? as u64;
+                after = end;
+                progress(Progress { done, total });
+                tokio::time::sleep(PAUSE).await;
+            }
+            // The purge or an erasure may have reached some messages first.
+            let mut report = self.count_sent(filter).await?;
+            report.messages = done;
+            Ok(report)
+        };
+        let action = format!("resend outbox messages ({filter})");
+        let summary =
+            |report: &ResendReport| format!("{} queued{}", report.messages, report.omissions());
+        self.admin
+            .audited(by, action, Box::pin(work), summary)
             .await
     }
 
@@ -315,10 +413,10 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Returns the ids of the unsent messages for a destination, oldest first.
     async fn unsent_ids(&self, destination: &str) -> Result<Vec<i64>, AdminError> {
-        use OutboxState::{Dead, Delayed, Pending, Waiting};
+        use OutboxState::{Dead, Delayed, Pending, Resending, Waiting};
         let mut ids = BTreeSet::new();
         // A relay moves messages through the states in this order, so none is missed.
-        for state in [Delayed, Pending, Waiting, Dead] {
+        for state in [Delayed, Pending, Waiting, Resending, Dead] {
             ids.extend(self.ids(state, Some(destination)).await?);
         }
         Ok(Vec::from_iter(ids))

@@ -48,6 +48,7 @@ pub(super) enum Action {
         to: String,
     },
     DiscardOutbox(i64),
+    Resend(Filter),
     AcceptBroker(String),
     PauseConsumer(String),
     ResumeConsumer(String),
@@ -187,7 +188,7 @@ impl Action {
                 format!("redirect {messages} from `{from}` to `{to}`")
             }
             Self::DiscardOutbox(id) => {
-                format!("delete outbox message {id}, so that it is never sent")
+                format!("discard outbox message {id}, so that it is not sent")
             }
             Self::AcceptIds { consumer, .. } => format!(
                 "let consumer `{consumer}` change its id rules, which applies processed messages again if they are \
@@ -225,6 +226,7 @@ impl Action {
                     counted("row")
                 )
             }
+            Self::Resend(filter) => return resend_confirmation(admin, filter).await.map(Some),
             Self::Purge(filter) => return purge_confirmation(admin, filter).await.map(Some),
         };
         Ok(Some(Confirmation { text, count }))
@@ -308,7 +310,11 @@ impl Action {
             Self::DiscardOutbox(id) => outbox
                 .discard(*id, by)
                 .await
-                .map(|()| total(1, "deleted"))?,
+                .map(|()| total(1, "discarded"))?,
+            Self::Resend(filter) => {
+                let report = outbox.resend(filter, by, progress).await?;
+                total(report.messages, &format!("queued{}", report.omissions()))
+            }
             Self::AcceptBroker(name) => {
                 total(outbox.accept_broker(name, by).await?.into(), "accepted")
             }
@@ -384,6 +390,21 @@ async fn pause_effect<Db: InboxDatabase>(
     let others = admin.stopped_by_pausing(consumer).await?;
     let names = list(others.iter().map(String::as_str));
     Ok((!others.is_empty()).then(|| format!(", which also stops {names}")))
+}
+
+async fn resend_confirmation<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+) -> Result<Confirmation, AdminError> {
+    let report = admin.outbox().count_sent(filter).await?;
+    let count = report.messages;
+    let text = format!(
+        "resend {count} message{} ({filter}), which receivers apply again if they have no inbox, no longer have the \
+         claims, or use a broker's id{}",
+        plural(count),
+        report.omissions(),
+    );
+    Ok(Confirmation { text, count })
 }
 
 async fn purge_confirmation<Db: InboxDatabase>(

@@ -26,7 +26,7 @@ pub(super) fn consumer_name(name: &str) -> &str {
 
 pub(super) fn unfinished(found: &Unfinished) -> Table {
     let outbox = found.outbox;
-    let unsent = outbox.pending + outbox.waiting;
+    let unsent = outbox.pending + outbox.waiting + outbox.resending;
     let unless_none = |count, age| if count == 0 { Empty } else { Span(age) };
     let row = [
         ("dead letters", Count(found.dead_letters)),
@@ -415,10 +415,11 @@ pub(super) fn stored(entries: &[StoredEntry]) -> Table {
 }
 
 /// The states of unsent messages with their names, the most urgent first.
-pub(super) const OUTBOX_STATES: [(&str, OutboxState); 4] = [
+pub(super) const OUTBOX_STATES: [(&str, OutboxState); 5] = [
     ("dead", OutboxState::Dead),
     ("waiting", OutboxState::Waiting),
     ("pending", OutboxState::Pending),
+    ("resending", OutboxState::Resending),
     ("delayed", OutboxState::Delayed),
 ];
 

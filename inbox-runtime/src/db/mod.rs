@@ -59,9 +59,9 @@ pub(crate) use tables::dead_letters::DeadLetterRows;
 pub(crate) use tables::erase::Erasable;
 pub use tables::filter::{DeadLetterState, Filter};
 pub(crate) use tables::namespace::{create_namespace, read_namespace};
-pub use tables::outbox::{OutboxEntry, OutboxSize, OutboxState};
+pub use tables::outbox::{OutboxEntry, OutboxSize, OutboxState, ResendReport};
 pub(crate) use tables::outbox::{
-    OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, Round,
+    OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, ResendPosition, Round,
 };
 pub use tables::partitions::Partition;
 pub(crate) use tables::partitions::{Coverage, period_start};

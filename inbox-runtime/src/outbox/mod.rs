@@ -4,6 +4,7 @@
 // `db/tables/outbox` keeps them in order.
 mod cursor;
 mod outcome;
+mod resends;
 mod round;
 mod schedule;
 mod send;

@@ -23,7 +23,7 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
     if matches!(error, PublishError::Invalid { .. })
         || (is_unroutable && message.unroutable_for >= policy.unroutable_for)
     {
-        let blocks_key = policy.on_dead_letter == OnDeadLetter::Stop;
+        let blocks_key = policy.on_dead_letter == OnDeadLetter::Stop && message.resend.is_none();
         return PublishOutcome::Dead {
             failure,
             blocks_key,

@@ -93,10 +93,20 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             Instant::now(),
             self.has_due && !self.relay.sender.is_saturated(),
         );
-        let reading = async { session.outbox().take(from, with_due, &skipped).await };
-        let (round, messages) =
-            with_timeout(STATEMENT_LIMIT, "reading the outbox", reading).await?;
-        if with_due && !skipped.is_empty() && messages.iter().all(|message| message.is_new) {
+        let resends = self.resends.position();
+        let reading = async {
+            session
+                .outbox()
+                .take(from, with_due, &skipped, resends)
+                .await
+        };
+        let taken = with_timeout(STATEMENT_LIMIT, "reading the outbox", reading).await;
+        // An error ends the sweep too, so that a scan that times out cannot stop the new messages.
+        let read = taken.as_ref().map_or(&[][..], |(_, messages)| messages);
+        self.resends.record_read(read, began.elapsed());
+        let (round, messages) = taken?;
+        let is_due = |message: &OutboxMessage| !message.is_new && message.resend.is_none();
+        if with_due && !skipped.is_empty() && !messages.iter().any(is_due) {
             self.empty_scans.record(began.elapsed());
         }
         Ok((round, messages))
@@ -176,7 +186,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         report(self.cx, &self.relay.watch, &sent.tried, &outcomes);
         let postponed = sent.postponed.iter();
         outcomes.extend(postponed.map(|&(row, after)| (row, PublishOutcome::Postponed { after })));
-        let has_advanced = self.record(&mut session, round, &outcomes).await?;
+        let has_advanced = self
+            .record(&mut session, round, &sent.tried, &outcomes)
+            .await?;
+        self.resends.record_results(&sent.tried);
         self.keep(session);
         let now = Instant::now();
         for (_, outcome) in outcomes {
@@ -193,8 +206,13 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         &mut self,
         session: &mut Session<Db>,
         round: &Round,
+        tried: &[Attempt],
         outcomes: &[(i64, PublishOutcome)],
     ) -> sqlx::Result<bool> {
+        let resent =
+            Vec::from_iter(tried.iter().zip(outcomes).filter_map(
+                |((message, _), (row, outcome))| Some((*row, message.resend?, outcome)),
+            ));
         let _turn = self.cx.write_permit().await;
         let recording = async {
             let mut has_advanced = false;
@@ -205,6 +223,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                     session.begin(&self.cx.begin).await?;
                 }
                 has_advanced = session.outbox().record(round, outcomes).await?;
+                session.outbox().record_resends(&resent).await?;
                 session.commit().await?;
             }
             Ok(has_advanced)

@@ -240,11 +240,13 @@ async fn first_to_return(calls: &mut Vec<Call>) -> (Call, Result<Returned, JoinE
     (calls.swap_remove(position), returned)
 }
 
-/// Returns a queue for each key, and one for each message without a key.
+/// Returns a queue for each key, and one for each message without a key. Resent messages have their own queues, so
+/// that they and the new ones do not wait for each other.
 fn queues(messages: Vec<OutboxMessage>) -> Vec<VecDeque<OutboxMessage>> {
     let (mut queues, mut of_key) = (Vec::new(), HashMap::new());
     for message in messages {
         let (new, key) = (queues.len(), message.key.clone());
+        let key = key.map(|key| (key, message.resend.is_some()));
         let queue = key.map_or(new, |key| *of_key.entry(key).or_insert(new));
         if queue == new {
             queues.push(VecDeque::new());

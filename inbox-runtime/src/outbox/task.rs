@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::cursor::Cursor;
+use super::resends::Resends;
 use super::schedule::Schedule;
 use super::send::Sender;
 use crate::backoff;
@@ -72,6 +73,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) idle_at: Instant,
     pub(super) schedule: Schedule,
     pub(super) cursor: Cursor,
+    pub(super) resends: Resends,
     full_polls: FullPolls,
     /// Limits the scans that find nothing but the due messages of skipped destinations, which they have to pass.
     pub(super) empty_scans: FullPolls,
@@ -101,6 +103,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             release_at: None,
             idle_at: Instant::now(),
             cursor: Cursor::default(),
+            resends: Resends::new(cx.settings.poll_interval / 2),
             // Every regular poll can be full, but not the frequent ones that follow a write.
             full_polls: FullPolls::new(cx.settings.poll_interval / 2),
             empty_scans: FullPolls::new(Duration::ZERO),
@@ -124,7 +127,8 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         self.schedule.poll_by(Instant::now());
         while failures == 0 && self.outages == 0 {
             self.try_work(&mut failures).await;
-            match self.has_work() {
+            // A shutdown does not wait for a resend.
+            match self.has_pending || self.has_due {
                 true => {}
                 false if self.relay.sender.is_idle() => break,
                 false => self.wait_for_work().await,
@@ -133,8 +137,8 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         self.release_session().await;
     }
 
-    const fn has_work(&self) -> bool {
-        self.has_pending || self.has_due
+    fn has_work(&self) -> bool {
+        self.has_pending || self.has_due || self.resends.position().is_some()
     }
 
     async fn wait_for_work(&mut self) {
@@ -228,6 +232,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         cx.monitor.database().record_up();
         self.has_pending |= status.first_pending.is_some();
         self.has_due |= status.first_due.is_some();
+        self.resends.record_poll(status.has_resends);
         if is_full && self.measure_at <= Instant::now() {
             let size = rows.size().await?;
             self.relay.watch.record_size(size, cx.monitor.alerts());

@@ -179,6 +179,13 @@ on_each_database_tiered!(
             .sandbox
             .until_count(1, "inbox_outbox WHERE status = 'sent'")
             .await;
+        let question = inbox(url, "outbox resend", 1).await;
+        assert!(
+            question.contains("resend 1 message") && question.contains("no inbox"),
+            "{question}"
+        );
+        let resend = "outbox resend --since 2020-01-01T00:00Z --yes";
+        assert_eq!(asked(url, resend, 0).await["changed"], 1);
         incident.sandbox.until_count(7, "ledger").await;
         let replayed = incident
             .id("inbox_dead_letters WHERE message_id = 'bad-1'")

@@ -217,6 +217,10 @@ mod slow {
             .sandbox
             .until_count(1, "inbox_outbox WHERE status = 'sent'")
             .await;
+        browser.click("Resend", "").await;
+        browser.sees("resend 1 message (no filter)").await;
+        browser.click("Confirm", "").await;
+        browser.sees("1 queued").await;
 
         // A dead letter that appears between the prompt and the confirmation is not discarded.
         browser.click("Dead letters", "").await;

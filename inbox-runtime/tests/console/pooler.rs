@@ -129,6 +129,7 @@ mod slow {
              outbox discard {unsent}
              outbox retry --all
              outbox redirect receipts letters
+             outbox resend --destination receipts
              outbox reset-retention
              outbox reset-durability
              consumers list

@@ -355,7 +355,7 @@ pub(super) enum Outbox {
     /// List the oldest unsent messages in each state
     List {
         /// Filter by state
-        #[arg(long, value_parser = ["dead", "waiting", "pending", "delayed"])]
+        #[arg(long, value_parser = ["dead", "waiting", "pending", "resending", "delayed"])]
         state: Option<String>,
         #[command(flatten)]
         limit: Limit,
@@ -366,6 +366,8 @@ pub(super) enum Outbox {
     Redirect { from: String, to: String },
     /// Delete an unsent message, which unblocks later messages with the same key
     Discard { id: i64 },
+    /// Send sent messages again with their original ids, after a broker or a receiver lost them
+    Resend(SentFilter),
     /// Let relays start with another broker name, after the outbox's broker has moved
     AcceptBroker { name: String },
     /// Shorten the recorded retention of sent messages to the longest one among the running relays
@@ -480,6 +482,32 @@ pub(super) struct StoredFilter {
     until: Option<SystemTime>,
 }
 
+#[derive(Debug, Args)]
+pub(super) struct SentFilter {
+    /// Filter by destination
+    #[arg(long)]
+    destination: Option<String>,
+    /// Filter by tenant
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Select messages sent at or after this time, such as 2026-12-24T02:00Z. Defaults to all that are retained
+    #[arg(long, value_parser = parse_time)]
+    since: Option<SystemTime>,
+    /// Select messages sent before this time
+    #[arg(long, value_parser = parse_time)]
+    until: Option<SystemTime>,
+}
+
+impl SentFilter {
+    pub(super) fn build(self) -> Filter {
+        let mut filter = message_filter(None, self.tenant, None, Vec::new());
+        if let Some(destination) = self.destination {
+            filter = filter.destination(destination);
+        }
+        in_period(filter, self.since, self.until)
+    }
+}
+
 impl WaitingFilter {
     pub(super) fn build(self) -> Filter {
         message_filter(self.consumer, self.tenant, None, self.message_id)
@@ -500,35 +528,33 @@ impl DeadLetterFilter {
         if let Some(cause) = self.cause {
             filter = filter.cause(cause);
         }
-        if let Some(since) = self.since {
-            filter = filter.since(since);
-        }
-        if let Some(until) = self.until {
-            filter = filter.until(until);
-        }
         if let Some(reason) = self.reason {
             filter = filter.reason(reason);
         }
-        filter
+        in_period(filter, self.since, self.until)
     }
 }
 
 impl StoredFilter {
     pub(super) fn build(self) -> Filter {
-        let mut filter = message_filter(
+        let filter = message_filter(
             self.consumer,
             self.tenant,
             self.message_type,
             self.message_id,
         );
-        if let Some(since) = self.since {
-            filter = filter.since(since);
-        }
-        if let Some(until) = self.until {
-            filter = filter.until(until);
-        }
-        filter
+        in_period(filter, self.since, self.until)
     }
+}
+
+fn in_period(mut filter: Filter, since: Option<SystemTime>, until: Option<SystemTime>) -> Filter {
+    if let Some(since) = since {
+        filter = filter.since(since);
+    }
+    if let Some(until) = until {
+        filter = filter.until(until);
+    }
+    filter
 }
 
 fn message_filter(

@@ -298,6 +298,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Outbox(Outbox::Redirect { from, to }) => {
                 Action::RedirectOutbox { from, to }
             }
+            CliCommand::Outbox(Outbox::Resend(filter)) => Action::Resend(filter.build()),
             CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
             CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),
             CliCommand::Consumers(Consumers::CloseBreaker { consumer }) => {
@@ -525,6 +526,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             output.print(&format!(
                 "Check the result with `inbox dead-letters show {id}`."
             ));
+        }
+        if matches!(action, Action::Resend(_)) {
+            output.print("Running relays send them now. `inbox status` shows how many are unsent.");
         }
         for error in outcome.errors.iter().take(MAX_ERRORS_SHOWN) {
             print_error(error);

@@ -44,6 +44,7 @@ impl Params {
                 "consumer" => filter.consumer(value),
                 "tenant" => filter.tenant(value),
                 "source" => filter.source(value),
+                "destination" => filter.destination(value),
                 "reason" => filter.reason(value.parse().map_err(|error: UnknownReason| {
                     PageError(StatusCode::BAD_REQUEST, error.to_string())
                 })?),

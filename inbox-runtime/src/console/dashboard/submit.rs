@@ -111,6 +111,7 @@ fn message_action(form: &Params) -> Result<Action, PageError> {
             ("resume", Some(head)) => Action::Resume(head),
             ("skip", Some(head)) => Action::Skip(head),
             ("outbox-retry", id) => id.map_or(Action::RetryAllOutbox, Action::RetryOutbox),
+            ("outbox-resend", None) => Action::Resend(form.filter()?),
             ("outbox-discard", Some(id)) => Action::DiscardOutbox(id),
             _ => {
                 let text = "the action is unknown, or needs a `target`";

@@ -35,6 +35,7 @@ const DEAD_LETTER_FIELDS: &[&str] = &[
     "replayed",
 ];
 const WAITING_FIELDS: &[&str] = &["consumer", "tenant", "message_id"];
+const SENT_FIELDS: &[&str] = &["destination", "tenant", "since", "until"];
 
 type View = Result<(String, Markup), PageError>;
 
@@ -208,7 +209,8 @@ fn filter_form(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
                     "tenant" if !has_tenants && value.is_none() => {},
                     "cause" if value.is_none() => {},
                     "since" | "until" => label.wide {
-                        "failed " (name) input name=(name) value=[value] placeholder="2026-12-24T02:00Z";
+                        @if fields == SENT_FIELDS { "sent " } @else { "failed " }
+                        (name) input name=(name) value=[value] placeholder="2026-12-24T02:00Z";
                     },
                     "replayed" => label.check { input type="checkbox" name=(name) checked[value.is_some()]; (name) },
                     "reason" => label {
@@ -334,6 +336,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
         ("dead", size.dead),
         ("waiting", size.waiting),
         ("pending", size.pending),
+        ("resending", size.resending),
         ("delayed", size.delayed),
     ];
     let content = html! {
@@ -354,6 +357,11 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
             }
         }))
         @if counts.iter().any(|(_, count)| *count > ROWS.into()) { p.note { "Showing the oldest " (ROWS) " in each state." } }
+        @if request.token.is_some() {
+            div.heading { h2 { "Sent messages" } (button(request, "Resend…", "outbox-resend", None)) }
+            (filter_form(&request.params, SENT_FIELDS, true))
+            p.note { "Selected for resending: " (line(&request.params.filter()?.to_string())) "." }
+        }
     };
     Ok(("Outbox".to_owned(), content))
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::MAX_CREATED_AHEAD;
 
 use crate::db::driver::dialect::{Dialect, as_micros, has_id, time_literal};
-use crate::db::driver::query::{Query, all_rows};
+use crate::db::driver::query::{Query, all_rows, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
@@ -234,6 +234,14 @@ pub(in crate::db) async fn finish_batch<Db: Dialect>(
         }
         PurgeTarget::Stored if examined < batch.limit.into() => {
             examined += erase_replayed::<Db>(conn, tables, batch).await?
+        }
+        // This tells a resend how far back the outbox is complete.
+        PurgeTarget::Sent if removed > 0 => {
+            let (relay, time) = (&tables.relay, time_literal::<Db>(batch.watermark));
+            let update = format!(
+                "UPDATE {relay} SET watermark = {time} WHERE id = 1 AND (watermark IS NULL OR watermark < {time})"
+            );
+            run::<Db>(conn, update).await?;
         }
         _ => {}
     }

@@ -32,6 +32,7 @@ pub struct Filter {
     pub(in crate::db) all_consumers: bool,
     pub(in crate::db) tenant: Option<String>,
     pub(in crate::db) source: Option<String>,
+    pub(in crate::db) destination: Option<String>,
     pub(in crate::db) reason: Option<DeadLetterReason>,
     pub(in crate::db) cause: Option<String>,
     pub(in crate::db) message_type: Option<String>,
@@ -151,6 +152,20 @@ impl Filter {
         self
     }
 
+    /// Selects the outbox messages that were sent to one destination.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().destination("charges");
+    /// ```
+    #[must_use]
+    pub fn destination(mut self, name: impl Into<String>) -> Self {
+        self.destination = Some(as_stored(name));
+        self
+    }
+
     /// Selects the dead letters with this reason.
     ///
     /// # Examples
@@ -231,7 +246,7 @@ impl Filter {
 
     /// Selects the stored messages that were received, or the dead letters that last failed, at or after `time`.
     ///
-    /// Times are compared with the database's clock.
+    /// Outbox messages are selected by when they were sent. Times are compared with the database's clock.
     ///
     /// # Examples
     ///
@@ -249,7 +264,7 @@ impl Filter {
 
     /// Selects the stored messages that were received, or the dead letters that last failed, before `time`.
     ///
-    /// Times are compared with the database's clock.
+    /// Outbox messages are selected by when they were sent. Times are compared with the database's clock.
     ///
     /// # Examples
     ///
@@ -379,6 +394,7 @@ impl Filter {
         for (column, value) in [
             ("consumer_name", self.consumer.as_deref()),
             ("source", self.source.as_deref()),
+            ("destination", self.destination.as_deref()),
             ("reason", self.reason.map(DeadLetterReason::as_str)),
             ("cause", self.cause.as_deref()),
             ("message_type", self.message_type.as_deref()),
@@ -415,6 +431,7 @@ impl Filter {
             all_consumers: _,
             tenant,
             source,
+            destination,
             reason,
             cause,
             message_type,
@@ -438,6 +455,7 @@ impl Filter {
             ("as_of", time(as_of).into()),
             ("cause", cause.as_deref().into()),
             ("consumer", consumer.as_deref().into()),
+            ("destination", destination.as_deref().into()),
             ("id", (*id).into()),
             ("limit", (*limit).into()),
             ("message_ids", serde_json::json!(message_ids)),

@@ -142,6 +142,7 @@ pub(crate) fn record_table_stats<'a>(
         ("delayed", outbox.delayed),
         ("waiting", outbox.waiting),
         ("dead", outbox.dead),
+        ("resending", outbox.resending),
     ] {
         gauge(m::OUTBOX, &[("state", state)]).set(messages as f64);
     }

@@ -224,7 +224,8 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
             or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.session_config)).await);
         or_panic(session.begin(&cx.begin).await);
         let from = OutboxPosition::default();
-        while let (round, mut messages) = or_panic(session.outbox().take(from, true, &[]).await)
+        while let (round, mut messages) =
+            or_panic(session.outbox().take(from, true, &[], None).await)
             && !messages.is_empty()
         {
             let loaded = messages

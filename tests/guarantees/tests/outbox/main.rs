@@ -18,6 +18,8 @@ mod publishing;
 mod record;
 mod relay;
 #[cfg(feature = "servers")]
+mod resend;
+#[cfg(feature = "servers")]
 mod steps;
 #[cfg(feature = "servers")]
 mod tenants;

@@ -14,18 +14,22 @@
 //! them out of the scan for pending rows. The statement that reads a row also decides whether it may be sent, so a
 //! relay with stale results can send duplicates, but never out of order. `next_attempt_at` only says when to read a
 //! key's queue again. The first row of each queue has one, unless it is dead.
+//!
+//! Rows that an operator sends again follow the rules in `resend.rs` instead.
 
 mod operator;
 mod record;
+mod resend;
 mod rows;
 mod status;
 mod take;
 
 pub use operator::OutboxEntry;
 pub(crate) use record::PublishOutcome;
+pub use resend::ResendReport;
 pub(crate) use rows::OutboxRows;
 pub use rows::OutboxState;
 pub(in crate::db) use rows::RELAY_LOCK;
 pub use status::OutboxSize;
 pub(crate) use status::{OutboxPosition, OutboxStatus};
-pub(crate) use take::{OutboxMessage, Round};
+pub(crate) use take::{OutboxMessage, ResendPosition, Round};

@@ -106,19 +106,27 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             Db::CURRENT_TIME
         );
         let waits = "status = 'dead' OR (status <> 'sent' AND next_attempt_at IS NOT NULL)";
-        let rows = format!("{} AND ({waits})", has_id(ids.iter().copied()));
-        self.update(&changes, &rows).await
+        let rows = format!(
+            "{} AND resent_at IS NULL AND ({waits})",
+            has_id(ids.iter().copied())
+        );
+        let resent = self.retry_resends(ids).await?;
+        Ok(resent + self.update(&changes, &rows).await?)
     }
 
     /// Changes the destination of the unsent rows among `ids`, and returns their number. Failed rows become due now.
     pub(crate) async fn redirect(&mut self, ids: &[i64], destination: &str) -> sqlx::Result<u64> {
         // Without the lock, a running round could record a failure from the old destination.
         self.lock().await?;
+        self.retry_resends(ids).await?;
         let due = format!("status = 'waiting', next_attempt_at = {}", Db::CURRENT_TIME);
         let failed = "status = 'dead' OR (status = 'waiting' AND next_attempt_at IS NOT NULL)";
         self.update(
             &due,
-            &format!("{} AND ({failed})", has_id(ids.iter().copied())),
+            &format!(
+                "{} AND resent_at IS NULL AND ({failed})",
+                has_id(ids.iter().copied())
+            ),
         )
         .await?;
         let update = Query::<Db>::new(format!(
@@ -132,7 +140,13 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Deletes an unsent message and unblocks its ordering key. Returns `false` if there was no such message.
     pub(crate) async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
         self.lock().await?;
-        let from = format!("{} WHERE id = {id} AND sent_at IS NULL", self.table);
+        if self.cancel_resend(id).await? {
+            return Ok(true);
+        }
+        let from = format!(
+            "{} WHERE id = {id} AND sent_at IS NULL AND resent_at IS NULL",
+            self.table
+        );
         let select = Query::<Db>::new(format!("SELECT blocked_key FROM {from}")).uncached();
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(false);

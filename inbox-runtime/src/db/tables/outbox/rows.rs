@@ -32,6 +32,8 @@ pub enum OutboxState {
     Waiting,
     /// The message failed permanently, and stays until an operator retries or discards it.
     Dead,
+    /// The message was sent before, and an operator has asked to [resend](crate::admin::Outbox::resend) it.
+    Resending,
 }
 
 impl OutboxState {
@@ -45,6 +47,7 @@ impl OutboxState {
             Self::Delayed => "delayed",
             Self::Waiting => "waiting",
             Self::Dead => "dead",
+            Self::Resending => "resending",
         };
         format!(
             "status BETWEEN '{status}' AND '{status}s' AND status <> 'sent' {and} ORDER BY status, id"

@@ -24,6 +24,8 @@ pub(crate) struct OutboxStatus {
     pub(crate) first_pending: Option<i64>,
     /// The position of the first delayed or failed message that is due.
     pub(crate) first_due: Option<Position>,
+    /// Whether any message is waiting to be resent.
+    pub(crate) has_resends: bool,
     /// The highest id in the table, or zero if it is empty.
     pub(crate) last_id: i64,
     /// The farthest position that the scan for due messages may reach.
@@ -52,7 +54,9 @@ pub struct OutboxSize {
     pub waiting: u64,
     /// Messages that failed permanently.
     pub dead: u64,
-    /// The age of the oldest pending or waiting message, or zero if there is none.
+    /// Messages that a [resend](crate::admin::Outbox::resend) has yet to send.
+    pub resending: u64,
+    /// The age of the oldest pending or waiting message or unfinished resend, or zero if there is none.
     pub lag: Duration,
 }
 
@@ -87,8 +91,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let select = format!(
             "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1) AS first_pending, \
              (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1) AS first_due, \
+             (SELECT id FROM {table} WHERE {resending} LIMIT 1) AS first_resent, \
              (SELECT max(id) FROM {table}) AS last_id, {now} AS now_micros",
             table = self.table,
+            resending = OutboxState::Resending.oldest_first(""),
             due_time = due_time::<Db>(),
             is_due = is_due::<Db>(),
             since = from.due.since::<Db>(),
@@ -98,6 +104,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(OutboxStatus {
             first_pending: row.optional_integer("first_pending")?,
             first_due: row.optional_integer("first_due")?.map(Position::at),
+            has_resends: row.optional_integer("first_resent")?.is_some(),
             last_id: row.integer("last_id")?,
             horizon: Position::horizon(row.integer("now_micros")?),
         })
@@ -105,31 +112,33 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     /// Counts the unsent messages.
     pub(crate) async fn size(&mut self) -> sqlx::Result<OutboxSize> {
-        use OutboxState::{Dead, Delayed, Pending, Waiting};
+        use OutboxState::{Dead, Delayed, Pending, Resending, Waiting};
         let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
-        let [pending, delayed, waiting, dead] = [Pending, Delayed, Waiting, Dead]
-            .map(|state| count_up_to(OutboxSize::MAX_COUNT, &rows(state)));
-        let [pending_age, waiting_age] = [Pending, Waiting].map(|state| {
-            format!(
-                "(SELECT {} FROM {} LIMIT 1)",
-                age::<Db>("created_at"),
-                rows(state)
-            )
-        });
+        let [pending, delayed, waiting, dead, resending] =
+            [Pending, Delayed, Waiting, Dead, Resending]
+                .map(|state| count_up_to(OutboxSize::MAX_COUNT, &rows(state)));
+        let [pending_age, waiting_age, resending_age] =
+            [Pending, Waiting, Resending].map(|state| {
+                format!(
+                    "(SELECT {} FROM {} LIMIT 1)",
+                    age::<Db>("COALESCE(resent_at, created_at)"),
+                    rows(state)
+                )
+            });
         let select = format!(
             "SELECT {pending} AS pending_rows, {delayed} AS delayed_rows, {waiting} AS waiting_rows, \
-             {dead} AS dead_rows, {pending_age} AS pending_age, {waiting_age} AS waiting_age"
+             {dead} AS dead_rows, {pending_age} AS pending_age, {waiting_age} AS waiting_age, \
+             {resending} AS resending_rows, {resending_age} AS resending_age"
         );
         let row = one_row::<Db>(self.conn, select).await?;
+        let lag = u64::max(row.integer("pending_age")?, row.integer("waiting_age")?);
         Ok(OutboxSize {
             pending: row.integer("pending_rows")?,
             delayed: row.integer("delayed_rows")?,
             waiting: row.integer("waiting_rows")?,
             dead: row.integer("dead_rows")?,
-            lag: Duration::from_micros(u64::max(
-                row.integer("pending_age")?,
-                row.integer("waiting_age")?,
-            )),
+            resending: row.integer("resending_rows")?,
+            lag: Duration::from_micros(lag.max(row.integer("resending_age")?)),
         })
     }
 }

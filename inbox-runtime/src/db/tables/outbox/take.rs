@@ -1,7 +1,7 @@
 //! Reads the messages that a relay may send now.
 //!
-//! Brokers that drop duplicates get a *deduplication id*, a hash of the id, tenant, destination and type. It is
-//! computed here, and publishers only pass it on.
+//! Brokers that drop duplicates get a *deduplication id*, a hash of the id, tenant, destination, type and resend. It
+//! is computed here, and publishers only pass it on.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -9,9 +9,9 @@ use std::time::Duration;
 use inbox_core::__private::deduplication_id;
 use inbox_core::{Envelope, InvalidDocument};
 
-use super::rows::OutboxRows;
+use super::rows::{OutboxRows, OutboxState};
 use super::status::OutboxPosition;
-use crate::db::driver::dialect::{Dialect, has_id};
+use crate::db::driver::dialect::{Dialect, age, as_micros, has_id, list};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::templates::Template;
 use crate::db::tables::position::Position;
@@ -25,6 +25,16 @@ const BYTES: usize = 16 << 20;
 /// A payload up to this size is read with its row.
 const SMALL: usize = BYTES / ROWS;
 
+/// The maximum number of resent messages in a round. New messages share their calls, so those must stay short.
+const RESENT_ROWS: usize = 512;
+
+/// Where the scan for resent messages starts, and which destinations it skips.
+#[derive(Debug, Default)]
+pub(crate) struct ResendPosition {
+    pub(crate) row: i64,
+    pub(crate) skipped: Vec<String>,
+}
+
 /// A message that may be sent.
 #[derive(Debug)]
 pub(crate) struct OutboxMessage {
@@ -37,6 +47,8 @@ pub(crate) struct OutboxMessage {
     pub(crate) envelope: Result<Envelope, InvalidDocument>,
     /// Whether the row was `pending`, rather than delayed or waiting.
     pub(crate) is_new: bool,
+    /// The row's `resent_at` in microseconds, if an operator has asked to send it again.
+    pub(crate) resend: Option<i64>,
     /// Whether the envelope has its payload. If not, the message must wait for a later round.
     pub(crate) is_loaded: bool,
     pub(crate) attempts: u32,
@@ -58,8 +70,12 @@ impl OutboxMessage {
     /// Returns the envelope to publish, or `None` if its stored headers were corrupted.
     pub(crate) fn to_published(&self) -> Option<Envelope> {
         let mut envelope = self.envelope.as_ref().ok()?.clone();
-        envelope.deduplication_id =
-            deduplication_id(&self.destination, self.tenant.as_deref(), &envelope);
+        envelope.deduplication_id = deduplication_id(
+            &self.destination,
+            self.tenant.as_deref(),
+            &envelope,
+            self.resend,
+        );
         Some(envelope)
     }
 
@@ -72,6 +88,7 @@ impl OutboxMessage {
             key: row.optional_text(2)?,
             envelope: Envelope::from_document(&row.text(3)?, row.bytes(4)?),
             is_new: false,
+            resend: None,
             is_loaded: true,
             attempts: row.integer(5)?,
             unroutable_for: Duration::from_micros(row.integer(6)?),
@@ -113,7 +130,7 @@ impl Round {
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Reads the oldest pending messages and, if `with_due` is set, the delayed and failed ones that are due. For each
-    /// ordering key, it returns the next messages in order.
+    /// ordering key, it returns the next messages in order. Resent messages come last.
     ///
     /// Due messages for the `skipped` destinations are not read. New ones are, because they must block their keys.
     pub(crate) async fn take(
@@ -121,12 +138,16 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         from: OutboxPosition,
         with_due: bool,
         skipped: &[String],
+        resends: Option<&ResendPosition>,
     ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
         let mut round = Round::default();
         if with_due {
             self.take_due(from.due, skipped, &mut round).await?;
         }
         self.take_pending(from.pending, &mut round).await?;
+        if let Some(from) = resends {
+            self.take_resent(from, &mut round).await?;
+        }
         self.read_large_payloads(&mut round).await?;
         let messages = std::mem::take(&mut round.messages);
         Ok((round, messages))
@@ -158,12 +179,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<()> {
         let sql = Db::sql(self.statements);
         let mut queued = BTreeSet::new();
-        let names = Vec::from_iter((1..=skipped.len()).map(|n| format!("${n}")));
-        let except = match names.is_empty() {
-            true => String::new(),
-            false => format!("AND destination NOT IN ({})", names.join(", ")),
-        };
-        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except));
+        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except(skipped)));
         let due = skipped.iter().map(String::as_str).fold(due, Query::text);
         for message in self.read(due.uncached(), round).await? {
             if message.is_queued {
@@ -191,6 +207,27 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         }
         // These rows are due, but a transaction that committed late has put an earlier row in front of them.
         round.blocked.extend(queued);
+        Ok(())
+    }
+
+    async fn take_resent(&mut self, from: &ResendPosition, round: &mut Round) -> sqlx::Result<()> {
+        let start = format!("AND id >= {} {}", from.row, except(&from.skipped));
+        let select = Query::<Db>::new(format!(
+            "SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {SMALL} THEN payload END, \
+             attempts, {}, length(payload), blocked_key, 1 AS is_ready, tenant, {} FROM {} WHERE {} LIMIT {RESENT_ROWS}",
+            age::<Db>("unroutable_since"),
+            as_micros::<Db>("resent_at"),
+            self.table,
+            OutboxState::Resending.oldest_first(&start),
+        ));
+        let skipped = from.skipped.iter().map(String::as_str);
+        let select = skipped.fold(select, Query::text).uncached();
+        for row in select.all(self.conn).await? {
+            round.messages.push(OutboxMessage {
+                resend: row.optional_integer("resent_at_micros")?,
+                ..OutboxMessage::read(&row)?
+            });
+        }
         Ok(())
     }
 
@@ -232,6 +269,15 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         }
         Ok(())
     }
+}
+
+/// Returns the condition that skips these destinations, which must be the statement's parameters.
+fn except(skipped: &[String]) -> String {
+    if skipped.is_empty() {
+        return String::new();
+    }
+    let names = list(1..=skipped.len(), |n| format!("${n}"));
+    format!("AND destination NOT IN ({names})")
 }
 
 /// Fills in the placeholders of `take_pending` or `take_due`.
