@@ -4,17 +4,23 @@ use crate::message::Envelope;
 
 /// Messages that a source can no longer deliver, for example because the broker deleted them before they were read.
 ///
-/// Return it from [`Source::gap`](crate::Source::gap). The inbox raises an alert for an hour, and keeps consuming.
+/// Return it from [`Source::gap`](crate::Source::gap) or [`Source::skipped`](crate::Source::skipped). The inbox keeps
+/// consuming, and raises an alert until an operator clears it. Report only gaps that the broker's positions prove. A
+/// jump between two deliveries is no proof, because compaction and filters also cause one.
 ///
 /// # Examples
 ///
 /// ```
 /// # use inbox_core::Gap;
-/// let gap = Gap::new("8 records expired before they were read; raise the topic's retention");
+/// let gap = Gap::new("billing/orders/0", 12, "8 records expired before they were read; raise the retention");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Gap {
+    /// Identifies the reader and its log, such as a group and a partition. It must be the same in every process.
+    pub reader: String,
+    /// The position in that log at which the gap ends. Gaps with the same reader and end are the same loss.
+    pub end: i64,
     /// Names the messages and the remedy.
     pub description: String,
     /// The last message of the gap, if the source cannot tell whether it was delivered earlier.
@@ -27,8 +33,10 @@ pub struct Gap {
 impl Gap {
     /// Creates a gap of messages that are known to be lost.
     #[must_use]
-    pub fn new(description: impl Into<String>) -> Self {
+    pub fn new(reader: impl Into<String>, end: i64, description: impl Into<String>) -> Self {
         Self {
+            reader: reader.into(),
+            end,
             description: description.into(),
             last: None,
         }

@@ -152,6 +152,17 @@ pub trait Source: Send + Sync + 'static {
         None
     }
 
+    /// Waits until an assignment has read past gaps, which [`gap`](Self::gap) can then no longer find.
+    ///
+    /// The default implementation waits forever.
+    ///
+    /// # Cancel safety
+    ///
+    /// Implementations must be cancel safe. Dropping the future must not lose a gap.
+    async fn skipped(&self) -> Vec<Gap> {
+        std::future::pending().await
+    }
+
     /// Reads the broker's settings, such as its retention, without changing them.
     ///
     /// The inbox calls this method during `build()`, where a problem fails the build. It calls it again before each

@@ -199,6 +199,8 @@ CREATE TABLE IF NOT EXISTS inbox_steps (
 --
 --   process    the counters and health of one process for one minute
 --   tables     the latest table statistics; the next are due at expires_at
+--   gap        the latest messages that a source missed in one stream or partition; never expires
+--   cleared    the last such gap that an operator cleared; never expires
 CREATE TABLE IF NOT EXISTS inbox_reports (
     kind       VARBINARY(32) NOT NULL,
     name       VARBINARY(255) NOT NULL,

@@ -226,6 +226,8 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (consumer_name, written_at) W
 --
 --   process    the counters and health of one process for one minute
 --   tables     the latest table statistics; the next are due at expires_at
+--   gap        the latest messages that a source missed in one stream or partition; never expires
+--   cleared    the last such gap that an operator cleared; never expires
 CREATE TABLE inbox_reports (
     kind       text COLLATE "C" NOT NULL,
     name       text COLLATE "C" NOT NULL,

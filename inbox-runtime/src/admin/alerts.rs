@@ -173,6 +173,8 @@ pub(super) fn reported(running: &[&ProcessReport]) -> Vec<Alert> {
             alerts.push(alert);
         }
     }
+    // The tables have this alert once for all processes.
+    alerts.retain(|alert| alert.kind != AlertKind::MessagesMissed);
     alerts.sort_by(|a, b| (a.kind, &a.subject).cmp(&(b.kind, &b.subject)));
     alerts
 }

@@ -9,6 +9,7 @@ mod dead_letters;
 mod erase;
 mod error;
 mod find;
+mod gaps;
 mod handle;
 mod lost_partitions;
 mod messages;

@@ -181,6 +181,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         status.add_reports(&reports, now);
         status.alerts = [
             Vec::from_iter(node_alert),
+            self.gap_alerts().await?,
             reported(&running),
             not_running(&status, &reports),
             partly_deployed(&running),

@@ -6,13 +6,14 @@
 
 use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use inbox_core::{
-    BoxError, Disposition, Envelope, Headers, Place, PublishError, Purpose, Reservation,
+    BoxError, Disposition, Envelope, Gap, Headers, Place, PublishError, Purpose, Reservation,
     SettleToken,
 };
+use tokio::sync::Notify;
 
 /// How long a publisher waits for the broker's confirmation, by default.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,6 +44,36 @@ pub(super) fn next_token() -> SettleToken {
 /// Ignores poisoning: no adapter panics halfway through a change.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Describes `count` messages before the position `end` that the broker deleted before `reader` read them.
+pub(super) fn deleted_unread(reader: String, count: i64, end: i64) -> Gap {
+    let description = format!(
+        "messages were deleted before {reader} read them ({count} in the latest gap); let the broker keep messages \
+         longer, and run `inbox outbox resend` at the producer"
+    );
+    Gap::new(reader, end, description)
+}
+
+/// Passes the latest gap of each reader from a source's assignments to `Source::skipped`.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Skipped {
+    gaps: Arc<Mutex<Vec<Gap>>>,
+    added: Arc<Notify>,
+}
+
+impl Skipped {
+    pub(super) fn add(&self, gap: Gap) {
+        let mut gaps = lock(&self.gaps);
+        gaps.retain(|earlier| earlier.reader != gap.reader);
+        gaps.push(gap);
+        self.added.notify_one();
+    }
+
+    pub(super) async fn take(&self) -> Vec<Gap> {
+        self.added.notified().await;
+        std::mem::take(&mut lock(&self.gaps))
+    }
 }
 
 /// Reads a property from the header `name`. Returns `None` if it is missing, ambiguous or not UTF-8.

@@ -53,6 +53,7 @@ pub(super) enum Action {
     PauseConsumer(String),
     ResumeConsumer(String),
     CloseBreaker(String),
+    ClearMissed(String),
     AcceptIds {
         consumer: String,
         fingerprint: String,
@@ -134,6 +135,9 @@ impl Action {
                 Some(effect) => format!("pause consumer `{name}`{effect}"),
                 None => return Ok(None),
             },
+            Self::ClearMissed(source) => {
+                format!("clear the alert of `{source}`, which does not recover its missed messages")
+            }
             Self::CloseBreaker(name) => format!(
                 "close the circuit breakers of `{name}`, and dead-letter the messages that still fail, including one \
                  that holds a source to keep its order"
@@ -324,6 +328,9 @@ impl Action {
                     admin.pause(name, by).await?.into(),
                     &format!("paused{effect}"),
                 )
+            }
+            Self::ClearMissed(source) => {
+                total(admin.clear_missed(source, by).await?.into(), "cleared")
             }
             Self::CloseBreaker(name) => {
                 admin.close_breaker(name, by).await?;

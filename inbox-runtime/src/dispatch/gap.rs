@@ -1,19 +1,25 @@
 //! Raises the alert for messages that a source can no longer deliver. Processing does not depend on it.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Envelope, Gap, Source};
 
 use super::route::Route;
-use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
+use crate::backoff;
+use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
-use crate::db::{InboxDatabase, Received, StatisticsRows};
-use crate::observe::{AlertKind, Monitor, Subject};
+use crate::db::{InboxDatabase, Received, ReportRows, StatisticsRows};
+use crate::observe::{AlertKind, Subject};
 
 const INTERVAL: Duration = Duration::from_secs(15);
-const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+/// Limits the writes of a consumer that misses messages with every read.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Applies only if reports are disabled. Otherwise the reporter keeps the alert until an operator clears it.
+const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 
 pub(super) async fn find(source: &dyn Source) -> Option<Gap> {
     tokio::time::timeout(TIME_LIMIT, source.gap()).await.ok()?
@@ -23,15 +29,25 @@ pub(super) async fn find(source: &dyn Source) -> Option<Gap> {
 pub(super) async fn watch<Db: InboxDatabase>(
     cx: Arc<Context<Db>>,
     name: String,
-    source: Weak<dyn Source>,
+    source: Arc<dyn Source>,
 ) {
-    while cx.sleep(INTERVAL).await.is_some()
-        && let Some(source) = source.upgrade()
-    {
-        // The tables cannot confirm a gap now, because its last message may be in flight.
-        if let Some(Some(gap @ Gap { last: None, .. })) = cx.unless_stopped(find(&*source)).await {
-            raise_alert(&cx.monitor, &name, &gap.description);
+    loop {
+        let polling = async {
+            tokio::time::sleep(INTERVAL).await;
+            // The tables cannot confirm a gap now, because its last message may be in flight.
+            find(&*source).await.filter(|gap| gap.last.is_none())
+        };
+        let gaps = tokio::select! {
+            // A skipped gap is recorded even during the shutdown, because no later process could find it.
+            biased;
+            gaps = source.skipped() => gaps,
+            () = cx.stop.cancelled() => return,
+            gap = polling => Vec::from_iter(gap),
+        };
+        for gap in &gaps {
+            raise_alert(&cx, &name, gap).await;
         }
+        cx.sleep(MIN_INTERVAL).await;
     }
 }
 
@@ -39,10 +55,10 @@ pub(super) async fn watch<Db: InboxDatabase>(
 pub(super) async fn report<Db: InboxDatabase>(
     cx: Arc<Context<Db>>,
     route: Arc<Route<Db>>,
-    gap: Gap,
+    mut gap: Gap,
 ) {
     let checking = async {
-        match gap.last {
+        match gap.last.take() {
             Some(last) => {
                 with_timeout(STATEMENT_LIMIT, "the check", is_missed(&cx, &route, last)).await
             }
@@ -50,7 +66,7 @@ pub(super) async fn report<Db: InboxDatabase>(
         }
     };
     match cx.unless_stopped(checking).await {
-        Some(Ok(true)) => raise_alert(&cx.monitor, &route.source, &gap.description),
+        Some(Ok(true)) => raise_alert(&cx, &route.source, &gap).await,
         Some(Err(error)) => tracing::warn!(
             source = route.source,
             error = &error as &dyn std::error::Error,
@@ -99,12 +115,39 @@ async fn is_missed<Db: InboxDatabase>(
     Ok(false)
 }
 
-/// Logs a gap and raises its alert, unless the source has reported it before.
-fn raise_alert(monitor: &Monitor, source: &str, description: &str) {
-    let alerts = monitor.alerts().about(Subject::source(source));
-    let detail = format!("the source `{source}` has missed messages: {description}");
-    if !alerts.was_raised(AlertKind::MessagesMissed, &detail) {
-        tracing::error!("{detail}");
-        alerts.raise_for(AlertKind::MessagesMissed, detail, ALERT_LIFETIME);
+/// Records a gap and raises its alert, unless a process has done so before. Retries until the shutdown.
+async fn raise_alert<Db: InboxDatabase>(cx: &Context<Db>, source: &str, gap: &Gap) {
+    let detail = format!(
+        "the source `{source}` has missed messages: {}; then run `inbox clear-missed {source}`",
+        gap.description
+    );
+    for tries in 1..u32::MAX {
+        let recording = Box::pin(record(cx, source, gap, &detail));
+        match with_timeout(STATEMENT_LIMIT, "recording a gap", recording).await {
+            Ok(false) => return,
+            Ok(true) => break,
+            Err(error) => tracing::warn!(%error, detail, "an alert cannot be recorded"),
+        }
+        if cx.sleep(backoff::reconnect(tries)).await.is_none() {
+            break;
+        }
     }
+    tracing::error!("{detail}");
+    let alerts = cx.monitor.alerts().about(Subject::source(source));
+    alerts.raise_for(AlertKind::MessagesMissed, detail, ALERT_LIFETIME);
+}
+
+async fn record<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    source: &str,
+    gap: &Gap,
+    detail: &str,
+) -> sqlx::Result<bool> {
+    let statements = cx.session_config.statements();
+    let connecting = Checkout::new(&cx.pool, statements);
+    let (_turn, mut conn) = cx.write_permit_with(connecting).await?;
+    let mut rows = ReportRows::<Db>::new(conn.get(), statements);
+    let is_new = rows.add_gap(source, gap, detail).await?;
+    conn.finish().await?;
+    Ok(is_new)
 }

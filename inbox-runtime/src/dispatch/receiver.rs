@@ -37,10 +37,10 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
     /// Runs until the shutdown, and then until every delivery is settled.
     pub(crate) async fn run(mut self, dispatcher: Arc<Dispatcher<Db>>) {
-        tokio::spawn(gap::watch(
+        let watching = tokio::spawn(gap::watch(
             Arc::clone(&dispatcher.cx),
             self.route.source.clone(),
-            Arc::downgrade(&self.source),
+            Arc::clone(&self.source),
         ));
         // Only a delivery resets this, so a source that is lost right after opening keeps backing off.
         let mut tries = 0_u32;
@@ -69,6 +69,8 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             // Back off even after deliveries, because a source whose acks fail would deliver and disconnect in a loop.
             dispatcher.cx.sleep(backoff::reconnect(tries)).await;
         }
+        // A gap may still have to be recorded.
+        let _ = tokio::time::timeout(STOP_LIMIT, watching).await;
     }
 
     /// Opens the source, unless the broker's current settings could lose messages or process them twice.

@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::db::{
     InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions, read_expiries,
 };
-use crate::observe::{Condition, Counts, record_table_stats};
+use crate::observe::{AlertKind, Condition, Counts, Subject, record_table_stats};
 use crate::process::Registered;
 
 /// How long each minute's report is kept.
@@ -164,6 +164,14 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
     }
 
+    /// Applies the gaps that other processes have found, and that operators have cleared, to this process's health.
+    fn update_gap_alerts(&self, mut details: BTreeMap<String, String>) {
+        for (source, _) in &self.cx.monitor.health().sources {
+            let alerts = self.cx.monitor.alerts().about(Subject::source(source));
+            alerts.set(AlertKind::MessagesMissed, details.remove(source));
+        }
+    }
+
     /// Every process exports the latest statistics, so that its gauges stay current when another process measures.
     async fn update_table_stats(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
@@ -181,6 +189,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             .pop()
             .map(|row| row.report);
         drop(turn);
+        self.update_gap_alerts(rows.gap_alerts().await?);
         if is_ours {
             let begun = Instant::now();
             let new = stats.insert(measure::<Db>(conn.get(), statements).await?);

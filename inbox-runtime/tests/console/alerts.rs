@@ -334,20 +334,34 @@ async fn a_pause_that_ends_before_every_delivery_is_nacked_keeps_the_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_that_were_trimmed_unread_raise_an_alert_and_the_rest_are_processed() {
+async fn a_cleared_alert_for_trimmed_entries_does_not_return_with_a_restart() {
     let (sandbox, stream) = (Postgres::fresh(10).await, TestStream::new().await);
     stream.publish(&["m-1", "m-2", "m-3", "m-4"]).await;
     stream
         .run("XREADGROUP GROUP $group me COUNT 1 NOACK STREAMS $key >")
         .await;
-    stream.run("XTRIM $key MAXLEN 1").await;
-    let running = billing(&sandbox.pool, stream.source()).start().await;
-    until_alerts(&sandbox.pool, 1, "read them (at least 2)").await;
-    eventually("m-4 is billed", || async {
-        sandbox.ledger_rows("m-4").await == 1
+    // An empty stream shows the same gap at every start.
+    stream.run("XTRIM $key MAXLEN 0").await;
+    let service = || billing(&sandbox.pool, stream.source());
+    let first = service().start().await;
+    until_alerts(&sandbox.pool, 1, "read them (3 in the latest gap)").await;
+    let monitor = first.monitor();
+    eventually("the process has the alert", || async {
+        monitor.health().needs_attention()
     })
     .await;
-    running.stop().await;
+    inbox(&sandbox.url, "clear-missed orders --yes", 0).await;
+    eventually("the process is healthy", || async {
+        !monitor.health().needs_attention()
+    })
+    .await;
+    first.stop().await;
+
+    stream.publish(&["m-2", "m-3", "m-4"]).await;
+    let second = service().start().await;
+    sandbox.until_count(3, "ledger").await;
+    second.stop().await;
+    until_alerts(&sandbox.pool, 0, "has missed").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -387,9 +401,10 @@ mod slow {
         let admin = service().build().await.unwrap().admin();
         admin.pause("billing", "ada").await.unwrap();
         let running = service().start().await;
+        stream.run("XGROUP SETID $key $group 0 ENTRIESREAD 0").await;
         stream.publish(&["m-1", "m-2", "m-3"]).await;
         stream.run("XTRIM $key MAXLEN 1").await;
-        until_alerts(&sandbox.pool, 1, "read them (at least 2)").await;
+        until_alerts(&sandbox.pool, 1, "read them (2 in the latest gap)").await;
         running.stop().await;
     }
 

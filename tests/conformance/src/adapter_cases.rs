@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use inbox_runtime::adapter::{Disposition, SettleToken};
+use futures_util::FutureExt as _;
+use inbox_runtime::adapter::{Disposition, SettleToken, Source as _};
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{BoxError, Envelope};
 use tokio::time::Instant;
@@ -500,4 +501,45 @@ pub(crate) async fn kept_beyond_its_lease<R: Rig>() -> Checked {
     third.ack(again).await?;
     drop(third);
     queue.ensure_empty().await
+}
+
+pub(crate) async fn overtaken<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let source = queue.rig.source();
+    let has_gap =
+        async || source.gap().await.is_some() || source.skipped().now_or_never().is_some();
+    queue.rig.publish(&orders(["read-1", "read-2"])).await?;
+    let mut opened = queue.open_source(&source, 2).await?;
+    let unsettled = opened.take(2).await?;
+    queue.rig.trim().await?;
+    ensure!(
+        !has_gap().await,
+        "a message in flight was reported as missed"
+    );
+
+    // These must exceed the buffers of the adapter and its client.
+    for id in numbered("m", 96) {
+        queue
+            .rig
+            .publish(&[Envelope::new(vec![b'x'; 500_000]).id(id)])
+            .await?;
+    }
+    queue.rig.publish(&orders(["last"])).await?;
+    queue.rig.trim().await?;
+    opened.settle_all(unsettled, Disposition::Ack).await?;
+    let mut received = 0;
+    loop {
+        let taken = opened.next().await?;
+        if taken.id == "last" {
+            break;
+        }
+        received += 1;
+        opened.ack(taken).await?;
+    }
+    ensure_eq!(
+        has_gap().await,
+        received < 96,
+        "a gap after {received} of 96 messages"
+    );
+    Ok(())
 }

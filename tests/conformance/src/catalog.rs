@@ -52,8 +52,12 @@ macro_rules! __conformance_cases {
                 OddIds ids_are_compared_as_bytes_and_messages_without_one_are_not_processed
                     "Ids are compared as bytes. A message without one is dead-lettered, or rejected if its sender \
                      waits.";
+                Missed messages_deleted_unread_raise_one_alert_until_it_is_cleared
+                    "Messages that the broker deleted unread raise one alert, and a new loss raises it again.";
             }
             slow {
+                Overtaken a_slow_reader_reports_a_gap_only_if_it_missed_messages
+                    "A source reports the messages that are deleted ahead of an assignment, but none that it read.";
                 Lease leases_of_unsettled_deliveries_are_extended
                     "The adapter extends the leases of unsettled deliveries until their assignment is dropped.";
                 SuddenEnd a_message_takes_effect_once_despite_a_sudden_end_at_each_fail_point

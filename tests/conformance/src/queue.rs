@@ -49,7 +49,14 @@ impl<R: Rig> Queue<R> {
 
     /// Opens the queue, retrying while the broker is not ready.
     pub(crate) async fn open(&self, prefetch: usize) -> Result<Opened, BoxError> {
-        let source = self.rig.source();
+        self.open_source(&self.rig.source(), prefetch).await
+    }
+
+    pub(crate) async fn open_source(
+        &self,
+        source: &R::Source,
+        prefetch: usize,
+    ) -> Result<Opened, BoxError> {
         let prefetch = NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN);
         let mut deadline = TimeLimit::new(R::TIMEOUT);
         let Assignment { deliveries, settle } = loop {

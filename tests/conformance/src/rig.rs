@@ -63,6 +63,11 @@ pub trait Rig: Sized + Send + Sync + 'static {
         0
     }
 
+    /// Deletes all messages but the newest, as the broker's retention would. Required for [`Ability::Trim`].
+    async fn trim(&self) -> Result<(), BoxError> {
+        undeclared(Ability::Trim)
+    }
+
     /// Closes the sources' connections from the outside, for example on the server or in a proxy.
     ///
     /// The sources must be able to reconnect. Required for [`Ability::Cut`].
@@ -118,6 +123,8 @@ fn undeclared<T>(ability: Ability) -> Result<T, BoxError> {
 pub enum Ability {
     /// Counting the messages left in the queue, with [`Rig::left`].
     Count,
+    /// Deleting unread messages with [`Rig::trim`], on a broker whose positions then prove the loss.
+    Trim,
     /// Breaking connections, with [`Rig::cut`].
     Cut,
     /// Stopping and restarting the broker, with [`Rig::stop`] and [`Rig::start`].

@@ -17,6 +17,7 @@ impl Case {
         let needed = match self {
             Self::Lease | Self::Window => Some(Ability::ShortWindow),
             Self::Killed | Self::Processes | Self::FourProcesses => Some(Ability::Processes),
+            Self::Missed | Self::Overtaken => Some(Ability::Trim),
             Self::Cut => Some(Ability::Cut),
             Self::Restart => Some(Ability::Restart),
             Self::Crash => Some(Ability::Crash),
@@ -71,6 +72,8 @@ impl Case {
             Self::Crash => crash_cases::broker_ends::<R>(false).await,
             Self::FanOut => inbox_cases::fan_out::<R>().await,
             Self::OddIds => inbox_cases::odd_ids::<R>().await,
+            Self::Missed => inbox_cases::missed::<R>().await,
+            Self::Overtaken => adapter_cases::overtaken::<R>().await,
             Self::Paused => inbox_cases::paused::<R>().await,
             Self::TwoInboxes => inbox_cases::two_inboxes::<R>().await,
             Self::Backlog => inbox_cases::backlog::<R>().await,

@@ -75,6 +75,19 @@ impl TestTopic {
         }
     }
 
+    /// Deletes all records but the newest from partition 0.
+    pub async fn trim(&self) {
+        let mut starts = TopicPartitionList::new();
+        let newest = Offset::Offset(self.ends().await[0] - 1);
+        starts
+            .add_partition_offset(&self.name, 0, newest)
+            .expect("no offset");
+        admin(&self.brokers)
+            .delete_records(&starts, &AdminOptions::new())
+            .await
+            .expect("Kafka did not respond");
+    }
+
     /// Increases the number of partitions.
     pub async fn widened(self, partitions: i32) -> Self {
         let count = usize::try_from(partitions).expect("too few");

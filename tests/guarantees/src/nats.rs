@@ -81,6 +81,17 @@ impl TestStream {
         self.ask(&verb, &json!({})).await;
     }
 
+    /// Deletes all messages but the newest. Unlike a purge, a limit does not move the consumer.
+    pub async fn trim(&self) {
+        let verb = format!("STREAM.INFO.{}", self.name);
+        let mut config = self.ask(&verb, &json!({})).await["config"].take();
+        for limit in [1, -1] {
+            config["max_msgs"] = limit.into();
+            self.ask(&format!("STREAM.UPDATE.{}", self.name), &config)
+                .await;
+        }
+    }
+
     /// Deletes the stream and its consumer.
     pub async fn delete(&self) {
         let verb = format!("STREAM.DELETE.{}", self.name);

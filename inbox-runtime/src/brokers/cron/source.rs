@@ -166,11 +166,15 @@ impl Source for Cron {
     async fn gap(&self) -> Option<Gap> {
         let horizon = Timestamp::now().checked_sub(self.catch_up).ok()?;
         let last = self.schedule().ok()?.before(horizon)?;
-        let mut gap = Gap::new(format!(
-            "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
+        let mut gap = Gap::new(
+            &self.name,
+            last.as_second(),
+            format!(
+                "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
              start once with a longer `catch_up`",
-            self.catch_up
-        ));
+                self.catch_up
+            ),
+        );
         gap.last = Some(envelope(&self.name, last));
         Some(gap)
     }

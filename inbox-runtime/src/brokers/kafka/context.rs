@@ -20,6 +20,8 @@ pub(super) struct Context {
     rebalances: Mutex<Vec<Rebalance>>,
     is_closing: AtomicBool,
     token: Option<Token>,
+    /// Set when the client resets an offset that is out of range.
+    pub(super) was_reset: AtomicBool,
     /// Set after an error that a new client with the current endpoint might avoid.
     pub(super) is_stale: Arc<AtomicBool>,
     /// Why a connection failed. Requests report only that they timed out.
@@ -73,6 +75,10 @@ impl ClientContext for Context {
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
         use RDKafkaLogLevel::{Debug, Info, Notice};
+        // librdkafka has no other event for a reset.
+        if facility == "OFFSET" {
+            self.was_reset.store(true, Ordering::Relaxed);
+        }
         match level {
             Notice | Info | Debug => tracing::debug!(facility, "librdkafka: {line}"),
             _ => tracing::warn!(facility, "librdkafka: {line}"),

@@ -15,7 +15,7 @@ use super::context::Client;
 use super::message::OrderedBy;
 use super::state::Shared;
 use super::token::Token;
-use crate::brokers::common::lock;
+use crate::brokers::common::{Skipped, lock};
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,6 +30,7 @@ pub(super) struct Options {
     pub(super) revoke_timeout: Duration,
     pub(super) session_timeout: Duration,
     pub(super) fencing: Fencing,
+    pub(super) skipped: Skipped,
 }
 
 /// Keeps a source out of its group for a while after another member took its `group.instance.id`.

@@ -10,6 +10,7 @@ mod buffer;
 mod committer;
 mod context;
 mod fetcher;
+mod gap;
 mod member;
 mod message;
 mod poller;

@@ -11,6 +11,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::committer::Committer;
 use super::context::{Rebalance, assign, unassign};
 use super::fetcher::Fetcher;
+use super::gap;
 use super::member::{Member, Options};
 use super::state::{Shared, WindowId};
 use super::window::{Checkpoint, Inherited, Window};
@@ -104,6 +105,7 @@ impl Poller {
                 }
             } else {
                 empty_polls += 1;
+                gap::check(&self.member);
             }
             for rebalance in self.member.client.context().take_rebalances() {
                 is_busy = true;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, Reservation, Source,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Purpose, Reservation, Source,
     SourceError,
 };
 use rdkafka::config::ClientConfig;
@@ -16,7 +16,7 @@ use super::member::{Fencing, Options};
 use super::message::{ID, OrderedBy};
 use super::topic::Topics;
 use super::{assignment, topic};
-use crate::brokers::common::{identifies_by_key, sole_reader};
+use crate::brokers::common::{Skipped, identifies_by_key, sole_reader};
 
 const MAX_TOPIC_BYTES: usize = 249;
 
@@ -133,6 +133,7 @@ pub struct KafkaSource {
     revoke_timeout: Duration,
     max_payload: Option<u64>,
     fencing: Fencing,
+    skipped: Skipped,
 }
 
 impl Kafka {
@@ -166,6 +167,7 @@ impl Kafka {
             revoke_timeout: REVOKE_TIMEOUT,
             max_payload: None,
             fencing: Fencing::default(),
+            skipped: Skipped::default(),
         }
     }
 }
@@ -202,6 +204,7 @@ impl KafkaSource {
         self.settings.set(name, value);
         // This is now a different member than the source it was cloned from.
         self.fencing = Fencing::default();
+        self.skipped = Skipped::default();
         self
     }
 
@@ -478,6 +481,10 @@ impl Source for KafkaSource {
         })
     }
 
+    async fn skipped(&self) -> Vec<Gap> {
+        self.skipped.take().await
+    }
+
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         self.fencing.check()?;
         let (config, token) = self.cluster.locate(self.config()).await?;
@@ -485,6 +492,7 @@ impl Source for KafkaSource {
             fencing: self.fencing.clone(),
             config,
             token,
+            skipped: self.skipped.clone(),
             topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,

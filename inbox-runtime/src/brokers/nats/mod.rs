@@ -5,6 +5,7 @@ mod broker;
 mod connection;
 mod consumer;
 mod declaration;
+mod gap;
 mod message;
 mod publisher;
 mod source;

@@ -1,13 +1,14 @@
 //! The JetStream source: its options, their checks, and finding or creating its consumer.
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Reservation, Source,
+    SourceError,
 };
 use serde_json::json;
 
@@ -15,8 +16,9 @@ use super::broker::{Nats, is_name};
 use super::connection::{ApiError, Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
 use super::declaration::ConsumerDeclaration;
+use super::gap::Positions;
 use super::{assignment, message};
-use crate::brokers::common::sole_reader;
+use crate::brokers::common::{deleted_unread, lock, sole_reader};
 
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
@@ -106,6 +108,8 @@ pub struct JetStreamSource {
     was_lost: Arc<AtomicBool>,
     /// Whether the source has consumed before, so that a missing consumer has lost its position.
     was_opened: Arc<AtomicBool>,
+    /// The positions at the last check for a gap.
+    positions: Arc<Mutex<Option<Positions>>>,
 }
 
 impl Nats {
@@ -132,6 +136,7 @@ impl Nats {
             orders_by_subject: false,
             was_lost: Arc::default(),
             was_opened: Arc::default(),
+            positions: Arc::default(),
         }
     }
 }
@@ -358,6 +363,17 @@ impl Source for JetStreamSource {
             problems.extend(declaration.problem(&self.consumer.name));
         }
         problems
+    }
+
+    async fn gap(&self) -> Option<Gap> {
+        let (id, connection) = (&self.consumer, self.broker.connect().await.ok()?);
+        // The stream comes first, so that a message that is delivered and removed in between is not a loss.
+        let verb = format!("STREAM.INFO.{}", id.stream);
+        let stream = connection.request(&verb, None).await.ok()?;
+        let now = Positions::of(&stream, &connection.consumer_info(id).await.ok()?)?;
+        let earlier = lock(&self.positions).replace(now.clone());
+        let count = now.missed(earlier.as_ref())?;
+        Some(deleted_unread(format!("the {id}"), count, now.removed))
     }
 
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {

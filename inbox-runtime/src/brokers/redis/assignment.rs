@@ -64,8 +64,8 @@ enum Phase {
     History(String),
     /// Entries with expired leases, from this id on.
     Expired(String),
-    /// New entries, until this time.
-    New(Instant),
+    /// New entries, until this time. The group may lag unless the last read reached the end of the stream.
+    New { until: Instant, may_lag: bool },
 }
 
 impl Consumer {
@@ -77,7 +77,9 @@ impl Consumer {
         let expired = || Phase::Expired(START.to_owned());
         let (entries, next) = match phase {
             Phase::History(after) => {
-                let entries = group.read(&mut conn, &after, limit, MAX_BLOCK).await?;
+                let entries = group
+                    .read(&mut conn, &after, limit, MAX_BLOCK, false)
+                    .await?;
                 let next = entries.last().map(|last| Phase::History(last.id.clone()));
                 let next = next.unwrap_or_else(expired);
                 (group.recover(&mut conn, entries).await?, next)
@@ -88,18 +90,23 @@ impl Consumer {
                 let (next, mut entries) = group.claim(&mut conn, &from, limit).await?;
                 entries.retain(|entry| !in_flight.contains(&entry.id));
                 let next = match next.as_str() {
-                    START => Phase::New(Instant::now() + MAX_BLOCK.min(group.lease / 6)),
+                    START => Phase::New {
+                        until: Instant::now() + MAX_BLOCK.min(group.lease / 6),
+                        may_lag: true,
+                    },
                     _ => Phase::Expired(next),
                 };
                 (group.recover(&mut conn, entries).await?, next)
             }
-            Phase::New(until) => {
+            Phase::New { until, may_lag } => {
                 let left = until.saturating_duration_since(Instant::now());
                 // `BLOCK 0` would wait forever.
                 let block = left + Duration::from_millis(1);
-                let entries = group.read(&mut conn, ">", limit, block).await?;
+                let entries = group.read(&mut conn, ">", limit, block, may_lag).await?;
+                let may_lag = entries.len() == limit;
+                let next = Phase::New { until, may_lag };
                 let is_over = Instant::now() >= until;
-                (entries, if is_over { expired() } else { phase })
+                (entries, if is_over { expired() } else { next })
             }
         };
         *lock(&self.reader) = Some((conn, next));

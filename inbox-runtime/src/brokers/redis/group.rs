@@ -3,10 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use inbox_core::Gap;
 use redis::aio::MultiplexedConnection as Connection;
 use redis::{Cmd, RedisResult, Value, cmd};
 
 use super::message::Entry;
+use crate::brokers::common::{Skipped, deleted_unread};
 
 /// The id before all entries.
 pub(super) const START: &str = "0-0";
@@ -35,23 +37,32 @@ const DELETE_IDLE_CONSUMERS: &str = "
         end
     end";
 
-/// Counts the entries that have left the stream, beyond those that the group has read. This is a script because both
-/// numbers must be from the same moment. Redis does not always know `entries-read`.
-const COUNT_LOST: &str = "
+/// Returns how many entries were trimmed unread and how many have left the stream, or nil if the group has no gap. This
+/// is a script because all numbers must be from the same moment.
+///
+/// It also corrects the group's `entries-read`. Redis leaves that unset for a new group, and Redis 7.0 does not add the
+/// entries that a read skips, so that every later trim would look like a loss. A gap is added only if a read follows.
+const FIND_GAP: &str = "
+    local key, name, read_follows = KEYS[1], ARGV[1], ARGV[2] == '1'
     local function named(fields)
         local all = {}
         for n = 1, #fields, 2 do all[fields[n]] = fields[n + 1] end
         return all
     end
-    local stream = named(redis.call('XINFO', 'STREAM', KEYS[1]))
-    for _, fields in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
-        local group = named(fields)
-        local read = group['entries-read'] or (group['last-delivered-id'] == '0-0' and 0)
-        if group.name == ARGV[1] and read then
-            return math.max(0, stream['entries-added'] - stream.length - read)
-        end
+    local stream, group = named(redis.pcall('XINFO', 'STREAM', key)), nil
+    for _, fields in ipairs(redis.pcall('XINFO', 'GROUPS', key)) do
+        if named(fields).name == name then group = named(fields) end
     end
-    return 0";
+    if not (group and stream.length) then return nil end
+    local last, read = group['last-delivered-id'], group['entries-read']
+    local removed = stream['entries-added'] - stream.length
+    local function correct(count)
+        if count ~= read then redis.pcall('XGROUP', 'SETID', key, name, last, 'ENTRIESREAD', count) end
+    end
+    if last == stream['last-generated-id'] then return correct(stream['entries-added']) end
+    if (read and read >= removed) or next(redis.pcall('XRANGE', key, '-', last, 'COUNT', 1)) then return nil end
+    if not read or (read_follows and stream.length > 0) then correct(removed) end
+    return read and {removed - read, removed}";
 
 /// A consumer group, and this instance's name in it.
 #[derive(Debug, Clone)]
@@ -61,6 +72,7 @@ pub(super) struct Group {
     pub(super) consumer: String,
     /// How long an entry must be idle before another consumer may claim it.
     pub(super) lease: Duration,
+    pub(super) skipped: Skipped,
 }
 
 impl Group {
@@ -89,9 +101,14 @@ impl Group {
         Ok(entries.pop())
     }
 
-    /// Returns a lower bound for the number of entries that were trimmed before the group read them.
-    pub(super) async fn count_lost(&self, conn: &mut Connection) -> RedisResult<u64> {
-        self.script(COUNT_LOST).query_async(conn).await
+    /// Looks for entries that were trimmed before the group read them.
+    pub(super) async fn find_gap(&self, conn: &mut Connection) -> RedisResult<Option<Gap>> {
+        let found = self.script(FIND_GAP).arg(false).query_async(conn).await?;
+        Ok(self.gap(found))
+    }
+
+    fn gap(&self, found: Option<(i64, i64)>) -> Option<Gap> {
+        found.map(|(count, end)| deleted_unread(self.to_string(), count, end))
     }
 
     /// Creates the stream and group if they are missing, and deletes idle consumers.
@@ -112,19 +129,30 @@ impl Group {
     }
 
     /// Reads this consumer's pending entries `after` an id. If `after` is `>`, waits up to `block` for new entries.
+    ///
+    /// If the group `may_lag`, the same round trip first looks for a gap, which the read would pass without a trace.
     pub(super) async fn read(
         &self,
         conn: &mut Connection,
         after: &str,
         count: usize,
         block: Duration,
+        may_lag: bool,
     ) -> RedisResult<Vec<Entry>> {
-        let streams: Option<((Value, Vec<Entry>),)> = cmd("XREADGROUP")
-            .arg(("GROUP", &self.name, &self.consumer))
+        let mut read = cmd("XREADGROUP");
+        read.arg(("GROUP", &self.name, &self.consumer))
             .arg(("COUNT", count, "BLOCK", block.as_millis()))
-            .arg(("STREAMS", &self.stream, after))
-            .query_async(conn)
-            .await?;
+            .arg(("STREAMS", &self.stream, after));
+        let (found, streams): (_, Option<((Value, Vec<Entry>),)>) = if may_lag {
+            let mut pipeline = redis::pipe();
+            pipeline.add_command(self.script(FIND_GAP)).arg(true);
+            pipeline.add_command(read).query_async(conn).await?
+        } else {
+            (None, read.query_async(conn).await?)
+        };
+        if let Some(gap) = self.gap(found) {
+            self.skipped.add(gap);
+        }
         Ok(streams.map_or_else(Vec::new, |((_, entries),)| entries))
     }
 

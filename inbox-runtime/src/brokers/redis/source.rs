@@ -16,7 +16,7 @@ use super::broker::Redis;
 use super::group::Group;
 use super::server::ServerInfo;
 use super::{assignment, cluster, message};
-use crate::brokers::common::sole_reader;
+use crate::brokers::common::{Skipped, sole_reader};
 
 const LEASE: Duration = Duration::from_secs(30);
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60 * 60);
@@ -66,7 +66,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
 /// [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window). The source logs an error if pending
-/// entries are trimmed. Every 15 seconds, it looks for entries that were trimmed unread, and raises an alert. See also
+/// entries are trimmed, and raises an alert if unread ones are. See also
 /// [Durability](Redis#durability).
 ///
 /// # Permissions
@@ -101,6 +101,7 @@ impl Redis {
                 name: group.into(),
                 consumer: host_name(),
                 lease: LEASE,
+                skipped: Skipped::default(),
             },
             is_named: false,
             payload_field: message::PAYLOAD.to_owned(),
@@ -252,17 +253,11 @@ impl Source for RedisSource {
 
     async fn gap(&self) -> Option<Gap> {
         let conn = &mut self.broker.connect(RESPONSE_TIMEOUT).await.ok()?;
-        if !self.group.exists(conn).await.ok()? {
-            return None;
-        }
-        let lost = self.group.count_lost(conn).await.ok()?;
-        (lost > 0).then(|| {
-            Gap::new(format!(
-                "entries were trimmed before {} read them (at least {lost}); publish them again, and trim only \
-                 entries that every group has acked",
-                self.group
-            ))
-        })
+        self.group.find_gap(conn).await.ok()?
+    }
+
+    async fn skipped(&self) -> Vec<Gap> {
+        self.group.skipped.take().await
     }
 
     async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {

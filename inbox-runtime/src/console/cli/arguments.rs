@@ -115,6 +115,8 @@ pub(super) enum CliCommand {
     /// Move a consumer to partitioned claims, and create partitions (PostgreSQL only)
     #[command(subcommand)]
     Partitions(Partitions),
+    /// Clear a source's alert for missed messages, after the producer has resent them
+    ClearMissed { source: String },
     /// Serve the dashboard on localhost
     Dashboard {
         /// The port to listen on

@@ -300,6 +300,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Outbox(Outbox::Resend(filter)) => Action::Resend(filter.build()),
             CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
+            CliCommand::ClearMissed { source } => Action::ClearMissed(source),
             CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),
             CliCommand::Consumers(Consumers::CloseBreaker { consumer }) => {
                 Action::CloseBreaker(consumer)

@@ -85,6 +85,7 @@ fn action(form: &Params) -> Result<Action, PageError> {
     match (form.get("action"), form.get("target").map(str::to_owned)) {
         (Some("pause-consumer"), Some(name)) => Ok(Action::PauseConsumer(name)),
         (Some("resume-consumer"), Some(name)) => Ok(Action::ResumeConsumer(name)),
+        (Some("clear-missed"), Some(source)) => Ok(Action::ClearMissed(source)),
         (Some("close-breaker"), Some(name)) => Ok(Action::CloseBreaker(name)),
         _ => message_action(form),
     }

@@ -14,6 +14,7 @@ use crate::console::format::{self, line, lines};
 use crate::console::table::Cell;
 use crate::console::tables;
 use crate::db::InboxDatabase;
+use crate::observe::AlertKind;
 
 /// The maximum number of rows in a list.
 const ROWS: u32 = 50;
@@ -44,7 +45,7 @@ pub(super) async fn show<Db: InboxDatabase>(
     request: &PageRequest<'_>,
 ) -> Result<Markup, PageError> {
     let (title, content) = match (request.params.get("view"), request.params.number("id")?) {
-        (None | Some("overview"), _) => overview(admin).await?,
+        (None | Some("overview"), _) => overview(admin, request).await?,
         (Some("dead-letters"), None) => dead_letters(admin, request).await?,
         (Some("dead-letters"), Some(id)) => dead_letter(admin, request, id).await?,
         (Some("causes"), _) => causes(admin, request).await?,
@@ -85,7 +86,7 @@ pub(super) async fn show<Db: InboxDatabase>(
     Ok(frame(request, &title, is_live, &content))
 }
 
-async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
+async fn overview<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
     let (status, audit_log) = (admin.status().await?, admin.audit_log(10).await?);
     let (alerts, consumers) = (&status.alerts, tables::consumers(&status));
     let (unfinished, charts) = (
@@ -106,7 +107,12 @@ async fn overview<Db: InboxDatabase>(admin: &Admin<Db>) -> View {
         } @else {
             div.banner.bad {
                 h1 { "Needs attention" }
-                ul { @for alert in alerts { li { (format::alert(alert)) } } }
+                ul { @for alert in alerts { li {
+                    (format::alert(alert))
+                    @if alert.kind == AlertKind::MessagesMissed {
+                        (button_for(request, "Clear", "clear-missed", alert.subject.source.as_deref()))
+                    }
+                } } }
             }
         }
         div.tiles {

@@ -27,6 +27,7 @@ use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::outbox::{OutboxRows, RELAY_LOCK};
 use crate::db::tables::relay::RelayRows;
+use crate::db::tables::reports::ReportRows;
 use crate::db::tables::steps::{StepRows, StepState, StepWrite};
 use crate::db::tables::stored::{LeaseTerms, LeasedMessage, StoredRows};
 use crate::db::values::dead_letter::{DeadLetter, ExistingEntry};
@@ -524,6 +525,12 @@ impl<Db: InboxDatabase> Session<Db> {
     pub(crate) fn consumers(&mut self) -> ConsumerRows<'_, Db> {
         let (conn, statements) = self.backend.parts();
         ConsumerRows::new(conn, statements)
+    }
+
+    /// Returns the reports table, in the open transaction.
+    pub(crate) fn reports(&mut self) -> ReportRows<'_, Db> {
+        let (conn, statements) = self.backend.parts();
+        ReportRows::new(conn, statements)
     }
 
     /// Returns the relay table, in the open transaction.

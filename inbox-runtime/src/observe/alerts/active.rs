@@ -79,13 +79,6 @@ impl Alerts {
         self.raise_fault(kind, format!("{what}: {error}"));
     }
 
-    /// Returns `true` if the alert was last raised with this detail, even if it has expired since.
-    pub(crate) fn was_raised(&self, kind: AlertKind, detail: &str) -> bool {
-        self.lock()
-            .get(&self.key(kind))
-            .is_some_and(|entry| entry.detail == detail)
-    }
-
     /// Returns the active alerts of all subjects.
     pub(crate) fn all(&self) -> Vec<Alert> {
         self.lock()

@@ -71,7 +71,7 @@ pub enum AlertKind {
     SourceDown,
     /// An ordered source is [held](crate::SourceConfig::max_hold) by a message whose transform keeps failing.
     SourceHeld,
-    /// A source reported a [gap](crate::adapter::Gap) in the last hour.
+    /// A source reported a [gap](crate::adapter::Gap), and no operator has [cleared](crate::Admin::clear_missed) it.
     MessagesMissed,
     /// The [circuit breaker](crate::CircuitBreaker) of a handler or a source is open.
     BreakerOpen,

@@ -64,6 +64,11 @@ impl Rig for Topic {
         Ok(u64::try_from(ends - committed)?)
     }
 
+    async fn trim(&self) -> Result<(), BoxError> {
+        self.topic.trim().await;
+        Ok(())
+    }
+
     async fn stop(&self) -> Result<(), BoxError> {
         self.server.command(OwnServer::stop)
     }

@@ -125,6 +125,11 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
         Ok(())
     }
 
+    async fn trim(&self) -> Result<(), BoxError> {
+        self.stream.read().await.trim().await;
+        Ok(())
+    }
+
     async fn stop(&self) -> Result<(), BoxError> {
         self.server.command(OwnServer::stop)
     }

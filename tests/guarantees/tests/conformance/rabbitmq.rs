@@ -55,6 +55,7 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
+            Ability::Trim => Some("the broker has no positions that could prove a loss"),
             // This would test the same server setting again.
             Ability::ShortWindow if !QUORUM => {
                 Some("consumer_timeout is the server's, and proven with a quorum queue")

@@ -76,6 +76,11 @@ impl Rig for Stream {
         Ok(())
     }
 
+    async fn trim(&self) -> Result<(), BoxError> {
+        self.stream.run("XTRIM $key MAXLEN 1").await;
+        Ok(())
+    }
+
     async fn stop(&self) -> Result<(), BoxError> {
         self.server.command(OwnServer::stop)
     }

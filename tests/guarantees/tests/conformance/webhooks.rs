@@ -63,8 +63,13 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
     const TIMEOUT: Duration = Duration::from_secs(SECONDS);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
-        (ability == Ability::ShortWindow)
-            .then_some("a sender that loses patience hangs up, which is a cut connection")
+        match ability {
+            Ability::Trim => Some("the broker has no positions that could prove a loss"),
+            Ability::ShortWindow => {
+                Some("a sender that loses patience hangs up, which is a cut connection")
+            }
+            _ => None,
+        }
     }
 
     async fn fresh(_: Setup) -> Result<Self, BoxError> {

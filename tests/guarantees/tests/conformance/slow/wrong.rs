@@ -36,7 +36,11 @@ impl<const SECONDS: u64> Rig for Wrong<SECONDS> {
     const TIMEOUT: Duration = Duration::from_secs(SECONDS);
 
     fn lacks(ability: Ability) -> Option<&'static str> {
-        (ability == Ability::Processes).then_some("the broker lives in one process")
+        match ability {
+            Ability::Trim => Some("the broker has no positions that could prove a loss"),
+            Ability::Processes => Some("the broker lives in one process"),
+            _ => None,
+        }
     }
 
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {

@@ -1,0 +1,46 @@
+//! Shows and clears the alert for missed messages.
+
+use super::{Admin, AdminError};
+use crate::db::{InboxDatabase, ReportRows};
+use crate::observe::{Alert, AlertKind, Subject};
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// Clears a source's [alert for missed messages](AlertKind::MessagesMissed). Returns `false` if it has none.
+    ///
+    /// This recovers nothing, so let the producer resend the messages first. Only a new loss raises the alert again.
+    /// Running processes follow within six [report intervals](crate::InboxBuilder::report_interval).
+    ///
+    /// `by` is the operator's name for the audit log.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a statement fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+    /// admin.clear_missed("orders", "ada").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn clear_missed(&self, source: &str, by: &str) -> Result<bool, AdminError> {
+        let work = self.write("the alert", |session, _| {
+            Box::pin(async move { session.reports().clear_gaps(source).await })
+        });
+        let action = format!("clear the missed messages of source `{source}`");
+        self.audited(by, action, work, |_| "done".to_owned()).await
+    }
+
+    pub(super) async fn gap_alerts(&self) -> Result<Vec<Alert>, AdminError> {
+        let details = self.read(|conn, statements| {
+            Box::pin(async move { ReportRows::<Db>::new(conn, *statements).gap_alerts().await })
+        });
+        let alerts = details.await?.into_iter().map(|(source, detail)| Alert {
+            kind: AlertKind::MessagesMissed,
+            subject: Subject::source(&source),
+            since: None,
+            detail,
+        });
+        Ok(alerts.collect())
+    }
+}
