@@ -16,7 +16,7 @@ const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
 /// How long NATS, Redis and SQS wait before they redeliver the messages of a dead process.
 const ACK_WAIT: Duration = Duration::from_secs(3);
 
-const PARTITIONS: i32 = 3;
+pub(crate) const PARTITIONS: i32 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Broker {
@@ -48,13 +48,18 @@ impl Broker {
     }
 
     pub(crate) fn url(self) -> String {
-        environment(match self {
+        environment(self.variable())
+    }
+
+    /// Returns the environment variable that holds the server's address.
+    pub(crate) const fn variable(self) -> &'static str {
+        match self {
             Self::RabbitMq => "AMQP_URL",
             Self::Kafka => "KAFKA_BROKERS",
             Self::Nats => "NATS_URL",
             Self::Redis => "REDIS_URL",
             Self::Sqs => "SQS_ENDPOINT",
-        })
+        }
     }
 
     /// Returns the address of an existing queue.

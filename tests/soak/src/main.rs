@@ -12,6 +12,7 @@ mod clusters;
 mod consume;
 mod counts;
 mod database;
+mod erasure;
 mod failover;
 mod fleet;
 mod message;
@@ -57,6 +58,7 @@ fn main() -> ExitCode {
     };
     println!("seed {}", options.seed);
     match options.scenario {
+        Scenario::Erasure(only) => runtime.block_on(erasure::run(&options, only)),
         Scenario::Failovers(failovers) => runtime.block_on(failover::run(&options, failovers)),
         Scenario::Clusters(chosen) => runtime.block_on(clusters::run(chosen)),
         Scenario::Rollovers(rollovers) => runtime.block_on(rollover::run(&options, rollovers)),

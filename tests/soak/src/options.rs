@@ -4,17 +4,54 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::broker::Broker;
 use crate::clusters::Cluster;
 use crate::database::Engine;
 
 const KNOWN: &str = "--seconds N, --kills N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
                      --pooler, --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs, \
-                     --clusters NAME; tests/soak/run --help";
+                     --clusters NAME, --erase NAME; tests/soak/run --help";
+
+/// The data that `--erase` destroys.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Loss {
+    Broker(Broker),
+    /// The receiver's database, which is then restored from a backup.
+    Database,
+}
+
+impl Loss {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        Broker::ALL
+            .into_iter()
+            .map(Self::Broker)
+            .chain([Self::Database])
+    }
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Broker(broker) => broker.name(),
+            Self::Database => "database",
+        }
+    }
+
+    /// Returns `None` for `all`.
+    fn select(name: &str) -> Result<Option<Self>, String> {
+        let found = Self::all().find(|loss| loss.name() == name);
+        if found.is_none() && name != "all" {
+            let known = Vec::from_iter(Self::all().map(Self::name)).join(", ");
+            return Err(format!("--erase {name}: expected {known} or all"));
+        }
+        Ok(found)
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Scenario {
     /// Injects random faults on each database.
     Faults,
+    /// Recovers from this loss with a resend, or from each loss in turn.
+    Erasure(Option<Loss>),
     /// Performs this number of PostgreSQL failovers.
     Failovers(u32),
     /// Kills and freezes the leaders of these brokers' clusters.
@@ -74,6 +111,7 @@ impl Options {
                 "--kills" => options.kills = within(&name, &value()?, 1, 1_000_000)?,
                 "--seed" => options.seed = within(&name, &value()?, 0, u64::MAX)?,
                 "--rate" => options.rate = within(&name, &value()?, 1, 10_000)?,
+                "--erase" => options.choose(Scenario::Erasure(Loss::select(&value()?)?))?,
                 "--failovers" => {
                     options.choose(Scenario::Failovers(within(&name, &value()?, 1, 100_000)?))?
                 }
@@ -109,7 +147,7 @@ impl Options {
         match std::mem::replace(&mut self.scenario, scenario) {
             Scenario::Faults => Ok(()),
             _ => Err(
-                "choose only one of --failovers, --clusters, --rollovers, --citus and --citus-costs",
+                "choose only one of --failovers, --clusters, --erase, --rollovers, --citus and --citus-costs",
             ),
         }
     }

@@ -90,7 +90,7 @@ fn number(count: usize) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }
 
-fn row(label: &str, cells: impl Iterator<Item = String>) -> String {
+pub(crate) fn row(label: &str, cells: impl Iterator<Item = String>) -> String {
     let cells: String = cells.map(|cell| format!("{cell:>COLUMN$}")).collect();
     format!("{label:LABEL$}{cells}\n")
 }
