@@ -45,6 +45,8 @@ pub struct Target {
     pub name: String,
     /// The publisher of the relay in this process, which validates each message.
     pub publisher: Option<Arc<dyn Publisher>>,
+    /// The local destinations, to which the limits of the publisher do not apply.
+    pub local: Vec<String>,
     /// Whether an insert notifies the relays of other processes.
     pub notifies: bool,
     /// The largest payload that the database accepts, in bytes.
@@ -63,6 +65,7 @@ impl Target {
             table: Db::quoted_table(tables, TableKind::Outbox),
             name: tables.name(TableKind::Outbox).to_owned(),
             publisher: None,
+            local: Vec::new(),
             notifies: false,
             max_payload: u64::MAX,
             namespace: String::new(),

@@ -452,6 +452,8 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             format!(
                 "it has {bytes} bytes, but the database accepts at most {limit}; publish a reference to its content instead"
             )
+        } else if self.target.local.contains(destination) {
+            return Ok(());
         } else {
             let publisher = self.target.publisher.as_ref();
             return publisher.map_or(Ok(()), |publisher| {

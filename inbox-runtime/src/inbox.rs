@@ -281,8 +281,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
         tasks.push(tokio::spawn(Arc::clone(&cx.barrier).watch(cx.stop.clone())));
         let handlers_ended = CancellationToken::new();
         tasks.extend(
-            self.relay
-                .map(|relay| tokio::spawn(relay.run(Arc::clone(cx), handlers_ended.clone()))),
+            self.relay.map(|relay| {
+                tokio::spawn(relay.run(Arc::clone(dispatcher), handlers_ended.clone()))
+            }),
         );
         tasks.push(tokio::spawn(self.records.run(Arc::clone(cx))));
         tasks.push(tokio::spawn(nodes::watch(Arc::clone(cx))));

@@ -1,4 +1,6 @@
 //! Receives a bank's payment webhooks. Run the README's `curl` command repeatedly, and the payment is booked once.
+//!
+//! A second handler then sends a receipt. The outbox connects the two, so this needs only SQLite.
 
 #[cfg(test)]
 mod tests;
@@ -7,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook, serve};
-use inbox_runtime::{BoxError, Inbox, Tx, inbox_handler};
+use inbox_runtime::{BoxError, HandlerError, Inbox, SourceConfig, Steps, Tx, inbox_handler};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::net::TcpListener;
@@ -17,22 +19,46 @@ const ADDRESS: &str = "127.0.0.1:3000";
 /// To sign another body, run `printf %s "$body" | openssl dgst -sha256 -hmac example-secret`.
 const SECRET: &str = "example-secret";
 
-#[derive(serde::Deserialize)]
+#[derive(serde::Serialize, serde::Deserialize)]
 struct Payment {
     account: String,
     cents: i64,
 }
 
 /// Books a payment. The id comes from the body, because this bank signs only the body.
-#[inbox_handler(consumer = "bookings", id = "payload:/id", mode = "stored")]
+#[inbox_handler(
+    consumer = "bookings",
+    from = "bank",
+    id = "payload:/id",
+    mode = "stored"
+)]
 async fn book(payment: Payment, tx: &mut Tx<Sqlite>) -> Result<(), sqlx::Error> {
     sqlx::query("INSERT INTO bookings (account, cents) VALUES (?, ?)")
         .bind(&payment.account)
         .bind(payment.cents)
         .execute(&mut *tx)
         .await?;
+    tx.publish("booked", &payment).await?;
     println!("booking {} cents for {}", payment.cents, payment.account);
     Ok(())
+}
+
+/// Runs after the booking has committed, so a slow or failing mail service holds up no payment.
+#[inbox_handler(consumer = "receipts", from = "booked")]
+async fn send_receipt(payment: Payment, steps: Steps<Sqlite>) -> Result<(), HandlerError> {
+    let mail_id: String = steps.run("mail", |key| send_mail(key, &payment)).await?;
+    let mut tx = steps.begin().await;
+    sqlx::query("INSERT INTO receipts (mail_id) VALUES (?)")
+        .bind(mail_id)
+        .execute(&mut *tx)
+        .await?;
+    Ok(())
+}
+
+/// Stands in for the client of a mail service.
+async fn send_mail(idempotency_key: String, payment: &Payment) -> Result<String, HandlerError> {
+    println!("mailing a receipt to {}", payment.account);
+    Ok(format!("mail-{idempotency_key}"))
 }
 
 async fn run(
@@ -43,7 +69,9 @@ async fn run(
     let bank = Webhook::new("/bank", HmacHeader::new("x-signature", SECRET));
     let inbox = Inbox::builder(pool.clone())
         .source("bank", bank.clone())
+        .source("booked", SourceConfig::local())
         .register(book::handler())
+        .register(send_receipt::handler())
         // Webhook providers let their users resend an event for up to 30 days.
         .retention(Duration::from_hours(31 * 24))
         .migrate_on_start()
@@ -63,6 +91,9 @@ async fn open_database(folder: &Path) -> Result<SqlitePool, sqlx::Error> {
     let pool = SqlitePool::connect_with(options).await?;
     // The table deliberately has no unique constraint, so only the inbox prevents a second row.
     sqlx::query("CREATE TABLE bookings (account TEXT, cents INTEGER)")
+        .execute(&pool)
+        .await?;
+    sqlx::query("CREATE TABLE receipts (mail_id TEXT)")
         .execute(&pool)
         .await?;
     Ok(pool)

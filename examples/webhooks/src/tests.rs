@@ -31,7 +31,8 @@ async fn the_readme_curl_command_sent_twice_takes_effect_once() -> Result<(), Bo
                 "{output:?}"
             );
         }
-        let unfinished = "SELECT 1 FROM inbox_messages WHERE status <> 'done'";
+        let unfinished = "SELECT 1 FROM inbox_messages WHERE status <> 'done' \
+            UNION ALL SELECT 1 FROM inbox_outbox WHERE status <> 'sent'";
         while sqlx::query(unfinished)
             .fetch_optional(&pool)
             .await
@@ -43,5 +44,7 @@ async fn the_readme_curl_command_sent_twice_takes_effect_once() -> Result<(), Bo
     };
     timeout(Duration::from_mins(2), run(&pool, listener, send_twice)).await??;
     assert_eq!(bookings(&pool).await?, [("ada".to_owned(), 4200)]);
+    let receipts = sqlx::query("SELECT 1 FROM receipts").fetch_all(&pool);
+    assert_eq!(receipts.await?.len(), 1);
     Ok(())
 }

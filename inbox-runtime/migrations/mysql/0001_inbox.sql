@@ -82,7 +82,7 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
--- `parked` and a random number, or `replayed` and the id of a dead letter. If the message has yet to be routed too,
+-- `parked` or `local` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
 -- `recipients` lists the consumers that got a row for it, and `declined_by` those of them that do not take it.
 CREATE TABLE IF NOT EXISTS inbox_messages (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -235,9 +235,11 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
 -- of its broker. The retention, the watermark and the standbys work like those of a consumer.
+-- `destinations` is a JSON object with the destinations that are or were local, and the consumers of each.
 CREATE TABLE IF NOT EXISTS inbox_relay (
     id                  INT NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,
+    destinations        TEXT,
     sent_retention_secs BIGINT,
     retention_reset_at  DATETIME(6),
     watermark           DATETIME(6),

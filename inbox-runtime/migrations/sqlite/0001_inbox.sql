@@ -81,7 +81,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
--- `parked` and a random number, or `replayed` and the id of a dead letter. If the message has yet to be routed too,
+-- `parked` or `local` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
 -- `recipients` lists the consumers that got a row for it, and `declined_by` those of them that do not take it.
 CREATE TABLE inbox_messages (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -237,9 +237,11 @@ CREATE TABLE inbox_consumers (
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
 -- of its broker. The retention, the watermark and the standbys work like those of a consumer.
+-- `destinations` is a JSON object with the destinations that are or were local, and the consumers of each.
 CREATE TABLE inbox_relay (
     id                  INTEGER NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,
+    destinations        TEXT,
     sent_retention_secs INTEGER,
     retention_reset_at  TEXT,
     watermark           TEXT,

@@ -12,7 +12,8 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, blocked_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready, tenant
+        THEN 1 ELSE 0 END AS is_ready, tenant,
+    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
 FROM {outbox} AS taken
 WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
@@ -23,7 +24,8 @@ ORDER BY status, id LIMIT {limit};
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, blocked_key,
-    1 AS is_ready, tenant
+    1 AS is_ready, tenant,
+    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
 FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
 ORDER BY next_attempt_at LIMIT {limit};

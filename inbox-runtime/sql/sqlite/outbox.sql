@@ -8,7 +8,8 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready, tenant
+        THEN 1 ELSE 0 END AS is_ready, tenant,
+    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
 FROM {outbox} AS taken
 WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
@@ -18,7 +19,8 @@ ORDER BY status, id LIMIT {limit};
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
-    1 AS is_ready, tenant
+    1 AS is_ready, tenant,
+    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
 FROM {outbox} AS taken
 WHERE next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE {except}

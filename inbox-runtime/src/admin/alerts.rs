@@ -241,10 +241,17 @@ fn unmatched(message: &StoredMessage, running: &[&ProcessReport]) -> Option<Stri
     } else {
         "--to-source NAME".to_owned()
     };
+    let if_retired = match message.is_local() {
+        true => format!(
+            "; if it was retired, run `inbox outbox unsubscribe {} {consumer}`",
+            shell_word(source)
+        ),
+        false => String::new(),
+    };
     Some(format!(
         "no running handler of `{consumer}` takes its waiting messages from the source `{source}` with the type \
          {type_name:?}; start a version that does, or if that handler has moved, run `inbox waiting reassign \
-         --consumer {consumer} --source {} {change}`",
+         --consumer {consumer} --source {} {change}`{if_retired}",
         shell_word(source)
     ))
 }

@@ -165,6 +165,14 @@ pub enum AdminError {
         /// The kind of message that the action needs, for example "dead letter".
         wanted: &'static str,
     },
+    /// No inbox has ever declared the destination as local.
+    #[error(
+        "the destination {destination:?} has never been local; pass the name of a `SourceConfig::local()`"
+    )]
+    NotLocal {
+        /// The requested destination.
+        destination: String,
+    },
     /// The replay id was already used with a different filter.
     #[error(
         "the replay id {:?} was used by {:?} with a different filter ({}); choose a new id, or use that filter to \

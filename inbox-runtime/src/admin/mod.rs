@@ -11,6 +11,7 @@ mod error;
 mod find;
 mod gaps;
 mod handle;
+mod local;
 mod lost_partitions;
 mod messages;
 mod outbox;

@@ -45,7 +45,7 @@ const SUBJECT: &str = "the outbox";
 /// ```
 #[derive(Debug)]
 pub struct Outbox<Db: InboxDatabase> {
-    admin: Admin<Db>,
+    pub(super) admin: Admin<Db>,
 }
 
 impl<Db: InboxDatabase> Admin<Db> {

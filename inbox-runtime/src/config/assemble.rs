@@ -40,11 +40,13 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let session_limits = config.session_limits();
     let consumers = config.consumers();
+    let has_relay = config.has_relay();
     let records = ConsumerRecords::new(
         config.routing_table(),
         &config.settings.retention,
         &config.durability.required(),
-        !config.publishers.is_empty(),
+        has_relay,
+        config.destinations(),
     );
     let alerts = Alerts::default();
     let backlog = backlog(&config);
@@ -80,10 +82,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         });
     }
     let stop = CancellationToken::new();
-    let relay = config
-        .publishers
-        .pop()
-        .map(|publisher| Relay::new(publisher, &config.tables, config.traces.clone()));
+    let publisher = config.publishers.pop();
+    let relay = has_relay.then(|| Relay::new(publisher, &config.tables, config.traces.clone()));
     let relay_tracker = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
     let (session_config, abort) = (Arc::new(session_config), CancellationToken::new());
     let monitor = monitor(

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use inbox_core::HandlerSpec;
+use inbox_core::{HandlerSpec, Peer};
 
 use super::values::{Config, identifies_for};
-use crate::db::InboxDatabase;
+use crate::db::{Destination, Destinations, InboxDatabase};
 use crate::settings::{IdRule, RoutingEntry, Subscription};
 
 impl<Db: InboxDatabase> Config<Db> {
@@ -13,6 +13,22 @@ impl<Db: InboxDatabase> Config<Db> {
         self.specs()
             .flat_map(|spec| self.routing_entries(&spec))
             .collect()
+    }
+
+    /// Returns the sources that are local, and those of brokers, which may be local in another version.
+    pub(super) fn destinations(&self) -> Destinations {
+        let mut all = Destinations::new();
+        for (name, source) in self.all_sources() {
+            if source.is_local || source.peer() == Some(Peer::Broker) {
+                let handlers = self.specs().filter(|it| identifies_for(it, name, source));
+                let destination = Destination {
+                    is_local: source.is_local,
+                    consumers: handlers.map(|it| it.consumer.to_owned()).collect(),
+                };
+                all.insert(name.to_owned(), destination);
+            }
+        }
+        all
     }
 
     /// Returns one entry for each combination of a source and a type that a handler takes.

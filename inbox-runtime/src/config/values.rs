@@ -174,9 +174,18 @@ impl<Db: InboxDatabase> Config<Db> {
         self.source_names().any(|source| source == name)
     }
 
+    pub(super) fn local_sources(&self) -> impl Iterator<Item = &str> {
+        let local = self.all_sources().filter(|(_, source)| source.is_local);
+        local.map(|(name, _)| name)
+    }
+
+    pub(super) fn has_relay(&self) -> bool {
+        !self.publishers.is_empty() || self.local_sources().next().is_some()
+    }
+
     /// Returns `true` for a service that only sends.
     pub(super) fn is_relay_only(&self) -> bool {
-        !self.publishers.is_empty() && self.handlers.is_empty() && !self.has_broker()
+        self.has_relay() && self.handlers.is_empty() && !self.has_broker()
     }
 
     pub(super) fn max_timeout(&self) -> Duration {
@@ -196,7 +205,7 @@ impl<Db: InboxDatabase> Config<Db> {
         if self.specs().any(|spec| spec.is_stored()) {
             tasks.extend(["storing", "leases"]);
         }
-        if !self.publishers.is_empty() {
+        if self.has_relay() {
             tasks.push("the relay");
         }
         tasks.push("maintenance");
@@ -271,5 +280,5 @@ impl<Db: InboxDatabase> Config<Db> {
 
 /// Returns `true` if new messages of the source `name` can reach a handler. `process` cannot feed a stored one.
 pub(super) fn identifies_for(spec: &HandlerSpec, name: &str, source: &SourceConfig) -> bool {
-    listens_to(spec, name) && (source.broker.is_some() || !spec.is_stored())
+    listens_to(spec, name) && (source.broker.is_some() || source.is_local || !spec.is_stored())
 }

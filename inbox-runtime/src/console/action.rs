@@ -50,6 +50,14 @@ pub(super) enum Action {
     DiscardOutbox(i64),
     Resend(Filter),
     AcceptBroker(String),
+    MoveDestination {
+        destination: String,
+        is_local: bool,
+    },
+    Unsubscribe {
+        destination: String,
+        consumer: String,
+    },
     PauseConsumer(String),
     ResumeConsumer(String),
     CloseBreaker(String),
@@ -201,6 +209,17 @@ impl Action {
             Self::AcceptBroker(name) => {
                 format!("let relays send any message in the outbox to `{name}`")
             }
+            Self::MoveDestination {
+                destination,
+                is_local,
+            } => match is_local {
+                true => format!("deliver `{destination}` only to this service's handlers"),
+                false => format!("send `{destination}` to the broker"),
+            },
+            Self::Unsubscribe {
+                destination,
+                consumer,
+            } => format!("stop delivering `{destination}` to consumer `{consumer}`"),
             Self::ResetRetention(name) => format!(
                 "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
             ),
@@ -322,6 +341,20 @@ impl Action {
             Self::AcceptBroker(name) => {
                 total(outbox.accept_broker(name, by).await?.into(), "accepted")
             }
+            Self::MoveDestination {
+                destination,
+                is_local,
+            } => total(
+                outbox.set_local(destination, *is_local, by).await?.into(),
+                "moved",
+            ),
+            Self::Unsubscribe {
+                destination,
+                consumer,
+            } => total(
+                outbox.unsubscribe(destination, consumer, by).await?.into(),
+                "unsubscribed",
+            ),
             Self::PauseConsumer(name) => {
                 let effect = pause_effect(admin, name).await?.unwrap_or_default();
                 total(

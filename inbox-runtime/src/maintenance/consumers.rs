@@ -7,11 +7,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use inbox_core::__private::ErrorClass;
 
 use super::id_rules::IdChange;
-use super::partitions;
 use super::relay::DeclaredRelay;
+use super::{local, partitions};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
-use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
+use crate::db::{
+    ConsumerRow, Destinations, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
+};
 use crate::observe::{AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::format_duration;
@@ -54,6 +56,8 @@ impl From<sqlx::Error> for NotRegistered {
 pub(crate) struct ConsumerRecords {
     by_name: BTreeMap<String, Declared>,
     relay: Option<DeclaredRelay>,
+    /// The sources that a destination of the outbox can feed.
+    sources: Destinations,
     /// Whether the last attempt to update the rows succeeded.
     is_written: bool,
 }
@@ -64,6 +68,7 @@ impl ConsumerRecords {
         retention: &Retention,
         standbys: &Standbys,
         has_relay: bool,
+        sources: Destinations,
     ) -> Self {
         let whole_seconds = |time: Duration| Some(Duration::from_secs(time.as_secs()));
         let mut all = BTreeMap::<_, Declared>::new();
@@ -90,6 +95,7 @@ impl ConsumerRecords {
                 retention: whole_seconds(retention.sent),
                 standbys: standbys.clone(),
             }),
+            sources,
             is_written: false,
         }
     }
@@ -103,6 +109,8 @@ impl ConsumerRecords {
     ) -> Result<Vec<ConsumerRow>, NotRegistered> {
         let mut rows = cx.consumer_records().await?;
         self.check_ids(&rows)?;
+        // Relays must know these consumers before this process publishes a message for them.
+        Box::pin(local::record(cx, &self.sources, &rows)).await?;
         // Other processes must know about the standbys before this one commits a message.
         let can_wait = self.by_name.values().all(|it| it.standbys.is_empty())
             && self.relay.as_ref().is_none_or(|it| it.standbys.is_empty());
@@ -215,6 +223,7 @@ impl ConsumerRecords {
                     let detail = untimed.remove(name);
                     update_alert(&cx.monitor, name, AlertKind::CreatedAtMissing, detail);
                 }
+                Box::pin(local::record(&cx, &self.sources, &rows)).await?;
                 self.write(&cx, &mut rows, false).await?;
                 self.create_partitions(&cx, &rows).await;
                 Ok::<_, sqlx::Error>(())

@@ -4,6 +4,7 @@ mod broker_name;
 mod consumers;
 mod id_rules;
 mod inspect;
+mod local;
 mod migrate;
 mod namespace;
 pub(crate) mod nodes;

@@ -35,9 +35,9 @@ impl DeclaredRelay {
     /// Keeps the longer retention, and adds the standbys.
     fn merged_into(&self, record: &RelayRow) -> RelayRow {
         RelayRow {
-            brokers: record.brokers.clone(),
             retention: self.retention.max(record.retention),
             standbys: self.standbys.clone().union(&record.standbys),
+            ..record.clone()
         }
     }
 }
@@ -72,7 +72,7 @@ pub(crate) async fn record_broker<Db: InboxDatabase>(
     compare(writing.await, name, cli_options).map(drop)
 }
 
-async fn read_record<Db: InboxDatabase>(
+pub(super) async fn read_record<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
 ) -> sqlx::Result<RelayRow> {
@@ -82,7 +82,7 @@ async fn read_record<Db: InboxDatabase>(
     with_timeout(STATEMENT_LIMIT, "reading the outbox's record", reading).await
 }
 
-async fn update_record<Db: InboxDatabase, T>(
+pub(super) async fn update_record<Db: InboxDatabase, T>(
     cx: &Context<Db>,
     change: impl FnOnce(&mut RelayRow) -> T,
 ) -> sqlx::Result<T> {

@@ -7,7 +7,7 @@ use inbox_core::{OnDeadLetter, PublishError};
 use super::send::Attempt;
 use crate::backoff;
 use crate::context::Context;
-use crate::db::{FailureText, InboxDatabase, PublishOutcome};
+use crate::db::{FailureText, InboxDatabase, OutboxMessage, PublishOutcome};
 use crate::observe::{FailPoint, RelayTracker};
 use crate::settings::RelayPolicy;
 
@@ -29,13 +29,16 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
             blocks_key,
         };
     }
-    // No jitter, so that messages that failed together are recorded and resent together.
-    let after = backoff::exponential(FIRST_DELAY, MAX_DELAY, message.attempts.saturating_add(1));
     PublishOutcome::Retry {
         failure,
-        after,
+        after: retry_delay(message),
         is_unroutable,
     }
+}
+
+/// There is no jitter, so that messages that failed together are recorded and resent together.
+pub(super) fn retry_delay(message: &OutboxMessage) -> Duration {
+    backoff::exponential(FIRST_DELAY, MAX_DELAY, message.attempts.saturating_add(1))
 }
 
 /// Counts and logs the outcomes of a round.

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::send::Attempt;
-use crate::db::{FullPolls, OutboxMessage, ResendPosition};
+use super::send::SendReport;
+use crate::db::{FullPolls, OutboxMessage, PublishOutcome, ResendPosition};
 
 pub(super) struct Resends {
     /// The position of the running sweep.
@@ -52,15 +52,25 @@ impl Resends {
         }
     }
 
+    /// Leaves these destinations to the next sweep.
+    pub(super) fn skip(&mut self, mut destinations: Vec<String>) {
+        if let Some(sweep) = &mut self.sweep {
+            destinations.retain(|name| !sweep.skipped.contains(name));
+            sweep.skipped.append(&mut destinations);
+        }
+    }
+
     /// Skips the destinations that confirmed none of their resent messages.
-    pub(super) fn record_results(&mut self, tried: &[Attempt]) {
+    pub(super) fn record_results(&mut self, sent: &SendReport, outcomes: &[(i64, PublishOutcome)]) {
         let Some(sweep) = &mut self.sweep else {
             return;
         };
-        self.is_stalled = tried.is_empty();
+        self.is_stalled = sent.messages().next().is_none();
         let mut destinations = BTreeMap::<_, bool>::new();
-        for (message, result) in tried.iter().filter(|(message, _)| message.resend.is_some()) {
-            *destinations.entry(&message.destination).or_default() |= result.is_ok();
+        let results = sent.messages().zip(outcomes);
+        for (message, (_, outcome)) in results.filter(|(message, _)| message.resend.is_some()) {
+            *destinations.entry(&message.destination).or_default() |=
+                *outcome == PublishOutcome::Sent;
         }
         destinations.retain(|_, has_confirmed| !*has_confirmed);
         sweep.skipped.extend(destinations.into_keys().cloned());

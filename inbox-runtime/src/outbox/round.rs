@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use inbox_core::__private::ErrorClass;
 
+use super::local;
 use super::outcome::{outage, outcome_of, report};
 use super::schedule::linger;
 use super::send::{Attempt, REST, SendReport};
@@ -51,9 +52,11 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         // Late results get their own round, so that the next round does not read their messages again.
         let tried = self.relay.sender.take_late_results();
         if !tried.is_empty() {
-            let (round, postponed) = (Round::default(), Vec::new());
-            self.end(session, &round, &SendReport { tried, postponed })
-                .await?;
+            let sent = SendReport {
+                tried,
+                ..SendReport::default()
+            };
+            self.end(session, &Round::default(), &sent).await?;
             self.has_due = true;
             return Ok(Duration::ZERO);
         }
@@ -73,7 +76,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 self.schedule.record_due(Instant::now() + REST);
             }
         }
-        let has_more = round.is_full || sent.tried.len() + sent.postponed.len() < taken;
+        let has_more = round.is_full || sent.messages().count() + sent.postponed.len() < taken;
         self.has_pending = has_more;
         self.has_due = has_advanced || (self.has_due && has_more);
         Ok(self.pause_after(&round, &sent))
@@ -125,7 +128,13 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 message.find_tenant(header);
             }
         }
-        let marks_ahead = Self::LOCKS_WHILE_SENDING && round.is_full && self.has_sent_all;
+        let local = round.local.clone();
+        // Undoing the marks would also undo the rows of local destinations.
+        let has_local = messages
+            .iter()
+            .any(|it| local.contains_key(&it.destination));
+        let marks_ahead =
+            Self::LOCKS_WHILE_SENDING && round.is_full && self.has_sent_all && !has_local;
         let rows = Vec::from_iter(messages.iter().map(|message| message.row));
         let taken = rows.len();
         let marking = async {
@@ -135,7 +144,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             Ok(())
         };
         let marking = with_timeout(STATEMENT_LIMIT, "marking sent messages", marking);
-        let (sent, marked) = tokio::join!(self.relay.sender.send(messages), marking);
+        let (sent, marked) = tokio::join!(self.relay.sender.send(messages, &local), marking);
         let confirmed = sent.tried.iter().filter(|(_, result)| result.is_ok());
         self.has_sent_all = confirmed.count() == taken;
         marked.map(|()| sent)
@@ -187,9 +196,12 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let postponed = sent.postponed.iter();
         outcomes.extend(postponed.map(|&(row, after)| (row, PublishOutcome::Postponed { after })));
         let has_advanced = self
-            .record(&mut session, round, &sent.tried, &outcomes)
+            .record(&mut session, round, sent, &mut outcomes)
             .await?;
-        self.resends.record_results(&sent.tried);
+        self.resends.record_results(sent, &outcomes);
+        if !self.relay.sender.has_publisher() {
+            self.resends.skip(self.relay.sender.skipped());
+        }
         self.keep(session);
         let now = Instant::now();
         for (_, outcome) in outcomes {
@@ -202,29 +214,33 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         Ok(has_advanced)
     }
 
+    /// Delivers the local messages, inserts their outcomes after those of the tried ones, and commits all of them.
     async fn record(
         &mut self,
         session: &mut Session<Db>,
         round: &Round,
-        tried: &[Attempt],
-        outcomes: &[(i64, PublishOutcome)],
+        sent: &SendReport,
+        outcomes: &mut Vec<(i64, PublishOutcome)>,
     ) -> sqlx::Result<bool> {
-        let resent =
-            Vec::from_iter(tried.iter().zip(outcomes).filter_map(
-                |((message, _), (row, outcome))| Some((*row, message.resend?, outcome)),
-            ));
         let _turn = self.cx.write_permit().await;
         let recording = async {
             let mut has_advanced = false;
-            if outcomes.is_empty() && !round.has_blocked() {
+            if outcomes.is_empty() && sent.local.is_empty() && !round.has_blocked() {
                 session.roll_back().await?;
             } else {
                 if !Self::LOCKS_WHILE_SENDING {
                     session.begin(&self.cx.begin).await?;
                 }
+                let delivered = local::deliver(self.cx, session, &round.local, &sent.local).await?;
+                let tried = sent.tried.len();
+                outcomes.splice(tried..tried, delivered.iter().cloned());
+                let resent = Vec::from_iter(sent.messages().zip(&*outcomes).filter_map(
+                    |(message, (row, outcome))| Some((*row, message.resend?, outcome)),
+                ));
                 has_advanced = session.outbox().record(round, outcomes).await?;
                 session.outbox().record_resends(&resent).await?;
                 session.commit().await?;
+                local::report(&self.relay.watch, self.backlog, &delivered);
             }
             Ok(has_advanced)
         };

@@ -16,7 +16,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::db::OutboxMessage;
+use crate::db::{Destinations, OutboxMessage};
 use crate::observe::{Traces, record_error};
 
 /// How long a round keeps starting calls, and how long it waits after starting the last one.
@@ -46,11 +46,22 @@ pub(super) struct SendReport {
     pub(super) tried: Vec<Attempt>,
     /// Rows without a result, and the delay before they are read again.
     pub(super) postponed: Vec<(i64, Duration)>,
+    /// The messages for local destinations whose turn has come. They are delivered when the round is recorded.
+    pub(super) local: Vec<OutboxMessage>,
+}
+
+impl SendReport {
+    /// Returns the messages that get a result, in the order of the round's outcomes.
+    pub(super) fn messages(&self) -> impl Iterator<Item = &OutboxMessage> {
+        let tried = self.tried.iter().map(|(message, _)| message);
+        tried.chain(&self.local)
+    }
 }
 
 /// Dropping it aborts its calls, and their messages are sent again.
 pub(super) struct Sender {
-    publisher: Arc<dyn Publisher>,
+    /// Without one, the messages for the broker are left to the relays of other processes.
+    publisher: Option<Arc<dyn Publisher>>,
     traces: Traces,
     /// At most one for each destination.
     late: Vec<Call>,
@@ -70,7 +81,7 @@ struct Call {
 type Returned = (Vec<Attempt>, Duration);
 
 impl Sender {
-    pub(super) fn new(publisher: Arc<dyn Publisher>, traces: Traces) -> Self {
+    pub(super) fn new(publisher: Option<Arc<dyn Publisher>>, traces: Traces) -> Self {
         Self {
             publisher,
             traces,
@@ -81,8 +92,16 @@ impl Sender {
         }
     }
 
+    pub(super) const fn has_publisher(&self) -> bool {
+        self.publisher.is_some()
+    }
+
     /// Skips messages that are behind a failed or postponed one.
-    pub(super) async fn send(&mut self, messages: Vec<OutboxMessage>) -> SendReport {
+    pub(super) async fn send(
+        &mut self,
+        messages: Vec<OutboxMessage>,
+        local: &Destinations,
+    ) -> SendReport {
         let (began, mut ready, mut sent) =
             (Instant::now(), queues(messages), SendReport::default());
         let (mut calls, mut behind, mut deadline) = (Vec::<Call>::new(), HashMap::new(), began);
@@ -91,10 +110,20 @@ impl Sender {
             let may_start = began.elapsed() < ROUND_TIMEOUT;
             let mut batches = HashMap::<_, Vec<_>>::new();
             for mut queue in std::mem::take(&mut ready) {
+                while queue
+                    .front()
+                    .is_some_and(|first| local.contains_key(&first.destination))
+                {
+                    sent.local.extend(queue.pop_front());
+                }
                 let Some(first) = queue.pop_front() else {
                     continue;
                 };
-                if self.is_late(&first.destination) && !first.is_new {
+                if !self.has_publisher() {
+                    // It stays due for other relays, and this one looks past it for a while.
+                    sent.postponed.push((first.row, Duration::ZERO));
+                    self.resting.insert(first.destination, began + REST);
+                } else if self.is_late(&first.destination) && !first.is_new {
                     sent.postponed.push((first.row, ROUND_TIMEOUT));
                 } else if self.is_late(&first.destination) || !first.is_loaded || !may_start {
                     // This moves a new message out of the way of those behind it. Any other one stays due.
@@ -115,7 +144,10 @@ impl Sender {
                 }
             }
             for (destination, messages) in batches {
-                let call = self.start(destination, messages);
+                let Some(publisher) = self.publisher.clone() else {
+                    break;
+                };
+                let call = self.start(publisher, destination, messages);
                 if self.slow.contains_key(&call.destination) {
                     self.leave(call, &mut sent);
                 } else {
@@ -141,10 +173,15 @@ impl Sender {
         }
     }
 
-    fn start(&self, destination: String, messages: Vec<OutboxMessage>) -> Call {
+    fn start(
+        &self,
+        publisher: Arc<dyn Publisher>,
+        destination: String,
+        messages: Vec<OutboxMessage>,
+    ) -> Call {
         let rows = Vec::from_iter(messages.iter().map(|message| message.row));
         let calling = call(
-            Arc::clone(&self.publisher),
+            publisher,
             self.traces.clone(),
             destination.clone(),
             messages,

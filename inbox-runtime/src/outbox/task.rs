@@ -18,6 +18,7 @@ use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
+use crate::dispatch::{Backlog, Dispatcher};
 use crate::observe::{AlertKind, RelayTracker, Traces};
 
 /// How long a round waits for another relay's lock before it retries.
@@ -36,7 +37,11 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub(crate) fn new(publisher: Arc<dyn Publisher>, tables: &Tables, traces: Traces) -> Self {
+    pub(crate) fn new(
+        publisher: Option<Arc<dyn Publisher>>,
+        tables: &Tables,
+        traces: Traces,
+    ) -> Self {
         Self {
             sender: Sender::new(publisher, traces),
             watch: Arc::new(RelayTracker::new()),
@@ -47,15 +52,16 @@ impl Relay {
     /// Runs until the last handler has ended, then flushes the outbox.
     pub(crate) async fn run<Db: InboxDatabase>(
         self,
-        cx: Arc<Context<Db>>,
+        dispatcher: Arc<Dispatcher<Db>>,
         handlers_ended: CancellationToken,
     ) {
+        let cx = &*dispatcher.cx;
         let flush_timeout = async {
             handlers_ended.cancelled().await;
             tokio::time::sleep(FLUSH_TIMEOUT).await;
         };
         tokio::select! {
-            () = Task::new(&cx, self).serve(&handlers_ended) => {}
+            () = Task::new(cx, &dispatcher.backlog, self).serve(&handlers_ended) => {}
             () = flush_timeout => {}
             () = cx.abort.cancelled() => {}
         }
@@ -64,6 +70,7 @@ impl Relay {
 
 pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) cx: &'cx Context<Db>,
+    pub(super) backlog: &'cx Backlog,
     pub(super) relay: Relay,
     pub(super) begin: Begin,
     /// Kept between rounds that follow each other closely.
@@ -87,7 +94,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
 }
 
 impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
-    fn new(cx: &'cx Context<Db>, relay: Relay) -> Self {
+    fn new(cx: &'cx Context<Db>, backlog: &'cx Backlog, relay: Relay) -> Self {
         let begin = Begin {
             isolation: Isolation::ReadCommitted,
             lock_timeout: LOCK_WAIT,
@@ -97,6 +104,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         Self {
             schedule: Schedule::new(cx.settings.poll_interval, Instant::now()),
             cx,
+            backlog,
             relay,
             begin,
             session: None,

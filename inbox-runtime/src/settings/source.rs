@@ -34,6 +34,7 @@ pub(crate) const DIRECT: &str = "direct";
 #[must_use]
 pub struct SourceConfig {
     pub(crate) broker: Option<Arc<dyn Source>>,
+    pub(crate) is_local: bool,
     pub(crate) format: Format,
     pub(crate) id: Option<Vec<Place>>,
     /// Overrides the default. `Some(None)` means that the source has no scope.
@@ -70,11 +71,33 @@ impl SourceConfig {
     pub const fn without_broker() -> Self {
         Self {
             broker: None,
+            is_local: false,
             format: Format::new(),
             id: None,
             scope: None,
             tenant: None,
             redelivery_window: None,
+        }
+    }
+
+    /// Creates a source that receives the messages that this service publishes to the source's name, without a broker.
+    ///
+    /// The inbox then runs a relay, even without [`relay`](crate::InboxBuilder::relay). By default, the id is that of a
+    /// CloudEvent, or else [`Envelope::id`]. See the [guide](crate::guide::outbox#without-a-broker).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::SourceConfig;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// // `tx.publish("receipts", ..)` reaches the handlers with `from = "receipts"`.
+    /// let builder = builder.source("receipts", SourceConfig::local());
+    /// # }
+    /// ```
+    pub fn local() -> Self {
+        Self {
+            is_local: true,
+            ..Self::without_broker()
         }
     }
 
@@ -320,6 +343,7 @@ impl fmt::Debug for SourceConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SourceConfig")
             .field("system", &self.broker.as_deref().map(Source::system))
+            .field("is_local", &self.is_local)
             .field("id", &self.id)
             .field("scope", &self.scope)
             .field("message_type", &self.format.message_type)

@@ -16,7 +16,7 @@ use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
     Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage, Position,
-    Session, Subscriptions,
+    Session, StoredKey, Subscriptions,
 };
 use crate::dispatch::{Dispatcher, Route};
 use crate::observe::AlertKind;
@@ -41,6 +41,8 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     unwritten: Vec<(Lease, Write)>,
     /// The ordering keys to advance, by consumer.
     turns: BTreeMap<String, Vec<FinishedHead>>,
+    /// The finished heads that a relay wrote, by consumer. They are deleted as their keys advance.
+    local_heads: BTreeMap<String, Vec<(Lease, StoredKey)>>,
     renewed_at: Instant,
 }
 
@@ -70,6 +72,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             release_at: None,
             unwritten: Vec::new(),
             turns: BTreeMap::new(),
+            local_heads: BTreeMap::new(),
             renewed_at: Instant::now(),
             dispatcher,
         }
@@ -87,13 +90,13 @@ impl<Db: InboxDatabase> Leaser<Db> {
         dispatcher.cx.abort.run_until_cancelled(serving).await;
         self.deliverer.all_settled().await;
         let ending = async {
-            while self.leases.write_at().is_some() || !self.unwritten.is_empty() {
+            while self.leases.write_at().is_some() || self.has_unwritten() {
                 self.try_round(&mut 0).await;
                 let pause = dispatcher
                     .cx
                     .abort
                     .run_until_cancelled(tokio::time::sleep(LOCK_TIMEOUT));
-                if self.unwritten.is_empty() || pause.await.is_none() {
+                if !self.has_unwritten() || pause.await.is_none() {
                     break;
                 }
             }
@@ -108,7 +111,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     async fn wait_for_work(&mut self) -> bool {
         let (stop, backlog) = (&self.dispatcher.cx.stop, &self.dispatcher.backlog);
         let deliverer = &self.deliverer;
-        let rewrite_at = (!self.unwritten.is_empty()).then(|| Instant::now() + LOCK_TIMEOUT);
+        let rewrite_at = self.has_unwritten().then(|| Instant::now() + LOCK_TIMEOUT);
         loop {
             let times = [self.leases.write_at(), self.renew_at(), rewrite_at];
             let (next, now) = (times.into_iter().flatten().min(), Instant::now());
@@ -126,6 +129,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 () = async { stop.cancelled().await; deliverer.all_settled().await } => return false,
             }
         }
+    }
+
+    fn has_unwritten(&self) -> bool {
+        !self.unwritten.is_empty() || !self.local_heads.is_empty()
     }
 
     /// Early enough for one renewal to fail.
@@ -177,6 +184,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
             self.end_and_renew(&mut session),
         )
         .await?;
+        if !self.local_heads.is_empty() {
+            let removing = Box::pin(self.remove_local_heads(&mut session));
+            with_timeout(STATEMENT_LIMIT, "advancing ordering keys", removing).await?;
+        }
         if self.dispatcher.backlog.has_stale.take() {
             let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
             unless_busy(reaped, &mut session).await?;
@@ -203,6 +214,12 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 
     fn record(&mut self, row: &LeasedRow, disposition: Disposition) {
+        if let (Disposition::Ack, Some(_), Some(key)) =
+            (disposition, &row.unidentified, &row.ordering_key)
+        {
+            let heads = self.local_heads.entry(row.consumer.clone()).or_default();
+            return heads.push((row.lease, key.clone()));
+        }
         let write = match disposition {
             Disposition::Nack { delay } => Some(Write::Release(delay)),
             _ if row.is_done.load(Relaxed) => None,
@@ -263,6 +280,27 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if alike.keys().any(|write| matches!(write, Write::Release(_))) {
             self.dispatcher.backlog.scheduled.notify_one();
         }
+        Ok(())
+    }
+
+    /// Each consumer has its own transaction, so that a busy lock delays neither the others nor the renewals.
+    async fn remove_local_heads(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
+        let (backlog, begin) = (&self.dispatcher.backlog, &self.begin);
+        for (consumer, heads) in &mut self.local_heads {
+            let lane = backlog.lane(consumer);
+            let reached = lane.map_or(Position::START, |lane| lane.new.cursor.reached());
+            let removing = async {
+                session.begin(begin).await?;
+                let mut rows = session.messages();
+                let left = rows.remove_heads(consumer, heads, reached).await?;
+                session.commit().await?;
+                heads.retain(|(lease, _)| left.contains(&lease.row));
+                backlog.record_stored(consumer);
+                Ok(())
+            };
+            unless_busy(removing.await, session).await?;
+        }
+        self.local_heads.retain(|_, heads| !heads.is_empty());
         Ok(())
     }
 

@@ -372,6 +372,18 @@ pub(super) enum Outbox {
     Resend(SentFilter),
     /// Let relays start with another broker name, after the outbox's broker has moved
     AcceptBroker { name: String },
+    /// Move a local destination to the broker, or back
+    Move {
+        destination: String,
+        /// Where relays deliver its messages from now on
+        #[arg(long, value_parser = ["broker", "local"])]
+        to: String,
+    },
+    /// Stop delivering a local destination to a retired consumer
+    Unsubscribe {
+        destination: String,
+        consumer: String,
+    },
     /// Shorten the recorded retention of sent messages to the longest one among the running relays
     ResetRetention,
     /// Reduce the outbox's recorded standbys to those that the running relays require

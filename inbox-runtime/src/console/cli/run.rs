@@ -323,6 +323,17 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Outbox(Outbox::ResetDurability) => Action::ResetOutboxDurability,
             CliCommand::Outbox(Outbox::AcceptBroker { name }) => Action::AcceptBroker(name),
+            CliCommand::Outbox(Outbox::Move { destination, to }) => Action::MoveDestination {
+                destination,
+                is_local: to == "local",
+            },
+            CliCommand::Outbox(Outbox::Unsubscribe {
+                destination,
+                consumer,
+            }) => Action::Unsubscribe {
+                destination,
+                consumer,
+            },
             CliCommand::Outbox(Outbox::ResetRetention) => Action::ResetOutboxRetention,
             CliCommand::Partitions(Partitions::Start { consumer }) => {
                 Action::StartPartitioning(consumer)

@@ -69,6 +69,7 @@ impl<'a> SqlFiles<'a> {
             ("dead_letters", &*tables.dead_letters),
             ("messages", &*tables.messages),
             ("outbox", &*tables.outbox),
+            ("relay", &*tables.relay),
             ("steps", &*tables.steps),
         ];
         Self {

@@ -99,7 +99,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         if let Some(waited_in) = letter.waited_in {
             let messages = &Db::table_names(self.statements).messages;
             let since = format!(
-                "(SELECT delayed_since FROM {messages} WHERE id = {})",
+                "(SELECT COALESCE(delayed_since, received_at) FROM {messages} WHERE id = {})",
                 waited_in.row
             );
             let update = Query::<Db>::new(format!(

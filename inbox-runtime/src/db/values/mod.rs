@@ -3,6 +3,7 @@
 pub(super) mod content;
 pub(super) mod dead_letter;
 pub(super) mod failure_text;
+pub(super) mod local;
 pub(super) mod owner;
 pub(super) mod periods;
 pub(super) mod tenant;

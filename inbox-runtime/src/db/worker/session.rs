@@ -66,11 +66,13 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
         namespace: String,
         tenant_header: Option<String>,
         publisher: Option<Arc<dyn Publisher>>,
+        local: Vec<String>,
         max_payload: u64,
         notifies: bool,
     ) -> Self {
         self.target = Arc::new(Target {
             publisher,
+            local,
             notifies,
             max_payload,
             namespace,

@@ -12,6 +12,8 @@ mod brokers;
 mod history;
 mod ids;
 #[cfg(feature = "servers")]
+mod local;
+#[cfg(feature = "servers")]
 mod permanent_failures;
 mod publishing;
 #[cfg(feature = "servers")]

@@ -258,6 +258,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
         columns: vec![
             ("id", Integer(4), Always),
             ("brokers", NOTE, Sometimes),
+            ("destinations", NOTE, Sometimes),
             ("sent_retention_secs", Integer(8), Sometimes),
             ("retention_reset_at", Time, Sometimes),
             ("watermark", Time, Sometimes),

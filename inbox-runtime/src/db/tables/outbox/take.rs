@@ -15,6 +15,8 @@ use crate::db::driver::dialect::{Dialect, age, as_micros, has_id, list};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::templates::Template;
 use crate::db::tables::position::Position;
+use crate::db::tables::relay::RelayRows;
+use crate::db::values::local::Destinations;
 
 /// The maximum number of rows that one query reads.
 const ROWS: usize = 1024;
@@ -103,6 +105,9 @@ impl OutboxMessage {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     messages: Vec<OutboxMessage>,
+    /// Whether any destination was ever local. This comes with the messages, so that other outboxes need no statement.
+    has_local: bool,
+    pub(crate) local: Destinations,
     /// Whether the round hit a limit, so that more messages may be ready.
     pub(crate) is_full: bool,
     /// Whether more pending messages may be ready.
@@ -149,6 +154,11 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             self.take_resent(from, &mut round).await?;
         }
         self.read_large_payloads(&mut round).await?;
+        if round.has_local || resends.is_some() {
+            let mut record = RelayRows::<Db>::new(self.conn, self.statements);
+            round.local = record.get().await?.destinations;
+            round.local.retain(|_, destination| destination.is_local);
+        }
         let messages = std::mem::take(&mut round.messages);
         Ok((round, messages))
     }
@@ -238,6 +248,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<Vec<OutboxMessage>> {
         let rows = select.all(self.conn).await?;
         round.is_full |= rows.len() == ROWS;
+        if let Some(row) = rows.first() {
+            round.has_local |= row.flag("has_local")?;
+        }
         rows.iter().map(OutboxMessage::read).collect()
     }
 

@@ -55,8 +55,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         } else {
             let dead = format!("status = 'dead', not_before = NULL, next_attempt_at = {now}");
             self.update(&dead, &format!("id = {id}")).await?;
-            self.reorder(consumer, key.as_deref().as_slice()).await?;
         }
+        self.reorder(consumer, key.as_deref().as_slice()).await?;
         Ok(true)
     }
 

@@ -9,6 +9,7 @@
 mod cancel;
 mod dead;
 pub(in crate::db) mod lease;
+mod local;
 mod lost;
 mod message;
 mod notify;

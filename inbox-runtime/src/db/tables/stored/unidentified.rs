@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::lease::Lease;
 use super::rows::StoredRows;
-use crate::db::driver::dialect::Dialect;
+use crate::db::database::Storing;
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::check_written;
@@ -31,7 +31,7 @@ const NEW_ROW: &str =
 pub(in crate::db) const IS_REPLAY_OF_LETTER: &str =
     "queued.origin_id = letter.id AND queued.origin = 'replayed' AND queued.message_id IS NULL";
 
-impl<Db: Dialect> StoredRows<'_, Db> {
+impl<Db: Storing> StoredRows<'_, Db> {
     /// Parks a message for the consumer that it was `routed_to`, or else for each of `recipients`.
     pub(crate) async fn park_unidentified(
         &mut self,
@@ -102,6 +102,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         takers: &Recipients,
     ) -> sqlx::Result<bool> {
         self.lock_recipients().await?;
+        self.lock_order(consumer).await?;
         // If the lease was lost, its new holder decides.
         if !self.hold(lease).await? {
             return Ok(true);
@@ -119,7 +120,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Changes the recipients of the message in a locked row of `consumer`, and adds and deletes rows to match.
-    /// Returns `false`, and changes nothing, if the message would reach nobody.
+    /// Returns `false`, and changes nothing, if the message would reach nobody. Requires the consumer's order lock.
     pub(super) async fn update_recipients(
         &mut self,
         row: i64,
@@ -128,7 +129,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!(
-            "SELECT {UNIDENTIFIED} FROM {table} WHERE id = {row}"
+            "SELECT {UNIDENTIFIED}, ordering_key FROM {table} WHERE id = {row}"
         ));
         let found = select.uncached().one(self.conn).await?;
         let before = Recipients::read(&found)?;
@@ -159,6 +160,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         }
         if !after.reaches(consumer) {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {row}")).await?;
+            if let Some(key) = found.optional_text("ordering_key")? {
+                self.reorder(consumer, &[&key]).await?;
+            }
         }
         Ok(true)
     }

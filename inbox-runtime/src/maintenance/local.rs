@@ -1,0 +1,62 @@
+//! Records the local destinations and their consumers.
+//!
+//! A process only adds to the record. It cannot tell a retired consumer from one in another role, or a move to the
+//! broker from an older version, so those changes are an operator's.
+
+use super::relay::{read_record, update_record};
+use crate::context::Context;
+use crate::db::{ConsumerRow, Destination, Destinations, InboxDatabase};
+use crate::observe::{AlertKind, Subject};
+
+/// Adds the sources of this process to the record, and raises an alert for each that disagrees with it.
+pub(super) async fn record<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    sources: &Destinations,
+    consumers: &[ConsumerRow],
+) -> sqlx::Result<()> {
+    if sources.is_empty() {
+        return Ok(());
+    }
+    let record = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
+    let mut merged = record.destinations.clone();
+    merge(&mut merged, sources, consumers);
+    if merged != record.destinations {
+        update_record(cx, |it| merge(&mut it.destinations, sources, consumers)).await?;
+    }
+    for (name, source) in sources {
+        let recorded = merged.get(name).filter(|it| it.is_local != source.is_local);
+        let detail = recorded.map(|_| match source.is_local {
+            true => format!(
+                "the source `{name}` is local, but relays send that destination to the broker; after a rollback, run \
+                 `inbox outbox move {name} --to local`"
+            ),
+            false => format!(
+                "the source `{name}` reads from a broker, but that destination is local; once every instance has the \
+                 broker, run `inbox outbox move {name} --to broker`"
+            ),
+        });
+        let alerts = cx.monitor.alerts().about(Subject::source(name));
+        alerts.set(AlertKind::DestinationMoving, detail);
+    }
+    Ok(())
+}
+
+fn merge(record: &mut Destinations, sources: &Destinations, consumers: &[ConsumerRow]) {
+    for (name, source) in sources {
+        if source.is_local && !record.contains_key(name) {
+            // If the source had a broker before, the consumers of other roles still expect its messages.
+            let earlier = consumers.iter().filter(|row| {
+                let mut entries = row.routing_entries().into_iter().flatten();
+                entries.any(|entry| entry.subscription.source.as_ref() == Some(name))
+            });
+            let destination = Destination {
+                is_local: true,
+                consumers: earlier.map(|row| row.name.clone()).collect(),
+            };
+            record.insert(name.clone(), destination);
+        }
+        if let Some(destination) = record.get_mut(name) {
+            destination.consumers.extend(source.consumers.clone());
+        }
+    }
+}
