@@ -145,11 +145,15 @@ pub trait Source: Send + Sync + 'static {
         None
     }
 
-    /// Looks for messages that the source can no longer deliver. Returns `None` if it finds none, or cannot tell.
+    /// Looks for messages that the source can no longer deliver. Returns `None` if nothing proves a loss.
     ///
     /// The inbox calls this method before each [`open`](Self::open), and every 15 seconds.
-    async fn gap(&self) -> Option<Gap> {
-        None
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the check could not run. The inbox logs a warning, and keeps consuming.
+    async fn gap(&self) -> Result<Option<Gap>, SourceError> {
+        Ok(None)
     }
 
     /// Waits until an assignment has read past gaps, which [`gap`](Self::gap) can then no longer find.

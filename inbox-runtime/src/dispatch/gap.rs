@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Envelope, Gap, Source};
+use inbox_core::{Envelope, Gap, Source, SourceError};
 
 use super::route::Route;
 use crate::backoff;
@@ -21,8 +21,19 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Applies only if reports are disabled. Otherwise the reporter keeps the alert until an operator clears it.
 const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 
-pub(super) async fn find(source: &dyn Source) -> Option<Gap> {
-    tokio::time::timeout(TIME_LIMIT, source.gap()).await.ok()?
+/// Asks a source for its gap, and logs a warning if it cannot check.
+pub(super) async fn find(name: &str, source: &dyn Source) -> Option<Gap> {
+    let error = match tokio::time::timeout(TIME_LIMIT, source.gap()).await {
+        Ok(Ok(gap)) => return gap,
+        Ok(Err(error)) => error,
+        Err(_) => SourceError::new(format!("the broker did not respond within {TIME_LIMIT:?}")),
+    };
+    tracing::warn!(
+        source = name,
+        error = &error as &dyn std::error::Error,
+        "not checked: whether the source has missed messages"
+    );
+    None
 }
 
 /// Reports the gaps that appear while a source is paused or behind, until the shutdown.
@@ -35,7 +46,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
         let polling = async {
             tokio::time::sleep(INTERVAL).await;
             // The tables cannot confirm a gap now, because its last message may be in flight.
-            find(&*source).await.filter(|gap| gap.last.is_none())
+            find(&name, &*source).await.filter(|gap| gap.last.is_none())
         };
         let gaps = tokio::select! {
             // A skipped gap is recorded even during the shutdown, because no later process could find it.

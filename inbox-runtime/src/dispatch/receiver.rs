@@ -93,7 +93,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 return Err(SourceError::new(problems.join("; ")));
             }
             // Reading would move past the gap.
-            let gap = gap::find(&*self.source).await;
+            let gap = gap::find(&self.route.source, &*self.source).await;
             let assignment = self.source.open(self.checks.limits.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
             self.tracker.health.record_up();

@@ -506,8 +506,9 @@ pub(crate) async fn kept_beyond_its_lease<R: Rig>() -> Checked {
 pub(crate) async fn overtaken<R: Rig>() -> Checked {
     let queue = Queue::<R>::new(Setup::Shared).await?;
     let source = queue.rig.source();
-    let has_gap =
-        async || source.gap().await.is_some() || source.skipped().now_or_never().is_some();
+    let has_gap = async || {
+        matches!(source.gap().await, Ok(Some(_))) || source.skipped().now_or_never().is_some()
+    };
     queue.rig.publish(&orders(["read-1", "read-2"])).await?;
     let mut opened = queue.open_source(&source, 2).await?;
     let unsettled = opened.take(2).await?;

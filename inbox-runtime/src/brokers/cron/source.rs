@@ -163,20 +163,19 @@ impl Source for Cron {
     }
 
     /// Describes the ticks that are too old to send. Only the claims show whether they ran.
-    async fn gap(&self) -> Option<Gap> {
-        let horizon = Timestamp::now().checked_sub(self.catch_up).ok()?;
-        let last = self.schedule().ok()?.before(horizon)?;
-        let mut gap = Gap::new(
-            &self.name,
-            last.as_second(),
-            format!(
-                "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
+    async fn gap(&self) -> Result<Option<Gap>, SourceError> {
+        let horizon = Timestamp::now().checked_sub(self.catch_up).ok();
+        let Some(last) = horizon.and_then(|horizon| self.schedule().ok()?.before(horizon)) else {
+            return Ok(None);
+        };
+        let description = format!(
+            "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
              start once with a longer `catch_up`",
-                self.catch_up
-            ),
+            self.catch_up
         );
+        let mut gap = Gap::new(&self.name, last.as_second(), description);
         gap.last = Some(envelope(&self.name, last));
-        Some(gap)
+        Ok(Some(gap))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -60,7 +60,8 @@ impl Kafka {
     ///
     /// A [token](Endpoint::token) selects the mechanism OAUTHBEARER, and is [refreshed](Endpoint::token_expires_at)
     /// without leaving the group. rdkafka cannot read a topic's settings with a token, so you must declare each
-    /// source's [redelivery window](crate::SourceConfig::redelivery_window).
+    /// source's [redelivery window](crate::SourceConfig::redelivery_window). It also cannot send SASL extensions, which
+    /// Confluent Cloud's OAuth requires, so use an API key as the user and password there.
     ///
     /// # Examples
     ///

@@ -247,7 +247,8 @@ impl JetStreamSource {
             if declaration.skips_messages() && self.was_opened.load(Ordering::Relaxed) {
                 return Err(SourceError::new(format!(
                     "the {id} no longer exists, and recreating it with the declared `deliver_from` could skip \
-                     messages; remove `deliver_from`, or restart the service if that position is still correct"
+                     messages; remove `deliver_from`, or accept that position by restarting the service, and then \
+                     run `inbox outbox resend` at the producer"
                 )));
             }
             let declared = json!({
@@ -365,15 +366,26 @@ impl Source for JetStreamSource {
         problems
     }
 
-    async fn gap(&self) -> Option<Gap> {
-        let (id, connection) = (&self.consumer, self.broker.connect().await.ok()?);
+    async fn gap(&self) -> Result<Option<Gap>, SourceError> {
+        let (id, connection) = (&self.consumer, self.broker.connect().await?);
+        let failed =
+            |error| SourceError::new(format!("cannot read the position of the {id} ({error})"));
         // The stream comes first, so that a message that is delivered and removed in between is not a loss.
         let verb = format!("STREAM.INFO.{}", id.stream);
-        let stream = connection.request(&verb, None).await.ok()?;
-        let now = Positions::of(&stream, &connection.consumer_info(id).await.ok()?)?;
-        let earlier = lock(&self.positions).replace(now.clone());
-        let count = now.missed(earlier.as_ref())?;
-        Some(deleted_unread(format!("the {id}"), count, now.removed))
+        let stream = match connection.request(&verb, None).await {
+            // `inspect` reports this as not checked.
+            Err(ApiError::Denied(_)) => return Ok(None),
+            response => response.map_err(failed)?,
+        };
+        let consumer = match connection.consumer_info(id).await {
+            Err(error) if error.is(ApiError::NO_CONSUMER) => return Ok(None),
+            response => response.map_err(failed)?,
+        };
+        Ok(Positions::of(&stream, &consumer).and_then(|now| {
+            let earlier = lock(&self.positions).replace(now.clone());
+            let count = now.missed(earlier.as_ref())?;
+            Some(deleted_unread(format!("the {id}"), count, now.removed))
+        }))
     }
 
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {

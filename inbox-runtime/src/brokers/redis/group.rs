@@ -42,6 +42,7 @@ const DELETE_IDLE_CONSUMERS: &str = "
 ///
 /// It also corrects the group's `entries-read`. Redis leaves that unset for a new group, and Redis 7.0 does not add the
 /// entries that a read skips, so that every later trim would look like a loss. A gap is added only if a read follows.
+/// `SETID` gets the id that the group already has, so it cannot skip an entry.
 const FIND_GAP: &str = "
     local key, name, read_follows = KEYS[1], ARGV[1], ARGV[2] == '1'
     local function named(fields)
@@ -49,18 +50,18 @@ const FIND_GAP: &str = "
         for n = 1, #fields, 2 do all[fields[n]] = fields[n + 1] end
         return all
     end
-    local stream, group = named(redis.pcall('XINFO', 'STREAM', key)), nil
-    for _, fields in ipairs(redis.pcall('XINFO', 'GROUPS', key)) do
+    local stream, group = named(redis.call('XINFO', 'STREAM', key)), nil
+    for _, fields in ipairs(redis.call('XINFO', 'GROUPS', key)) do
         if named(fields).name == name then group = named(fields) end
     end
-    if not (group and stream.length) then return nil end
+    if not group then return nil end
     local last, read = group['last-delivered-id'], group['entries-read']
     local removed = stream['entries-added'] - stream.length
     local function correct(count)
-        if count ~= read then redis.pcall('XGROUP', 'SETID', key, name, last, 'ENTRIESREAD', count) end
+        if count ~= read then redis.call('XGROUP', 'SETID', key, name, last, 'ENTRIESREAD', count) end
     end
     if last == stream['last-generated-id'] then return correct(stream['entries-added']) end
-    if (read and read >= removed) or next(redis.pcall('XRANGE', key, '-', last, 'COUNT', 1)) then return nil end
+    if (read and read >= removed) or next(redis.call('XRANGE', key, '-', last, 'COUNT', 1)) then return nil end
     if not read or (read_follows and stream.length > 0) then correct(removed) end
     return read and {removed - read, removed}";
 
@@ -103,6 +104,9 @@ impl Group {
 
     /// Looks for entries that were trimmed before the group read them.
     pub(super) async fn find_gap(&self, conn: &mut Connection) -> RedisResult<Option<Gap>> {
+        if !self.exists(conn).await? {
+            return Ok(None);
+        }
         let found = self.script(FIND_GAP).arg(false).query_async(conn).await?;
         Ok(self.gap(found))
     }
@@ -143,16 +147,20 @@ impl Group {
         read.arg(("GROUP", &self.name, &self.consumer))
             .arg(("COUNT", count, "BLOCK", block.as_millis()))
             .arg(("STREAMS", &self.stream, after));
-        let (found, streams): (_, Option<((Value, Vec<Entry>),)>) = if may_lag {
+        let streams: Option<((Value, Vec<Entry>),)> = if may_lag {
             let mut pipeline = redis::pipe();
             pipeline.add_command(self.script(FIND_GAP)).arg(true);
-            pipeline.add_command(read).query_async(conn).await?
+            pipeline.add_command(read).ignore_errors();
+            let (found, streams): (RedisResult<_>, RedisResult<_>) =
+                pipeline.query_async(conn).await?;
+            // A failed check must not stop the consumer. `find_gap` runs the same script, and reports its errors.
+            if let Some(gap) = self.gap(found.ok().flatten()) {
+                self.skipped.add(gap);
+            }
+            streams?
         } else {
-            (None, read.query_async(conn).await?)
+            read.query_async(conn).await?
         };
-        if let Some(gap) = self.gap(found) {
-            self.skipped.add(gap);
-        }
         Ok(streams.map_or_else(Vec::new, |((_, entries),)| entries))
     }
 

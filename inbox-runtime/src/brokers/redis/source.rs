@@ -251,9 +251,15 @@ impl Source for RedisSource {
         problems
     }
 
-    async fn gap(&self) -> Option<Gap> {
-        let conn = &mut self.broker.connect(RESPONSE_TIMEOUT).await.ok()?;
-        self.group.find_gap(conn).await.ok()?
+    async fn gap(&self) -> Result<Option<Gap>, SourceError> {
+        let mut conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
+        let gap = self.group.find_gap(&mut conn).await;
+        gap.map_err(|error| {
+            SourceError::new(format!(
+                "cannot check the position of {}: {error}",
+                self.group
+            ))
+        })
     }
 
     async fn skipped(&self) -> Vec<Gap> {

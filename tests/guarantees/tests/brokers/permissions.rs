@@ -130,7 +130,7 @@ async fn sqs_without_queue_attributes_needs_a_declared_window() {
 #[tokio::test]
 async fn redis_without_info_is_not_checked_and_starts() {
     let (stream, user) = (redis::TestStream::new().await, unique("user"));
-    let rules = "on >secret ~$key +@stream +eval";
+    let rules = "on >secret ~$key +@stream -xinfo|stream +eval";
     stream.run(&format!("ACL SETUSER {user} {rules}")).await;
     stream.publish(&["m-1"]).await;
     let broker = Redis::new(Endpoint::new(&stream.url).user(user, "secret"));
@@ -138,7 +138,8 @@ async fn redis_without_info_is_not_checked_and_starts() {
     until_not_checked(&source, "version 7").await;
     until_not_checked(&source, "maxmemory-policy").await;
     let sandbox = Sqlite::fresh(3).await;
-    let running = billing(&sandbox, source).start().await;
+    let running = billing(&sandbox, source.clone()).start().await;
     until_billed(&sandbox, "m-1").await;
+    assert!(source.gap().await.is_err(), "a denied check passed");
     running.stop().await;
 }
