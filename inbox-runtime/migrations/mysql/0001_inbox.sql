@@ -152,7 +152,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
 --   dead     failed permanently; stays until an operator retries or discards it
 --   sent     confirmed by the broker, and kept until the purge
 --
--- A resend gives a sent row the status `resending`, sets `resent_at`, and moves its first `sent_at` to `first_sent_at`.
+-- A resend sets `resent_at`. Until it ends, the status is `resending`, and `sent_at` is moved to `first_sent_at`.
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 CREATE TABLE IF NOT EXISTS inbox_outbox (

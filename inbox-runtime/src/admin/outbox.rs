@@ -304,6 +304,46 @@ impl<Db: InboxDatabase> Outbox<Db> {
             .await
     }
 
+    /// Stops [resending](Self::resend) to one destination or to all, and returns how many messages were left.
+    ///
+    /// They count as sent again, even if their resend was dead-lettered. Those that a relay is already sending may
+    /// still arrive. `by` is the operator's name for the audit log.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, some messages may still be resent. Call it again to stop the rest.
+    pub async fn cancel_resend(
+        &self,
+        destination: Option<&str>,
+        by: &str,
+    ) -> Result<u64, AdminError> {
+        let work = async {
+            let mut canceled = 0;
+            for state in [OutboxState::Resending, OutboxState::Dead] {
+                let ids = self.ids(state, destination).await?;
+                for ids in ids.chunks(BATCH_SIZE as usize) {
+                    let writing = self.admin.write(SUBJECT, move |session, _| {
+                        Box::pin(async move { session.outbox().cancel_resends(ids).await })
+                    });
+                    canceled += writing.await? as u64;
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+            Ok(canceled)
+        };
+        let action = format!(
+            "cancel the resend to {}",
+            destination.unwrap_or("all destinations")
+        );
+        self.admin
+            .audited(by, action, work, |count| format!("{count} canceled"))
+            .await
+    }
+
     /// Lets relays start that know the outbox's broker under another name, for example after its address changed.
     ///
     /// `name` is the [broker name](inbox_core::Publisher::broker_name) from the error of `build()`. Earlier names stay

@@ -49,6 +49,7 @@ pub(super) enum Action {
     },
     DiscardOutbox(i64),
     Resend(Filter),
+    CancelResend(Option<String>),
     AcceptBroker(String),
     MoveDestination {
         destination: String,
@@ -249,6 +250,10 @@ impl Action {
                     counted("row")
                 )
             }
+            Self::CancelResend(destination) => format!(
+                "cancel the resend to {}, so that its remaining messages are not recovered",
+                destination.as_deref().unwrap_or("all destinations")
+            ),
             Self::Resend(filter) => return resend_confirmation(admin, filter).await.map(Some),
             Self::Purge(filter) => return purge_confirmation(admin, filter).await.map(Some),
         };
@@ -334,6 +339,9 @@ impl Action {
                 .discard(*id, by)
                 .await
                 .map(|()| total(1, "discarded"))?,
+            Self::CancelResend(to) => {
+                total(outbox.cancel_resend(to.as_deref(), by).await?, "canceled")
+            }
             Self::Resend(filter) => {
                 let report = outbox.resend(filter, by, progress).await?;
                 total(report.messages, &format!("queued{}", report.omissions()))

@@ -89,7 +89,12 @@ pub(crate) fn outbox_problems(size: OutboxSize) -> [(AlertKind, Option<String>);
     const BEHIND: &str = "the outbox is lagging; check that a relay is running, its broker is up, and the \
         destinations exist (see `inbox outbox redirect`)";
     let dead = (size.dead > 0).then(|| "the outbox has dead letters".to_owned());
-    let behind = (size.lag >= MAX_LAG).then(|| BEHIND.to_owned());
+    let behind = (size.lag >= MAX_LAG).then(|| match size.resending {
+        0 => BEHIND.to_owned(),
+        _ => format!(
+            "{BEHIND}; the lag includes an unfinished resend (see `inbox outbox cancel-resend`)"
+        ),
+    });
     [
         (AlertKind::OutboxDeadLetters, dead),
         (AlertKind::OutboxBehind, behind),

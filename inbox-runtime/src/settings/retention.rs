@@ -122,7 +122,8 @@ impl Retention {
 
     /// Sets how long a sent message stays in the outbox, from zero to 100 years. Defaults to 1 day.
     ///
-    /// Only a process with a relay uses this setting.
+    /// A [resend](crate::admin::Outbox::resend) reaches back this far, so keep it shorter than the retention of the
+    /// receivers' claims. Only a process with a relay uses this setting.
     ///
     /// # Examples
     ///

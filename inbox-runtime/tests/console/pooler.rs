@@ -130,6 +130,7 @@ mod slow {
              outbox retry --all
              outbox redirect receipts letters
              outbox resend --destination receipts
+             outbox cancel-resend --destination receipts
              outbox reset-retention
              outbox reset-durability
              consumers list

@@ -370,6 +370,12 @@ pub(super) enum Outbox {
     Discard { id: i64 },
     /// Send sent messages again with their original ids, after a broker or a receiver lost them
     Resend(SentFilter),
+    /// Stop resending, and count the remaining messages as sent again
+    CancelResend {
+        /// Filter by destination
+        #[arg(long)]
+        destination: Option<String>,
+    },
     /// Let relays start with another broker name, after the outbox's broker has moved
     AcceptBroker { name: String },
     /// Move a local destination to the broker, or back

@@ -299,6 +299,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 Action::RedirectOutbox { from, to }
             }
             CliCommand::Outbox(Outbox::Resend(filter)) => Action::Resend(filter.build()),
+            CliCommand::Outbox(Outbox::CancelResend { destination }) => {
+                Action::CancelResend(destination)
+            }
             CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
             CliCommand::ClearMissed { source } => Action::ClearMissed(source),
             CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),

@@ -83,7 +83,7 @@ pub enum AlertKind {
     ManyDeadLetters,
     /// The outbox has dead letters.
     OutboxDeadLetters,
-    /// An outbox message has waited for a minute or more.
+    /// An outbox message has waited for a minute or more to be sent or resent.
     OutboxBehind,
     /// A source is local while relays send its destination to the broker, or the reverse.
     DestinationMoving,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered};
 use inbox_runtime::admin::Filter;
-use inbox_runtime::{Publish as _, Tenant};
+use inbox_runtime::{Publish as _, Retention, Tenant};
 use tokio::sync::Notify;
 
 use crate::post::Fault;
@@ -75,6 +75,12 @@ on_each_database_tiered!(
         post.expect(&["x", "a-3"]).await;
         post.fail_these(&["gone"], Fault::Down);
         post.expect(&["x", "a-3", "a-1", "a-2"]).await;
+        assert_eq!(outbox.cancel_resend(Some("none"), "ada").await.unwrap(), 0);
+        assert_eq!(
+            outbox.cancel_resend(Some("gone"), "ada").await.unwrap(),
+            1022
+        );
+        producer.until_rows(1026, "status = 'sent'").await;
         running.stop().await;
     }
 
@@ -113,9 +119,10 @@ on_each_database_tiered!(
         );
 
         producer.post.fail_these(&["kept"], Fault::Invalid);
-        let running = producer.relay().start().await;
+        let relay = producer.relay().retention(Retention::default().purge(None));
+        let running = relay.start().await;
         Box::pin(admin.purge(&all, "ada", drop)).await.unwrap();
-        Box::pin(admin.erase(&all.tenant("erased"), "ada"))
+        Box::pin(admin.erase(&all.clone().tenant("erased"), "ada"))
             .await
             .unwrap();
         producer.until_rows(1, "status = 'dead'").await;
@@ -140,6 +147,11 @@ on_each_database_tiered!(
             (2, 0, false)
         );
         producer.post.expect(&["kept", "recent"]).await;
+
+        // Resends do not extend the retention, or a message could outlive its receivers' claims.
+        producer.until_rows(3, "status = 'sent'").await;
+        Box::pin(admin.purge(&all, "ada", drop)).await.unwrap();
+        assert_eq!(resend(&Filter::new().tenant("kept")).await, (0, 0, true));
         running.stop().await;
     }
 );

@@ -140,7 +140,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Deletes an unsent message and unblocks its ordering key. Returns `false` if there was no such message.
     pub(crate) async fn discard(&mut self, id: i64) -> sqlx::Result<bool> {
         self.lock().await?;
-        if self.cancel_resend(id).await? {
+        if self.cancel_resends(&[id]).await? > 0 {
             return Ok(true);
         }
         let from = format!(

@@ -1,21 +1,23 @@
 //! Sends sent messages again, after a broker or a receiver has lost them.
 //!
 //! ```text
-//!  sent ── resend ──► resending ── confirmed, or discarded ──► sent
+//!  sent ── resend ──► resending ── confirmed, or canceled ──► sent
 //!                       ▲   │ it failed permanently
 //!                 retry │   ▼
 //!                       dead
 //! ```
 //!
 //! - A resent row never gets a `blocked_key` or a `next_attempt_at`, so no new message or retry queues behind it.
-//! - It has no `sent_at` until it is confirmed again, so the purge keeps it. `first_sent_at` keeps it in its period.
+//! - It has no `sent_at` until it is confirmed again, so the purge keeps it. It then gets its first one back, because
+//!   repeated resends would otherwise keep it for longer than its receivers keep their claims.
 //! - `resent_at` identifies the resend. It is part of the deduplication id, and an outcome is recorded only while it
-//!   is unchanged, because an earlier confirmation may have come from the broker that was lost.
+//!   is unchanged, because an earlier confirmation may have come from the broker that was lost. When the resend ends,
+//!   it becomes the time of the last sending.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use super::record::PublishOutcome;
+use super::record::{PublishOutcome, unsent};
 use super::rows::OutboxRows;
 use crate::db::driver::dialect::{Dialect, has_id, time_literal};
 use crate::db::driver::query::{Query, one_row};
@@ -126,10 +128,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         self.update("status = 'resending'", &rows).await
     }
 
-    /// Ends a row's resend, and keeps the row for a later one. Returns `false` if it is not being resent.
-    pub(super) async fn cancel_resend(&mut self, id: i64) -> sqlx::Result<bool> {
-        let row = format!("id = {id} AND sent_at IS NULL AND resent_at IS NOT NULL");
-        Ok(self.update(&mark_sent::<Db>(), &row).await? > 0)
+    /// Ends the resends among `ids`, and returns their number. The rows stay for a later resend.
+    pub(crate) async fn cancel_resends(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
+        let rows = format!("{} AND resent_at IS NOT NULL", unsent(ids.to_vec()));
+        self.update(&mark_sent::<Db>(), &rows).await
     }
 
     /// Writes the outcomes of resent messages, which [`record`](Self::record) leaves unchanged. Each follows its
@@ -144,8 +146,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         }
         for ((resend, outcome), ids) in alike {
             let rows = format!(
-                "{} AND COALESCE(status, '') <> 'sent' AND {} = {resend}",
-                has_id(ids),
+                "{} AND {} = {resend}",
+                unsent(ids),
                 Db::epoch_microseconds("resent_at"),
             );
             let (status, failure, is_unroutable) = match outcome {
@@ -175,7 +177,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 }
 
 fn mark_sent<Db: Dialect>() -> String {
-    format!("status = 'sent', sent_at = {}", Db::CURRENT_TIME)
+    format!(
+        "status = 'sent', sent_at = first_sent_at, resent_at = {}",
+        Db::CURRENT_TIME
+    )
 }
 
 /// Returns the condition that the time from a row's first sending to its last one overlaps the filter's period.
@@ -188,8 +193,8 @@ fn was_sent<Db: Dialect>(filter: &Filter) -> String {
         None => "COALESCE(first_sent_at, sent_at) IS NOT NULL".to_owned(),
     };
     if let Some(since) = filter.since {
-        let (now, since) = (Db::CURRENT_TIME, time_literal::<Db>(since));
-        condition += &format!(" AND COALESCE(sent_at, {now}) >= {since}");
+        let since = time_literal::<Db>(since);
+        condition += &format!(" AND (sent_at IS NULL OR COALESCE(resent_at, sent_at) >= {since})");
     }
     condition
 }
