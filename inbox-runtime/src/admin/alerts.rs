@@ -173,8 +173,9 @@ pub(super) fn reported(running: &[&ProcessReport]) -> Vec<Alert> {
             alerts.push(alert);
         }
     }
-    // The tables have this alert once for all processes.
-    alerts.retain(|alert| alert.kind != AlertKind::MessagesMissed);
+    // The status reads these from the database, once for all processes.
+    let shared = [AlertKind::MessagesMissed, AlertKind::DatabaseNodeDown];
+    alerts.retain(|alert| !shared.contains(&alert.kind));
     alerts.sort_by(|a, b| (a.kind, &a.subject).cmp(&(b.kind, &b.subject)));
     alerts
 }
