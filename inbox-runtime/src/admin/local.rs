@@ -60,7 +60,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     ) -> Result<bool, AdminError> {
         let action = format!("unsubscribe `{consumer}` from the destination `{destination}`");
         self.change_destination(destination, by, action, &|recorded| {
-            recorded.consumers.remove(consumer)
+            recorded.consumers.remove(consumer).is_some()
         })
         .await
     }

@@ -1,6 +1,6 @@
 //! Derives the routing table from the configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use inbox_core::{HandlerSpec, Peer};
 
@@ -20,11 +20,14 @@ impl<Db: InboxDatabase> Config<Db> {
         let mut all = Destinations::new();
         for (name, source) in self.all_sources() {
             if source.is_local || source.peer() == Some(Peer::Broker) {
-                let handlers = self.specs().filter(|it| identifies_for(it, name, source));
-                let destination = Destination {
+                let mut destination = Destination {
                     is_local: source.is_local,
-                    consumers: handlers.map(|it| it.consumer.to_owned()).collect(),
+                    consumers: BTreeMap::new(),
                 };
+                for spec in self.specs().filter(|it| identifies_for(it, name, source)) {
+                    let types = destination.consumers.entry(spec.consumer.to_owned());
+                    types.or_default().add(spec.on);
+                }
                 all.insert(name.to_owned(), destination);
             }
         }

@@ -83,7 +83,7 @@ pub use values::dead_letter::{
     StoredDeadLetter, UnknownReason,
 };
 pub use values::failure_text::FailureText;
-pub(crate) use values::local::{Destination, Destinations};
+pub(crate) use values::local::{Destination, Destinations, TakenTypes};
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
 pub(crate) use values::tenant::UNKNOWN_TENANT;

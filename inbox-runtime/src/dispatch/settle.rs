@@ -223,7 +223,8 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             .subscribers_of(type_name.as_deref())
             .map(|it| it.handler.spec.consumer)
             .collect();
-        route_row(&mut self.conn, row, &takers).await
+        let (source, type_name) = (&job.route.source, type_name.as_deref());
+        route_row(&mut self.conn, row, source, type_name, &takers).await
     }
 }
 

@@ -3,9 +3,11 @@
 //! A process only adds to the record. It cannot tell a retired consumer from one in another role, or a move to the
 //! broker from an older version, so those changes are an operator's.
 
+use inbox_core::__private::ErrorClass;
+
 use super::relay::{read_record, update_record};
 use crate::context::Context;
-use crate::db::{ConsumerRow, Destination, Destinations, InboxDatabase};
+use crate::db::{ConsumerRow, Destination, Destinations, InboxDatabase, TakenTypes};
 use crate::observe::{AlertKind, Subject};
 
 /// Adds the sources of this process to the record, and raises an alert for each that disagrees with it.
@@ -19,9 +21,13 @@ pub(super) async fn record<Db: InboxDatabase>(
     }
     let record = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
     let mut merged = record.destinations.clone();
-    merge(&mut merged, sources, consumers);
+    let is_new = merge(&mut merged, sources, consumers);
     if merged != record.destinations {
-        update_record(cx, |it| merge(&mut it.destinations, sources, consumers)).await?;
+        match update_record(cx, |it| merge(&mut it.destinations, sources, consumers)).await {
+            // On SQLite, any long transaction causes this, and a mere renewal must not prevent startup.
+            Err(error) if !is_new && Db::classify(&error) == ErrorClass::Transient => {}
+            result => result.map(drop)?,
+        }
     }
     for (name, source) in sources {
         let recorded = merged.get(name).filter(|it| it.is_local != source.is_local);
@@ -41,7 +47,9 @@ pub(super) async fn record<Db: InboxDatabase>(
     Ok(())
 }
 
-fn merge(record: &mut Destinations, sources: &Destinations, consumers: &[ConsumerRow]) {
+/// Returns `true` if it has added something, rather than only renewed types.
+fn merge(record: &mut Destinations, sources: &Destinations, consumers: &[ConsumerRow]) -> bool {
+    let mut is_new = false;
     for (name, source) in sources {
         if source.is_local && !record.contains_key(name) {
             // If the source had a broker before, the consumers of other roles still expect its messages.
@@ -51,12 +59,20 @@ fn merge(record: &mut Destinations, sources: &Destinations, consumers: &[Consume
             });
             let destination = Destination {
                 is_local: true,
-                consumers: earlier.map(|row| row.name.clone()).collect(),
+                consumers: earlier
+                    .map(|row| (row.name.clone(), TakenTypes::default()))
+                    .collect(),
             };
             record.insert(name.clone(), destination);
+            is_new = true;
         }
         if let Some(destination) = record.get_mut(name) {
-            destination.consumers.extend(source.consumers.clone());
+            for (consumer, own) in &source.consumers {
+                let types = destination.consumers.entry(consumer.clone()).or_default();
+                is_new |= !types.has_recorded(own);
+                types.renew(own);
+            }
         }
     }
+    is_new
 }

@@ -30,7 +30,7 @@ pub(super) async fn deliver<Db: InboxDatabase>(
         if messages.is_empty() {
             continue;
         }
-        let recipients = destination.consumers.iter().map(String::as_str).collect();
+        let recipients = destination.consumers.keys().map(String::as_str).collect();
         let failure = match destination.consumers.is_empty() {
             true => Some(FailureText::new(NO_CONSUMER)),
             false => Box::pin(write_rows(cx, session, &messages, &recipients)).await?,

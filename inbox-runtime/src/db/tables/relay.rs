@@ -76,7 +76,8 @@ impl<'c, Db: Dialect> RelayRows<'c, Db> {
         ))
         .text(&*brokers)
         .seconds(row.retention)
-        .text(standbys.as_deref()).text(destinations.as_deref())
+        .text(standbys.as_deref())
+        .text(destinations.as_deref())
         .uncached()
         .execute(self.conn)
         .await?;

@@ -94,6 +94,46 @@ on_each_database!(
         assert_eq!(sandbox.broker.queue_state("booked").ready, 0);
     }
 
+    #[inbox_handler(consumer = "billing", on = "Refunded")]
+    async fn refund(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_older_version_leaves_a_new_type_until_no_version_takes_it() {
+        let sandbox = &Db::fresh(4).await;
+        let billing = || local(sandbox).register(inline::handler());
+        let newer = || billing().register(refund::handler());
+        newer().build().await.unwrap();
+        let old = billing().start().await;
+        publish(sandbox, "booked", "m-1", "Refunded").await;
+        publish(sandbox, "booked", "m-2", "Paid").await;
+        sandbox
+            .until_count(1, "inbox_messages WHERE delayed_since IS NOT NULL")
+            .await;
+        old.stop().await;
+        let new = newer().start().await;
+        sandbox.until_count(2, "ledger").await;
+        new.stop().await;
+
+        let expired = r#"{"booked":{"is_local":true,"consumers":{"billing":{"Refunded":0}}}}"#;
+        sandbox
+            .run(&format!(
+                "UPDATE inbox_relay SET destinations = '{expired}'"
+            ))
+            .await;
+        let old = billing().start().await;
+        publish(sandbox, "booked", "m-3", "Refunded").await;
+        sandbox.until_count(1, "inbox_dead_letters").await;
+        old.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn two_instances_keep_the_order_of_a_key_whose_head_was_canceled() {
         let sandbox = &Db::fresh(4).await;
