@@ -7,7 +7,7 @@ use inbox_core::__private::ErrorClass;
 
 use super::relay::{read_record, update_record};
 use crate::context::Context;
-use crate::db::{ConsumerRow, Destination, Destinations, InboxDatabase, TakenTypes};
+use crate::db::{ConsumerRow, Destination, Destinations, InboxDatabase, RelayRow, TakenTypes};
 use crate::observe::{AlertKind, Subject};
 
 /// Adds the sources of this process to the record, and raises an alert for each that disagrees with it.
@@ -20,17 +20,20 @@ pub(super) async fn record<Db: InboxDatabase>(
         return Ok(());
     }
     let record = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
-    let mut merged = record.destinations.clone();
+    let mut merged = record.clone();
     let is_new = merge(&mut merged, sources, consumers);
-    if merged != record.destinations {
-        match update_record(cx, |it| merge(&mut it.destinations, sources, consumers)).await {
+    if merged != record {
+        match update_record(cx, |it| merge(it, sources, consumers)).await {
             // On SQLite, any long transaction causes this, and a mere renewal must not prevent startup.
             Err(error) if !is_new && Db::classify(&error) == ErrorClass::Transient => {}
             result => result.map(drop)?,
         }
     }
     for (name, source) in sources {
-        let recorded = merged.get(name).filter(|it| it.is_local != source.is_local);
+        let recorded = merged
+            .destinations
+            .get(name)
+            .filter(|it| it.is_local != source.is_local);
         let detail = recorded.map(|_| match source.is_local {
             true => format!(
                 "the source `{name}` is local, but relays send that destination to the broker; after a rollback, run \
@@ -48,10 +51,10 @@ pub(super) async fn record<Db: InboxDatabase>(
 }
 
 /// Returns `true` if it has added something, rather than only renewed types.
-fn merge(record: &mut Destinations, sources: &Destinations, consumers: &[ConsumerRow]) -> bool {
+fn merge(record: &mut RelayRow, sources: &Destinations, consumers: &[ConsumerRow]) -> bool {
     let mut is_new = false;
     for (name, source) in sources {
-        if source.is_local && !record.contains_key(name) {
+        if source.is_local && !record.destinations.contains_key(name) {
             // If the source had a broker before, the consumers of other roles still expect its messages.
             let earlier = consumers.iter().filter(|row| {
                 let mut entries = row.routing_entries().into_iter().flatten();
@@ -63,14 +66,14 @@ fn merge(record: &mut Destinations, sources: &Destinations, consumers: &[Consume
                     .map(|row| (row.name.clone(), TakenTypes::default()))
                     .collect(),
             };
-            record.insert(name.clone(), destination);
+            record.destinations.insert(name.clone(), destination);
             is_new = true;
         }
-        if let Some(destination) = record.get_mut(name) {
+        if let Some(destination) = record.destinations.get_mut(name) {
             for (consumer, own) in &source.consumers {
                 let types = destination.consumers.entry(consumer.clone()).or_default();
                 is_new |= !types.has_recorded(own);
-                types.renew(own);
+                types.renew(own, record.minute);
             }
         }
     }

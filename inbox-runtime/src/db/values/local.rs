@@ -1,11 +1,10 @@
 //! The part of the outbox's record that says which destinations are local, and who consumes them.
 
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
-/// The lifetime of a recorded type. Processes renew theirs every minute, and the rest allows for delays and clock skew.
+/// The lifetime of a recorded type. Processes renew theirs every minute, and the rest allows for delays.
 const LIFETIME_MINUTES: u64 = 3;
 
 /// Stands for every type.
@@ -30,16 +29,16 @@ pub(crate) struct Destination {
 pub(crate) struct TakenTypes(BTreeMap<String, u64>);
 
 impl TakenTypes {
-    /// Adds the types in a handler's `on` option.
+    /// Adds the types in a handler's `on` option, without a renewal.
     pub(crate) fn add(&mut self, on: &[&str]) {
         let names = on.iter().copied().chain(on.is_empty().then_some(ANY));
-        self.0.extend(names.map(|name| (name.to_owned(), minute())));
+        self.0.extend(names.map(|name| (name.to_owned(), 0)));
     }
 
     /// Adds or renews the types of a running process.
-    pub(crate) fn renew(&mut self, own: &Self) {
+    pub(crate) fn renew(&mut self, own: &Self, minute: u64) {
         self.0
-            .extend(own.0.keys().map(|name| (name.clone(), minute())));
+            .extend(own.0.keys().map(|name| (name.clone(), minute)));
     }
 
     /// Returns `true` if every type in `other` was recorded at some time.
@@ -47,14 +46,9 @@ impl TakenTypes {
         other.0.keys().all(|name| self.0.contains_key(name))
     }
 
-    pub(crate) fn takes(&self, type_name: Option<&str>) -> bool {
+    pub(crate) fn takes(&self, type_name: Option<&str>, minute: u64) -> bool {
         let names = type_name.into_iter().chain([ANY]);
         let renewed = names.filter_map(|name| self.0.get(name)).max();
-        renewed.is_some_and(|at| at.abs_diff(minute()) <= LIFETIME_MINUTES)
+        renewed.is_some_and(|at| at.abs_diff(minute) <= LIFETIME_MINUTES)
     }
-}
-
-/// The time is coarse, so that a fleet writes the record only about once a minute.
-fn minute() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 60
 }

@@ -85,7 +85,7 @@ pub(crate) async fn route_row<Db: InboxDatabase>(
         let record = statement(ROUTING, session.relay().get()).await?;
         let destination = record.destinations.get(source);
         let types = destination.and_then(|it| it.consumers.get(&row.consumer));
-        if types.is_some_and(|types| types.takes(type_name)) {
+        if types.is_some_and(|types| types.takes(type_name, record.minute)) {
             conn.roll_back(session).await;
             return Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(HANDOVER_DELAY));
         }
