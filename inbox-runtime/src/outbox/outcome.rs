@@ -36,7 +36,7 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
     }
 }
 
-/// There is no jitter, so that messages that failed together are recorded and resent together.
+/// There is no jitter, so that messages that failed together are recorded and retried together.
 pub(super) fn retry_delay(message: &OutboxMessage) -> Duration {
     backoff::exponential(FIRST_DELAY, MAX_DELAY, message.attempts.saturating_add(1))
 }

@@ -12,7 +12,7 @@ use crate::db::{FullPolls, OutboxMessage, PublishOutcome, ResendPosition};
 pub(super) struct Resends {
     /// The position of the running sweep.
     sweep: Option<ResendPosition>,
-    /// Whether the last round had no results. The sweep's next messages are then waiting for a late call.
+    /// Whether the sweep waits for the next poll. After a round without results, its messages are behind a late call.
     is_stalled: bool,
     /// Limits the sweeps, because each has to pass all messages of the failing destinations.
     pauses: FullPolls,
@@ -30,6 +30,11 @@ impl Resends {
     /// Returns where the next round reads resent messages, or `None` if it reads none.
     pub(super) fn position(&self) -> Option<&ResendPosition> {
         self.sweep.as_ref().filter(|_| !self.is_stalled)
+    }
+
+    /// Reads no resent messages in the next round.
+    pub(super) const fn stall(&mut self) {
+        self.is_stalled = true;
     }
 
     pub(super) fn record_poll(&mut self, has_resends: bool) {

@@ -96,6 +96,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             Instant::now(),
             self.has_due && !self.relay.sender.is_saturated(),
         );
+        if let Some(time) = self.relay.sender.resend_at() {
+            self.resends.stall();
+            self.schedule.record_due(time);
+        }
         let resends = self.resends.position();
         let reading = async {
             session

@@ -69,6 +69,9 @@ pub(super) struct Sender {
     /// The slow destinations and the resting ones, each with the time at which that ends.
     slow: HashMap<String, Instant>,
     resting: HashMap<String, Instant>,
+    /// After a slow call with resent messages, resending pauses for as long as the call took. A busy key advances by
+    /// only one message per call, so it would fall behind if every call were slow.
+    resend_at: Instant,
 }
 
 struct Call {
@@ -89,11 +92,17 @@ impl Sender {
             late_results: Vec::new(),
             slow: HashMap::new(),
             resting: HashMap::new(),
+            resend_at: Instant::now(),
         }
     }
 
     pub(super) const fn has_publisher(&self) -> bool {
         self.publisher.is_some()
+    }
+
+    /// Returns the end of the pause in resending, if there is one.
+    pub(super) fn resend_at(&self) -> Option<std::time::Instant> {
+        (self.resend_at > Instant::now()).then(|| self.resend_at.into_std())
     }
 
     /// Skips messages that are behind a failed or postponed one.
@@ -207,6 +216,9 @@ impl Sender {
     fn finish(&mut self, call: Call, returned: Result<Returned, JoinError>) -> Vec<Attempt> {
         let (tried, took) = returned.unwrap_or_default();
         if took > SLOW_CALL {
+            if tried.iter().any(|(message, _)| message.resend.is_some()) {
+                self.resend_at = Instant::now() + took;
+            }
             self.slow
                 .insert(call.destination, Instant::now() + SLOW_FOR);
         } else {

@@ -155,3 +155,24 @@ on_each_database_tiered!(
         running.stop().await;
     }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_key_overtakes_a_slow_resend() {
+    let producer = Producer::<sqlx::Postgres>::new().await;
+    let (outbox, post) = (producer.outbox().await, &producer.post);
+    producer.publish(&["x"]).await;
+    // These make eight slow calls, which is too few to carry the key's messages one by one.
+    let sent = "INSERT INTO inbox_outbox (message_id, destination, headers, payload, status, sent_at) \
+                SELECT message_id, destination, headers, CASE n % 40 WHEN 0 THEN 'slow' ELSE payload END, 'sent', now() \
+                FROM inbox_outbox, generate_series(1, 4096) AS n";
+    producer.sandbox.run(sent).await;
+    post.fail_these(&["slow"], Fault::Slow);
+    outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+    let names = Vec::from_iter((1..=30).map(|n| format!("a-{n}")));
+    let running = producer.relay().start().await;
+    producer.until_rows(1, "id = 2 AND status = 'sent'").await;
+    producer.publish(&names).await;
+    post.until_tried("a-30", 1).await;
+    assert!(outbox.size().await.unwrap().resending > 0);
+    running.stop().await;
+}
