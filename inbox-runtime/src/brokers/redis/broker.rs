@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Create a source with [`stream`](Self::stream) and a publisher with [`publisher`](Self::publisher).
 ///
 /// The address must point to the primary, or to its [sentinels](Self::sentinel). Redis Cluster redirections are not
-/// followed: `build()` rejects a source with the fixed address of a cluster's node, and a redirected publish fails.
+/// followed. With the fixed address of a cluster's node, `build()` rejects a source, and every publish fails.
 ///
 /// # Examples
 ///

@@ -122,6 +122,12 @@ impl RedisPublisher {
     /// Connects if enough replicas respond. Each failure ends its connection, so retries cannot fill the stream.
     async fn connect(&self) -> Result<MultiplexedConnection, SourceError> {
         let mut conn = self.broker.connect(Duration::MAX).await?;
+        // Publishing to the stream's node would work only until the stream moves.
+        if self.broker.locator.fixed().is_some()
+            && cluster::is_node(&mut conn).await.map_err(no_response)?
+        {
+            return Err(SourceError::new(cluster::REMEDY));
+        }
         if self.replicas > 0 {
             // Without a write, `WAIT` also counts a frozen replica. `PUBLISH` is replicated, and stores nothing.
             let probe = redis::cmd("PUBLISH")
@@ -180,8 +186,7 @@ impl RedisPublisher {
             conn = self.connection().await?;
             responses = adds.query_async(&mut conn).await;
         }
-        let responses = responses
-            .map_err(|error| SourceError::new(format!("Redis did not respond: {error}")))?;
+        let responses = responses.map_err(no_response)?;
         self.replicate(&mut conn).await?;
         Ok(responses)
     }
@@ -313,6 +318,10 @@ fn classify(error: RedisError) -> Unpublished {
         Some("NOPERM" | "OOM") => Unpublished::Rejected(error.to_string()),
         _ => cluster::explain(&error).into(),
     }
+}
+
+fn no_response(error: RedisError) -> SourceError {
+    SourceError::new(format!("Redis did not respond: {error}"))
 }
 
 impl fmt::Debug for RedisPublisher {
