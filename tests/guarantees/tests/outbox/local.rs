@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database, order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
 use inbox_runtime::{
@@ -230,3 +231,44 @@ on_each_database!(
         assert_eq!(sandbox.broker.queue_state("events").ready, 1);
     }
 );
+
+mod restarts {
+    use super::*;
+
+    on_each_database_tiered!(
+        #[inbox_handler(consumer = "books", mode = "stored", order_by = "key")]
+        async fn stored(
+            order: OrderPlaced,
+            tx: &mut Tx<Db>,
+            id: MessageId,
+        ) -> Result<(), HandlerError> {
+            bill!(Db, order, id, tx);
+            Ok(())
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn aborted_instances_and_resends_keep_each_message_once_and_in_order() {
+            let sandbox = &Db::fresh(4).await;
+            let books = || {
+                local(sandbox)
+                    .register(stored::handler())
+                    .lease(Duration::from_secs(2))
+            };
+            let (steady, outbox) = (books().start().await, sandbox.admin().await.outbox());
+            let ids = Vec::from_iter((0..45).map(|n| format!("m-{n}")));
+            for ids in ids.chunks(15) {
+                let other = Box::pin(books().build()).await.unwrap();
+                let other = tokio::spawn(other.run_until(std::future::pending::<()>()));
+                for id in ids {
+                    publish(sandbox, "booked", id, "Paid").await;
+                }
+                other.abort();
+                outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+            }
+            sandbox.until_count(45, SENT).await;
+            sandbox.until_count(0, UNFINISHED).await;
+            steady.stop().await;
+            assert_eq!(sandbox.ledger().await, ids);
+        }
+    );
+}

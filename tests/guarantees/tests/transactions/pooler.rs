@@ -13,8 +13,9 @@ use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Admin, Filter};
 use inbox_runtime::brokers::MemoryBroker;
 use inbox_runtime::{
-    AdminError, Attempt, Batch, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, PurgePolicy,
-    Retention, RetryPolicy, Steps, Tables, Tx, inbox_handler,
+    AdminError, Attempt, Batch, HandlerError, Inbox, InboxBuilder, MessageId, Outcome,
+    Publish as _, PurgePolicy, Retention, RetryPolicy, SourceConfig, Steps, Tables, Tx,
+    inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions as _, Executor as _, PgPool, Postgres, Row as _};
@@ -583,5 +584,37 @@ async fn steps_outbox_and_relay_work_and_leave_the_sessions_untouched() {
         (10, vec![])
     );
     assert_untouched(&pool, &sandbox).await;
+    neighbors.assert_undisturbed();
+}
+
+#[tokio::test]
+async fn a_local_message_is_delivered_and_resent() {
+    let sandbox = Postgres::fresh(2).await;
+    let neighbors = Neighbors::start(&sandbox).await;
+    let running = Inbox::builder(pool(through_pooler(&sandbox)))
+        .behind_transaction_pooler()
+        .fast_polls()
+        .source("orders", SourceConfig::local())
+        .register(charge::handler())
+        .start()
+        .await;
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    let message = tx.publish_bytes("orders", order("m-1").payload).id("m-1");
+    message
+        .key("ada")
+        .message_type("OrderPlaced")
+        .await
+        .unwrap();
+    tx.commit().await.unwrap();
+    sandbox.until_count(1, "ledger").await;
+
+    let outbox = sandbox.admin().await.outbox();
+    outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+    sandbox
+        .until_count(1, "inbox_outbox WHERE status = 'sent'")
+        .await;
+    sandbox.until_count(0, "inbox_messages").await;
+    running.stop().await;
+    sandbox.assert_stored_once("m-1").await;
     neighbors.assert_undisturbed();
 }
