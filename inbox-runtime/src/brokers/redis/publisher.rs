@@ -307,20 +307,20 @@ impl Publisher for RedisPublisher {
 }
 
 fn confirmed(response: Response) -> Result<(), Unpublished> {
-    let entry = response.map_err(classify)?;
+    let entry = response.map_err(|error| classify(&error))?;
     entry.map(drop).ok_or(Unpublished::Unroutable)
 }
 
-fn classify(error: RedisError) -> Unpublished {
+fn classify(error: &RedisError) -> Unpublished {
     match error.code() {
         // The key holds a value that is not a stream.
         Some("WRONGTYPE") => Unpublished::Unroutable,
         Some("NOPERM" | "OOM") => Unpublished::Rejected(error.to_string()),
-        _ => cluster::explain(&error).into(),
+        _ => cluster::explain(error).into(),
     }
 }
 
-fn no_response(error: RedisError) -> SourceError {
+fn no_response(error: impl fmt::Display) -> SourceError {
     SourceError::new(format!("Redis did not respond: {error}"))
 }
 
