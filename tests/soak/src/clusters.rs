@@ -11,6 +11,8 @@ use inbox_guarantees::{environment, kafka, rabbitmq, redis};
 use inbox_runtime::brokers::{Kafka, QueueKind, RabbitMq, Redis};
 use tokio::task::block_in_place;
 
+use crate::failover::start_logging;
+use crate::options::Options;
 use crate::pair::Pair;
 
 /// Orders per second.
@@ -114,7 +116,8 @@ struct Interruption {
     resumed_after: Duration,
 }
 
-pub(crate) async fn run(clusters: &[Cluster]) -> ExitCode {
+pub(crate) async fn run(options: &Options, clusters: &[Cluster]) -> ExitCode {
+    let log_file = start_logging(&options.log);
     let mut table =
         "| cluster | fault | resumed after | longest pause | orders | lost | doubled |\n\
                      |---|---|---|---|---|---|---|"
@@ -131,6 +134,11 @@ pub(crate) async fn run(clusters: &[Cluster]) -> ExitCode {
         }
     }
     println!("\n{table}");
+    if code == ExitCode::SUCCESS {
+        let _ = std::fs::remove_file(log_file);
+    } else {
+        eprintln!("  help: the services' log is in {}", log_file.display());
+    }
     code
 }
 

@@ -60,7 +60,7 @@ fn main() -> ExitCode {
     match options.scenario {
         Scenario::Erasure(only) => runtime.block_on(erasure::run(&options, only)),
         Scenario::Failovers(failovers) => runtime.block_on(failover::run(&options, failovers)),
-        Scenario::Clusters(chosen) => runtime.block_on(clusters::run(chosen)),
+        Scenario::Clusters(chosen) => runtime.block_on(clusters::run(&options, chosen)),
         Scenario::Rollovers(rollovers) => runtime.block_on(rollover::run(&options, rollovers)),
         Scenario::Citus(messages) => runtime.block_on(citus::kills::run(&options, messages)),
         Scenario::CitusCosts => runtime.block_on(citus::costs::run()),
