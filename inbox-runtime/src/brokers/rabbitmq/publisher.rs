@@ -197,8 +197,11 @@ impl ChannelPool {
         };
         let sending = channel.basic_publish(exchange, routing_key, options, payload, properties);
         let confirmation = sending.await.map_err(classify)?.await.map_err(classify)?;
-        // A channel is reused only after its confirm. If it is dropped earlier, it closes.
-        lock(&self.idle).push(channel);
+        // A channel is reused only after an ack, and otherwise closes. One that first used a quorum queue while its
+        // leader was frozen keeps nacking for as long as that node is gone (RabbitMQ 3.10).
+        if confirmation.is_ack() {
+            lock(&self.idle).push(channel);
+        }
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
             Confirmation::Ack(Some(_returned)) => Err(Unpublished::Unroutable),
