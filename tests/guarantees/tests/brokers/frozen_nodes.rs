@@ -103,7 +103,7 @@ async fn rabbitmq_is_reached_behind_a_dead_and_a_frozen_node() {
     nodes.proxy.hold();
     let [frozen, healthy] = &nodes.urls;
     let broker = RabbitMq::new(format!(
-        "amqp://127.0.0.1:1,{frozen}?connection_timeout=3600000,{healthy}"
+        "amqp://127.0.0.1:1,{frozen}?connection_timeout=3600000&heartbeat=3600,{healthy}"
     ));
     let (publisher, message) = (broker.publisher(), order("m-1"));
     let sandbox = Sqlite::fresh(3).await;
