@@ -94,7 +94,7 @@ impl Kafka {
     /// enable the corresponding feature there.
     ///
     /// `topic.metadata.refresh.interval.ms` defaults to 10 seconds, so that clients soon notice new partitions and
-    /// leave a broker that hangs.
+    /// leaders.
     ///
     /// # Examples
     ///
