@@ -99,11 +99,11 @@ async fn a_rabbitmq_publisher_reconnects() {
 #[tokio::test]
 async fn rabbitmq_is_reached_behind_a_dead_and_a_frozen_node() {
     let queue = rabbitmq::TestQueue::new(QueueKind::Classic).await;
-    let nodes = Nodes::of("AMQP_URL", queue.server()).await;
-    nodes.proxy.hold();
-    let [frozen, healthy] = &nodes.urls;
+    // A real server behind a proxy would end the stalled handshake itself.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (frozen, healthy) = (silent.local_addr().unwrap(), environment("AMQP_URL"));
     let broker = RabbitMq::new(format!(
-        "amqp://127.0.0.1:1,{frozen}?connection_timeout=3600000&heartbeat=3600,{healthy}"
+        "amqp://127.0.0.1:1,amqp://{frozen}?connection_timeout=3600000,{healthy}"
     ));
     let (publisher, message) = (broker.publisher(), order("m-1"));
     let sandbox = Sqlite::fresh(3).await;
