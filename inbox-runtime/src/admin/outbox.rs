@@ -1,11 +1,11 @@
 //! The public methods for outbox messages.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::{Envelope, MAX_DESTINATION_BYTES};
 
+use super::transaction::BATCH_PAUSE;
 use super::validate::{check_filter, check_text};
 use super::{Admin, AdminError, Filter, Page, Progress};
 use crate::db::{
@@ -14,9 +14,6 @@ use crate::db::{
 
 /// The number of messages changed per transaction.
 const BATCH_SIZE: u32 = 1000;
-
-/// The pause between the batches of a resend, which lets workers write to a SQLite file.
-const PAUSE: Duration = Duration::from_millis(20);
 
 const SUBJECT: &str = "the outbox";
 
@@ -289,7 +286,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
                 done += writing.await? as u64;
                 after = end;
                 progress(Progress { done, total });
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(BATCH_PAUSE).await;
             }
             // The purge or an erasure may have reached some messages first.
             let mut report = self.count_sent(filter).await?;
@@ -330,7 +327,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
                         Box::pin(async move { session.outbox().cancel_resends(ids).await })
                     });
                     canceled += writing.await? as u64;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(BATCH_PAUSE).await;
                 }
             }
             Ok(canceled)

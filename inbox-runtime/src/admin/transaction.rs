@@ -15,6 +15,9 @@ use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, read, release, reuse_or_open, rolled_back, with_timeout};
 use crate::db::{InboxDatabase, Session, StoredRows};
 
+/// The pause between the batches of a bulk action, which lets workers write to a SQLite file.
+pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(20);
+
 /// How long a COMMIT may take before its outcome counts as unknown.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 

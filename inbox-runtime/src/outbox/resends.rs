@@ -67,9 +67,9 @@ impl Resends {
 
     /// Skips the destinations that confirmed none of their resent messages.
     pub(super) fn record_results(&mut self, sent: &SendReport, outcomes: &[(i64, PublishOutcome)]) {
-        let Some(sweep) = &mut self.sweep else {
+        if self.sweep.is_none() {
             return;
-        };
+        }
         self.is_stalled = sent.messages().next().is_none();
         let mut destinations = BTreeMap::<_, bool>::new();
         let results = sent.messages().zip(outcomes);
@@ -78,6 +78,6 @@ impl Resends {
                 *outcome == PublishOutcome::Sent;
         }
         destinations.retain(|_, has_confirmed| !*has_confirmed);
-        sweep.skipped.extend(destinations.into_keys().cloned());
+        self.skip(destinations.into_keys().cloned().collect());
     }
 }

@@ -1,10 +1,9 @@
 //! Queues processed messages again, in batches. Each batch advances the position in the replay's audit entry.
 
 use std::fmt;
-use std::time::Duration;
 
 use super::{Messages, STORED};
-use crate::admin::transaction::commit;
+use crate::admin::transaction::{BATCH_PAUSE, commit};
 use crate::admin::validate::{
     MAX_NAME_BYTES, check_filter, check_name, check_names_consumers, check_text,
 };
@@ -13,9 +12,6 @@ use crate::db::{FailureText, InboxDatabase, ReplayRecord, ReplayRequest, RowKey,
 
 /// The number of messages queued per transaction.
 const BATCH_SIZE: usize = 500;
-
-/// The pause after a full batch, which lets workers write to a SQLite file.
-const PAUSE: Duration = Duration::from_millis(20);
 
 /// The result of [`Messages::replay`]. The `Display` output is a one-line summary.
 ///
@@ -166,7 +162,7 @@ impl<Db: InboxDatabase> Messages<Db> {
                 progress(Progress { done, total });
             }
             if batch.len() == BATCH_SIZE {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(BATCH_PAUSE).await;
             }
         }
     }

@@ -122,10 +122,8 @@ impl RedisPublisher {
     /// Connects if enough replicas respond. Each failure ends its connection, so retries cannot fill the stream.
     async fn connect(&self) -> Result<MultiplexedConnection, SourceError> {
         let mut conn = self.broker.connect(Duration::MAX).await?;
-        // Publishing to the stream's node would work only until the stream moves.
-        if self.broker.locator.fixed().is_some()
-            && cluster::is_node(&mut conn).await.map_err(no_response)?
-        {
+        let is_node = cluster::is_fixed_node(&self.broker.locator, &mut conn).await;
+        if is_node.map_err(no_response)? {
             return Err(SourceError::new(cluster::REMEDY));
         }
         if self.replicas > 0 {

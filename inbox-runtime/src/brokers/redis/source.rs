@@ -173,7 +173,7 @@ impl RedisSource {
     }
 
     async fn read_settings(&self, conn: &mut MultiplexedConnection) -> RedisResult<BrokerInfo> {
-        if self.broker.locator.fixed().is_some() && cluster::is_node(conn).await? {
+        if cluster::is_fixed_node(&self.broker.locator, conn).await? {
             let problem = format!("cannot use {}: {}", self.group, cluster::REMEDY);
             return Ok(BrokerInfo::new(self.capabilities()).problems([problem]));
         }
