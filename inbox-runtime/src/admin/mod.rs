@@ -3,6 +3,7 @@
 //! [`Admin`] is the entry point. The CLI and the dashboard are built on its public methods, so your own tools can do
 //! everything that they do. Lists and bulk actions take a [`Filter`].
 
+mod activity;
 mod alerts;
 mod consumers;
 mod dead_letters;
@@ -11,6 +12,7 @@ mod error;
 mod find;
 mod gaps;
 mod handle;
+mod history;
 mod local;
 mod lost_partitions;
 mod messages;
@@ -24,15 +26,17 @@ mod status;
 mod transaction;
 mod validate;
 
+pub use activity::{ConsumerState, ConsumerStatus, SourceStatus};
 pub use consumers::ConsumerRecord;
 pub use dead_letters::{DeadLetters, ReplayOutcome};
 pub use error::AdminError;
 pub use handle::{Admin, CheckReport};
+pub use history::{History, HistoryPoint, Period};
 pub use messages::{Messages, ReplayReport};
 pub use outbox::Outbox;
 pub use purge::Expired;
 pub use results::{BulkReport, Page, Progress, TableStats};
-pub use status::{ConsumerStatus, ProcessState, ProcessStatus, Status};
+pub use status::{ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]
 pub use crate::db::{
@@ -41,7 +45,8 @@ pub use crate::db::{
     RecordKind, ReplayRecord, ReplayRequest, ResendReport, StoredDeadLetter, StoredEntry,
     StoredMessage, Unfinished, UnknownReason, WaitingEntry, WaitingState,
 };
-pub use crate::maintenance::reports::MessageCounts;
+pub use crate::maintenance::estimate::CatchUp;
+pub use crate::maintenance::reports::{LastError, MessageCounts};
 pub use crate::settings::Subscription;
 #[doc(inline)]
 pub use inbox_core::InvalidDocument;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::alerts::{not_running, partly_deployed, purge_behind, reported, stopped_with};
-use super::{Admin, AdminError, TableStats};
+use super::{Admin, AdminError, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
 use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
@@ -42,44 +42,14 @@ pub struct Status {
     pub unfinished: Unfinished,
     /// The consumers that reported in the last hour. Messages without a handler are counted under an empty name.
     pub consumers: BTreeMap<String, ConsumerStatus>,
+    /// The sources of those consumers, by name. A queue appears once, even if processes have different names for it.
+    /// Different queues with the same name are numbered, as in `orders (2)`.
+    pub sources: BTreeMap<String, SourceStatus>,
     /// The processes that reported in the last ten minutes, running ones first.
     pub processes: Vec<ProcessStatus>,
     /// Table statistics, which may be up to ten minutes old. Empty if a Citus worker node is down and none are that
     /// recent.
     pub tables: Vec<TableStats>,
-}
-
-/// The activity of one consumer across all processes.
-///
-/// # Examples
-///
-/// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
-/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// for (name, consumer) in admin.status().await?.consumers {
-///     println!("{name}: {:.1} messages per second", consumer.per_second);
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct ConsumerStatus {
-    /// The number of processes that are running this consumer.
-    pub processes: u64,
-    /// The current throughput, in messages processed per second.
-    pub per_second: f64,
-    /// The counts for each of the last 60 minutes. The last one is the current minute.
-    pub minutes: [MessageCounts; MINUTES],
-}
-
-impl ConsumerStatus {
-    /// Returns the sum of [`minutes`](Self::minutes).
-    #[must_use]
-    pub fn last_hour(&self) -> MessageCounts {
-        let mut sum = MessageCounts::default();
-        self.minutes.iter().for_each(|minute| sum.add(*minute));
-        sum
-    }
 }
 
 /// The latest report of one process.
@@ -173,6 +143,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             unused_subscriptions: Vec::new(),
             unfinished: counting.await?,
             consumers: BTreeMap::new(),
+            sources: BTreeMap::new(),
             processes: Vec::new(),
             tables,
         };
@@ -324,13 +295,13 @@ impl Status {
                     .consumers
                     .entry(name.clone())
                     .or_insert(ConsumerStatus {
-                        processes: 0,
-                        per_second: 0.0,
-                        minutes: [MessageCounts::default(); MINUTES],
+                        minutes: vec![MessageCounts::default(); MINUTES],
+                        ..ConsumerStatus::default()
                     });
                 consumer.minutes[minute].add(*counts);
                 if is_latest && is_running {
                     consumer.processes += 1;
+                    consumer.state = ConsumerState::Running;
                     consumer.per_second += report.rates.get(name).unwrap_or(&0.0);
                 }
             }

@@ -2,6 +2,7 @@
 
 mod broker_name;
 mod consumers;
+pub(crate) mod estimate;
 mod id_rules;
 mod inspect;
 mod local;

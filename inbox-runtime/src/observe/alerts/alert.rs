@@ -119,6 +119,8 @@ pub enum AlertKind {
 
     /// `Admin` found no running process, either at all or for a consumer that ran in the last hour.
     NotRunning,
+    /// `Admin` found a consumer whose backlog would take too long at its current throughput.
+    Behind,
     /// `Admin` found a consumer that only some of a queue's processes run.
     PartlyDeployed,
     /// `Admin` found open dead letters.
