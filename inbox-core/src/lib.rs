@@ -37,8 +37,8 @@ mod tx;
 
 pub use broker::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Gap,
-    Peer, PublishError, Publisher, Purpose, Reply, Reservation, Settle, SettleError, SettleToken,
-    Source, SourceError,
+    Peer, PublishError, Publisher, Purpose, QueueDepth, Reply, Reservation, Settle, SettleError,
+    SettleToken, Source, SourceError,
 };
 pub use database::Database;
 pub use error::{BoxError, ErrorAction, HandlerError};

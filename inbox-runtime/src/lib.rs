@@ -180,8 +180,8 @@ pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-        Gap, Peer, Purpose, Reply, Reservation, Settle, SettleError, SettleToken, Source,
-        SourceError,
+        Gap, Peer, Purpose, QueueDepth, Reply, Reservation, Settle, SettleError, SettleToken,
+        Source, SourceError,
     };
 }
 

@@ -2,6 +2,7 @@
 
 mod capabilities;
 mod delivery;
+mod depth;
 mod gap;
 mod publisher;
 mod reply;
@@ -11,6 +12,7 @@ mod source;
 
 pub use capabilities::{BrokerInfo, Capabilities, ConsumerLimits};
 pub use delivery::Delivery;
+pub use depth::QueueDepth;
 pub use gap::Gap;
 pub use publisher::{PublishError, Publisher};
 pub use reply::{Peer, Reply};

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 
 use super::capabilities::{BrokerInfo, Capabilities, ConsumerLimits};
 use super::delivery::Delivery;
+use super::depth::QueueDepth;
 use super::gap::Gap;
 use super::reservation::Reservation;
 use super::settle::Settle;
@@ -143,6 +144,22 @@ pub trait Source: Send + Sync + 'static {
     /// [broker name](crate::Publisher::broker_name).
     fn queue_name(&self) -> Option<String> {
         None
+    }
+
+    /// Counts the messages that wait in the whole queue or consumer group. Defaults to [`QueueDepth::Unknown`].
+    ///
+    /// The inbox calls this method once per report interval, whether or not the source is open. It must not disturb an
+    /// assignment, and should reuse its connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the request fails. The inbox shows the backlog as unknown, and keeps consuming.
+    ///
+    /// # Cancel safety
+    ///
+    /// Implementations must be cancel safe. The inbox drops the future after 5 seconds, and at shutdown.
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        Ok(QueueDepth::Unknown)
     }
 
     /// Looks for messages that the source can no longer deliver. Returns `None` if nothing proves a loss.

@@ -19,8 +19,8 @@ use crate::dispatch::{
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
 use crate::observe::{
-    Alerts, Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters, SourceTracker,
-    Subject,
+    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters,
+    SourceTracker, Subject,
 };
 use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, Turnstiles, listens_to};
@@ -75,6 +75,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             tracker: Arc::new(SourceTracker {
                 health: ConditionTracker::of_source(&alerts, &route.source),
                 meters: SourceMeters::new(&route.source, route.system),
+                backlog: BacklogTracker::default(),
             }),
             source,
             route: route.clone(),

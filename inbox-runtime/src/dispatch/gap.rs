@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Envelope, Gap, Source, SourceError};
+use inbox_core::{Envelope, Gap, Source};
 
 use super::route::Route;
+use super::source_checks::ask;
 use crate::backoff;
 use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
@@ -13,7 +14,6 @@ use crate::db::{InboxDatabase, Received, ReportRows, StatisticsRows};
 use crate::observe::{AlertKind, Subject};
 
 const INTERVAL: Duration = Duration::from_secs(15);
-const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// Limits the writes of a consumer that misses messages with every read.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,17 +23,14 @@ const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 
 /// Asks a source for its gap, and logs a warning if it cannot check.
 pub(super) async fn find(name: &str, source: &dyn Source) -> Option<Gap> {
-    let error = match tokio::time::timeout(TIME_LIMIT, source.gap()).await {
-        Ok(Ok(gap)) => return gap,
-        Ok(Err(error)) => error,
-        Err(_) => SourceError::new(format!("the broker did not respond within {TIME_LIMIT:?}")),
-    };
-    tracing::warn!(
-        source = name,
-        error = &error as &dyn std::error::Error,
-        "not checked: whether the source has missed messages"
-    );
-    None
+    ask(source.gap()).await.unwrap_or_else(|error| {
+        tracing::warn!(
+            source = name,
+            error = &error as &dyn std::error::Error,
+            "not checked: whether the source has missed messages"
+        );
+        None
+    })
 }
 
 /// Reports the gaps that appear while a source is paused or behind, until the shutdown.

@@ -17,6 +17,7 @@ mod admission;
 mod backlog;
 mod breaker;
 mod controls;
+mod depth;
 mod direct;
 mod dispatcher;
 mod gap;

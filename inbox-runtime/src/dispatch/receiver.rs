@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use inbox_core::{Assignment, Mode, Source, SourceError};
 
+use super::depth;
 use super::dispatcher::Dispatcher;
 use super::gap;
 use super::intake::Intake;
@@ -41,6 +42,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             Arc::clone(&dispatcher.cx),
             self.route.source.clone(),
             Arc::clone(&self.source),
+        ));
+        tokio::spawn(depth::watch(
+            Arc::clone(&dispatcher.cx),
+            self.route.source.clone(),
+            Arc::clone(&self.source),
+            Arc::clone(&self.tracker),
         ));
         // Only a delivery resets this, so a source that is lost right after opening keeps backing off.
         let mut tries = 0_u32;

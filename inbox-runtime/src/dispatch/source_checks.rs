@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec};
+use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec, SourceError};
 
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
 use crate::wording::{format_duration, place};
@@ -173,6 +173,17 @@ impl SourceChecks {
 /// Formats the name of a broker's setting, to follow its value.
 fn setting(name: Option<&str>) -> String {
     name.map(|name| format!(" (`{name}`)")).unwrap_or_default()
+}
+
+/// Limits the time of a request that processing does not depend on.
+pub(super) async fn ask<T>(
+    request: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, SourceError> {
+    const LIMIT: Duration = Duration::from_secs(5);
+    let timed_out = |_| SourceError::new(format!("the broker did not respond within {LIMIT:?}"));
+    tokio::time::timeout(LIMIT, request)
+        .await
+        .map_err(timed_out)?
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Counts, health, alerts, metrics, traces, clock checks and fail points. The stages call them, never the reverse.
 
 mod alerts;
+mod backlog;
 mod clock;
 mod counts;
 mod event;
@@ -14,6 +15,7 @@ mod trace;
 
 pub(crate) use alerts::{ALERT_AFTER, Alerts, log_alerts};
 pub use alerts::{Alert, AlertKind, LOG_FILTER, Subject};
+pub(crate) use backlog::BacklogTracker;
 pub(crate) use clock::Clock;
 pub(crate) use counts::Counters;
 pub use counts::Counts;

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::alerts::AlertKind::{BreakerOpen, Failing, Paused};
 use super::alerts::Alerts;
+use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
 use super::metrics::{HAS_METRICS, SourceMeters, record_health};
@@ -19,6 +20,7 @@ type Named<T> = Vec<(String, Arc<T>)>;
 pub(crate) struct SourceTracker {
     pub(crate) health: ConditionTracker,
     pub(crate) meters: SourceMeters,
+    pub(crate) backlog: BacklogTracker,
 }
 
 /// A handle to the counters and health of an [`Inbox`](crate::Inbox), for metrics and readiness probes.
@@ -150,6 +152,14 @@ impl Monitor {
             );
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
+    }
+
+    /// Returns the name of each source that has a queue, and its backlog if that is known.
+    pub(crate) fn backlogs(&self) -> impl Iterator<Item = (&str, Option<BacklogCount>)> {
+        let sources = self.0.sources.iter();
+        sources
+            .filter(|(_, source)| source.backlog.has_queue())
+            .map(|(name, source)| (name.as_str(), source.backlog.count()))
     }
 
     pub(crate) fn database(&self) -> &ConditionTracker {

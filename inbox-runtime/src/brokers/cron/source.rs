@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, Gap, Place, Purpose, Source, SourceError};
+use inbox_core::{Assignment, Capabilities, Gap, Place, Purpose, QueueDepth, Source, SourceError};
 use jiff::Timestamp;
 
 use super::assignment;
@@ -176,6 +176,10 @@ impl Source for Cron {
         let mut gap = Gap::new(&self.name, last.as_second(), description);
         gap.last = Some(envelope(&self.name, last));
         Ok(Some(gap))
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        Ok(QueueDepth::NoQueue)
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

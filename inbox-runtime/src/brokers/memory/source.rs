@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, Place, Source, SourceError};
+use inbox_core::{Assignment, Capabilities, Place, QueueDepth, Source, SourceError};
 
 use super::assignment;
 use super::broker::MemoryBroker;
@@ -146,6 +146,11 @@ impl Source for MemorySource {
             ));
         }
         problems
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        let ready = self.broker.queue_state(&self.queue).ready;
+        Ok(QueueDepth::Ready(ready as u64))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

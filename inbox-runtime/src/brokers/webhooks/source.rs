@@ -10,8 +10,8 @@ use axum::Router;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, QueueDepth, Reservation,
+    Source, SourceError,
 };
 
 use super::assignment::Requests;
@@ -340,6 +340,10 @@ impl Source for Webhook {
             .redelivery_window(limits.redelivery_window.unwrap_or(default))
             .redelivery_setting("SourceConfig::redelivery_window");
         Ok(BrokerInfo::new(capabilities))
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        Ok(QueueDepth::NoQueue)
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

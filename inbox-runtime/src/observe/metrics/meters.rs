@@ -100,12 +100,15 @@ impl SourceMeters {
             (Arc::downgrade(slots), slots.available_permits());
     }
 
-    pub(crate) fn show(&self, is_up: bool) {
+    pub(crate) fn unsettled(&self) -> usize {
         let (slots, size) = &*self.prefetch.lock().unwrap_or_else(PoisonError::into_inner);
-        let taken = slots
+        slots
             .upgrade()
-            .map_or(0, |slots| size - slots.available_permits());
-        self.unsettled.set(taken as f64);
+            .map_or(0, |slots| size - slots.available_permits())
+    }
+
+    pub(crate) fn show(&self, is_up: bool) {
+        self.unsettled.set(self.unsettled() as f64);
         self.up.set(f64::from(is_up));
     }
 }

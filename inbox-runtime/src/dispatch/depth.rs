@@ -1,0 +1,47 @@
+//! Polls a source's queue depth. This needs no assignment, so it continues while the source is blocked or paused.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::{QueueDepth, Source};
+
+use super::source_checks::ask;
+use crate::context::Context;
+use crate::db::InboxDatabase;
+use crate::observe::SourceTracker;
+
+/// Applies if reports are disabled, and only the metrics need the count.
+const METRICS_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Keeps the tracker's count current until the shutdown.
+pub(super) async fn watch<Db: InboxDatabase>(
+    cx: Arc<Context<Db>>,
+    name: String,
+    source: Arc<dyn Source>,
+    tracker: Arc<SourceTracker>,
+) {
+    let for_metrics = cfg!(feature = "metrics").then_some(METRICS_INTERVAL);
+    let Some(interval) = cx.settings.report_interval.or(for_metrics) else {
+        return;
+    };
+    // Gives the source time to create its queue, and still precedes the first report.
+    cx.sleep(interval / 2).await;
+    let mut was_failing = false;
+    while let Some(result) = cx.unless_stopped(ask(source.queue_depth())).await {
+        if !was_failing && let Err(error) = &result {
+            tracing::warn!(
+                source = name,
+                error = error as &dyn std::error::Error,
+                "the source's backlog is unknown"
+            );
+        }
+        was_failing = result.is_err();
+        let depth = result.unwrap_or(QueueDepth::Unknown);
+        tracker.backlog.record(depth, tracker.meters.unsettled());
+        if depth == QueueDepth::NoQueue {
+            return;
+        }
+        cx.sleep(interval).await;
+    }
+    tracker.backlog.record(QueueDepth::Unknown, 0);
+}
