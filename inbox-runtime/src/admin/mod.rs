@@ -13,6 +13,7 @@ mod find;
 mod gaps;
 mod handle;
 mod history;
+mod installation;
 mod local;
 mod lost_partitions;
 mod messages;

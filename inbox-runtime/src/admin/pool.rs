@@ -1,6 +1,8 @@
 //! `Admin` cannot know whether a pooler shares its server sessions with other programs, so it leaves nothing on them.
 
-use sqlx::{Database, Pool};
+use std::sync::Arc;
+
+use sqlx::{Connection, Database, Pool};
 
 use crate::db::{Uncached, without_statement_cache};
 
@@ -10,6 +12,10 @@ pub(super) struct UncachedPool<Db: Database>(Pool<Db>);
 impl<Db: Database> UncachedPool<Db> {
     pub(super) const fn new(pool: Pool<Db>) -> Self {
         Self(pool)
+    }
+
+    pub(super) fn connect_options(&self) -> Arc<<Db::Connection as Connection>::Options> {
+        self.0.connect_options()
     }
 
     pub(super) fn with<'a, F: Future>(

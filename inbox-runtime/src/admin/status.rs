@@ -32,6 +32,8 @@ const MAX_AGE: Duration = Duration::from_mins(10);
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Status {
+    /// The [name of the installation](Admin::installation).
+    pub installation: String,
     /// The problems that need an operator's attention: those that running processes report, and those in the tables.
     pub alerts: Vec<Alert>,
     /// The subscriptions that have received no messages since the running processes started.
@@ -138,7 +140,10 @@ impl<Db: InboxDatabase> Admin<Db> {
             Err(_) if node_alert.is_some() => (Vec::new(), now),
             stats => stats?,
         };
+        let reports = self.reports(u32::MAX).await?;
+        let running = running_reports(&reports, now);
         let mut status = Status {
+            installation: self.installation_of(&running).await?,
             alerts: Vec::new(),
             unused_subscriptions: Vec::new(),
             unfinished: counting.await?,
@@ -147,8 +152,6 @@ impl<Db: InboxDatabase> Admin<Db> {
             processes: Vec::new(),
             tables,
         };
-        let reports = self.reports(u32::MAX).await?;
-        let running = running_reports(&reports, now);
         status.add_reports(&reports, now);
         status.alerts = [
             Vec::from_iter(node_alert),
@@ -165,6 +168,28 @@ impl<Db: InboxDatabase> Admin<Db> {
             .alerts
             .extend(purge_behind(&status.tables, measured_at));
         Ok(status)
+    }
+
+    /// Returns a name that tells this installation from others, such as `staging, localhost:5433/shop, server 10.0.3.7`.
+    ///
+    /// It consists of the [namespace](crate::InboxBuilder::namespace) if running processes set one, the address of the
+    /// tables, and the database server's own name or address. It has no credentials, and its format may change.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// println!("connected to {}", admin.installation().await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn installation(&self) -> Result<String, AdminError> {
+        let (now, reports) = (self.now().await?, self.reports(u32::MAX).await?);
+        self.installation_of(&running_reports(&reports, now)).await
     }
 
     /// Returns the other consumers that [pausing](Self::pause) `consumer` stops, because they share a source with one

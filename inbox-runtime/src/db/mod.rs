@@ -40,6 +40,7 @@ pub use driver::begin::Begin;
 pub(crate) use driver::begin::IDLE_MARGIN;
 pub(crate) use driver::guard::ConnectionGuard;
 pub(crate) use driver::query::{Uncached, without_statement_cache};
+pub(crate) use operations::address::{address, read_server_name};
 pub use operations::find::{MessageRecord, RecordKind};
 pub(crate) use operations::find::{Search, existing_ids};
 pub(crate) use operations::retention::{Expiry, PurgeBatch, PurgePosition, Purged, read_expiries};

@@ -158,6 +158,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             sources: sources
                 .map(|(name, condition)| (name.clone(), *condition == Condition::Up))
                 .collect(),
+            namespace: Some(self.cx.session_config.namespace().to_owned()),
             has_relay: self.cx.monitor.relay().is_some(),
             alerts: health.alerts,
             ..report

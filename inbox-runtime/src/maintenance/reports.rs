@@ -20,6 +20,7 @@ pub(crate) struct ProcessReport {
     pub(crate) next_in: Option<Duration>,
     /// Whether each source is up.
     pub(crate) sources: BTreeMap<String, bool>,
+    pub(crate) namespace: Option<String>,
     pub(crate) has_relay: bool,
     pub(crate) alerts: Vec<Alert>,
     /// The counts for this minute. Messages without a handler are listed under an empty name.

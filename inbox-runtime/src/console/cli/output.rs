@@ -115,7 +115,8 @@ pub(super) fn print_error(text: &str) {
 }
 
 /// Asks for confirmation on the terminal. A script must pass `--yes`.
-pub(super) fn confirm(what: &str) -> bool {
+pub(super) fn confirm(installation: &str, what: &str) -> bool {
+    print_error(&format!("Installation: {installation}"));
     if !stdin().is_terminal() {
         print_error(&format!(
             "This would {what}. Nothing was changed. Pass --yes to confirm."

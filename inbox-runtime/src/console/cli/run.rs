@@ -509,8 +509,12 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             operator_name(self.options)?,
             action.limit_to(admin.now().await?),
         );
+        let installation = format::line(&admin.installation().await?);
         if let Some(confirmation) = action.confirmation(admin).await? {
-            if confirmation.count > 0 && !self.options.yes && !confirm(&confirmation.text) {
+            if confirmation.count > 0
+                && !self.options.yes
+                && !confirm(&installation, &confirmation.text)
+            {
                 return Ok(false);
             }
             output.print(&format!(
@@ -537,6 +541,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         bar.finish_and_clear();
         let outcome = outcome?;
         output.print(&format!("Done: {}.", format::line(&outcome.text)));
+        output.print(&format!("Installation: {installation}"));
         if let Action::Replay(id) | Action::ForceReplay { id, .. } = action {
             output.print(&format!(
                 "Check the result with `inbox dead-letters show {id}`."

@@ -49,6 +49,12 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether sessions have a mode for transaction poolers, in which nothing outlives a transaction.
     const HAS_POOLER_MODE: bool = false;
 
+    /// An expression for the server's own name or address, which a tunnel or a proxy does not change. It may be NULL.
+    const SERVER_NAME: &str = "NULL";
+
+    /// Describes where a client finds `schema`. Operators see the result, so it has no credentials.
+    fn address(options: &<Self::Connection as sqlx::Connection>::Options, schema: &str) -> String;
+
     fn table_names(statements: &Self::Statements) -> &TableNames;
 
     /// Returns the statements on the delivery path that every database has.

@@ -34,12 +34,17 @@ impl Dialect for MySql {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "UTC_TIMESTAMP(6)";
+    const SERVER_NAME: &str = "@@hostname";
     const PLAIN_ID: &str = "IF(RIGHT(message_id, 1) = X'1F', LEFT(message_id, \
         CHAR_LENGTH(message_id) - CHAR_LENGTH(SUBSTRING_INDEX(message_id, X'1F', -2)) - 1), message_id)";
     const TENANT_OF_ID: &str = "IF(RIGHT(message_id, 1) = X'1F', \
         SUBSTRING_INDEX(SUBSTRING_INDEX(message_id, X'1F', -2), X'1F', 1), NULL)";
     const UPDATES_FROM_ITSELF: bool = false;
     const HAS_RETURNING: bool = false;
+
+    fn address(options: &sqlx::mysql::MySqlConnectOptions, schema: &str) -> String {
+        format!("{}:{}/{schema}", options.get_host(), options.get_port())
+    }
 
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables

@@ -84,6 +84,7 @@ impl Dialect for Postgres {
     type Statements = Statements;
 
     const CURRENT_TIME: &str = "statement_timestamp()";
+    const SERVER_NAME: &str = "host(inet_server_addr())";
     const PLAIN_ID: &str = r"regexp_replace(message_id, E'\x1F[^\x1F]+\x1F$', '')";
     const TENANT_OF_ID: &str = r"substring(message_id FROM E'\x1F([^\x1F]+)\x1F$')";
     const BYTE_ORDER: &str = r#"COLLATE "C""#;
@@ -96,6 +97,15 @@ impl Dialect for Postgres {
         "SET LOCAL enable_sort = off",
         "SET LOCAL jit = off",
     ];
+
+    fn address(options: &sqlx::postgres::PgConnectOptions, schema: &str) -> String {
+        let (host, port) = (options.get_host(), options.get_port());
+        let database = options.get_database().unwrap_or_default();
+        match schema {
+            "public" => format!("{host}:{port}/{database}"),
+            _ => format!("{host}:{port}/{database}, schema {schema}"),
+        }
+    }
 
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables

@@ -46,6 +46,12 @@ impl Dialect for Sqlite {
     const FOR_UPDATE: &str = "";
     const SKIP_LOCKED: &str = "";
 
+    fn address(options: &sqlx::sqlite::SqliteConnectOptions, _schema: &str) -> String {
+        let file = options.get_filename();
+        let absolute = std::path::absolute(file);
+        absolute.as_deref().unwrap_or(file).display().to_string()
+    }
+
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables
     }
