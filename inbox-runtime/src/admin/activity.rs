@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::maintenance::estimate::CatchUp;
-use crate::maintenance::reports::{LastError, MessageCounts};
+use crate::maintenance::reports::MessageCounts;
+use crate::observe::LastError;
 use crate::settings::Subscription;
 
 /// The activity of one consumer across all processes.

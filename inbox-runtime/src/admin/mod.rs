@@ -47,7 +47,8 @@ pub use crate::db::{
     StoredMessage, Unfinished, UnknownReason, WaitingEntry, WaitingState,
 };
 pub use crate::maintenance::estimate::CatchUp;
-pub use crate::maintenance::reports::{LastError, MessageCounts};
+pub use crate::maintenance::reports::MessageCounts;
+pub use crate::observe::LastError;
 pub use crate::settings::Subscription;
 #[doc(inline)]
 pub use inbox_core::InvalidDocument;

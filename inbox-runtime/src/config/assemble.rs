@@ -20,7 +20,7 @@ use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
 use crate::observe::{
     Alerts, BacklogTracker, Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters,
-    SourceTracker, Subject,
+    SourceTracker, Subject, Workers,
 };
 use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, Turnstiles, listens_to};
@@ -282,6 +282,12 @@ fn register<Db: InboxDatabase>(
         idle_timeout: spec.timeout.saturating_add(IDLE_MARGIN),
     };
     let workers = config.workers_of(spec.consumer);
+    let calls = config.calls_of(&spec);
+    let mut counters = Counters::new(alerts.about(Subject::handler(&spec)));
+    counters.activity.workers = Workers {
+        limit: calls.unwrap_or(workers),
+        make_calls: calls.is_some(),
+    };
     let mut hooks = candidate.hooks;
     hooks
         .middleware
@@ -314,11 +320,11 @@ fn register<Db: InboxDatabase>(
             spec.messages_per_transaction.unwrap_or(1),
             config.skip_slow_start,
         ),
-        counters: Arc::new(Counters::new(alerts.about(Subject::handler(&spec)))),
+        counters: Arc::new(counters),
     });
     Some(Arc::new(Subscriber {
         lane: consumers.iter().position(|name| *name == spec.consumer)?,
-        worker_kind: match config.calls_of(&spec) {
+        worker_kind: match calls {
             Some(_) => WorkerKind::Calls,
             None => WorkerKind::Ordinary,
         },

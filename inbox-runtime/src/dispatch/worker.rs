@@ -29,6 +29,8 @@ pub(crate) async fn run_worker<Db: InboxDatabase>(
     while let Some(work) = worker.take_work().await {
         match work {
             Work::Group(mut group) => {
+                let counters = Arc::clone(&group.subscriber.handler.counters);
+                let _busy = counters.activity.occupy_worker();
                 worker.run(&mut group).await;
                 worker.settler.conn.release();
                 worker.settler.settle(group.into_jobs()).await;

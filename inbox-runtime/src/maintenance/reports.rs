@@ -1,7 +1,7 @@
 //! The documents in `inbox_reports`. Other versions read them too, so fields are only added.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -94,16 +94,6 @@ impl MessageCounts {
         self.failures = self.failures.saturating_add(more.failures);
         self.dead_letters = self.dead_letters.saturating_add(more.dead_letters);
     }
-}
-
-/// A consumer's most recent failure.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct LastError {
-    /// When the failure happened, by the clock of its process.
-    pub at: SystemTime,
-    /// The error. It can quote a message, so escape it before you display it.
-    pub text: String,
 }
 
 /// The last measurement of the tables.

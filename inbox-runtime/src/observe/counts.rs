@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::activity::ActivityTracker;
 use super::alerts::{AlertKind, Alerts};
 use super::event::Event;
 use super::metrics::Meters;
@@ -102,6 +103,7 @@ impl Counts {
 pub(crate) struct Counters {
     events: [AtomicU64; Event::ALL.len()],
     pub(crate) meters: Meters,
+    pub(crate) activity: ActivityTracker,
     /// The alerts about this handler or source.
     pub(crate) alerts: Alerts,
     failed_in_a_row: Level,
@@ -141,6 +143,7 @@ impl Counters {
         };
         Self {
             events: Default::default(),
+            activity: ActivityTracker::new(),
             meters: Meters::new(consumer.unwrap_or_default()),
             failed_in_a_row: level(AlertKind::Failing, failing_after, IS_FAILING),
             unknown_in_a_row: level(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED),
@@ -176,6 +179,11 @@ impl Counters {
 
     pub(crate) fn record_failed_run(&self) {
         self.failed_in_a_row.increment();
+    }
+
+    /// Records how long one call of the handler took, however it ended.
+    pub(crate) fn record_call(&self, time: Duration) {
+        self.activity.times.record(time);
     }
 
     /// Reports the source as held until the guard is dropped.

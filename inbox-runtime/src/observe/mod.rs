@@ -1,5 +1,6 @@
 //! Counts, health, alerts, metrics, traces, clock checks and fail points. The stages call them, never the reverse.
 
+mod activity;
 mod alerts;
 mod backlog;
 mod clock;
@@ -7,12 +8,15 @@ mod counts;
 mod event;
 mod fail_point;
 mod health;
+mod histogram;
 mod metrics;
 mod monitor;
 mod relay;
 mod throttle;
 mod trace;
 
+pub use activity::LastError;
+pub(crate) use activity::{Activity, Workers};
 pub(crate) use alerts::{ALERT_AFTER, Alerts, log_alerts};
 pub use alerts::{Alert, AlertKind, LOG_FILTER, Subject};
 pub(crate) use backlog::BacklogTracker;
@@ -25,6 +29,7 @@ pub use fail_point::FailPoint;
 pub(crate) use fail_point::FailPointHook;
 pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
+pub(crate) use histogram::Histogram;
 pub(crate) use metrics::{SourceMeters, record_table_stats};
 pub use monitor::Monitor;
 pub(crate) use monitor::SourceTracker;

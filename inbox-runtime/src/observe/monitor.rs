@@ -1,12 +1,13 @@
 //! The handle to an inbox's counters and health.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use super::activity::Activity;
 use super::alerts::AlertKind::{BreakerOpen, Failing, Paused};
 use super::alerts::Alerts;
 use super::backlog::{BacklogCount, BacklogTracker};
@@ -125,6 +126,15 @@ impl Monitor {
         let consumers =
             consumers.filter_map(|name| self.consumer(&name).map(|counts| (name, counts)));
         consumers.chain([(String::new(), unrouted)])
+    }
+
+    /// Returns each consumer's handler times, busy time and last error.
+    pub(crate) fn activity(&self) -> BTreeMap<String, Activity> {
+        let mut all = BTreeMap::<_, Activity>::new();
+        for (name, counters) in &self.0.consumers {
+            all.entry(name.clone()).or_default().add(&counters.activity);
+        }
+        all
     }
 
     /// Updates the health gauges every second. Runs until dropped.

@@ -22,6 +22,21 @@ pub(super) enum Abort<Db: InboxDatabase> {
     Collision,
 }
 
+impl<Db: InboxDatabase> Abort<Db> {
+    /// Returns the error to show to operators. Conflicts and postponements are routine, and would displace real errors.
+    pub(super) fn error(&self) -> Option<FailureText> {
+        match self {
+            Self::Failed(failure) => match classify(failure.kind, failure.cause) {
+                Class::Infrastructure(Fault::Conflict) | Class::Postponed(_) => None,
+                _ => Some(failure.text.clone()),
+            },
+            Self::UnknownCommit(error) => Some(FailureText::of_error(error)),
+            Self::Blocked(Blocked::Undecodable(text), _) => Some(text.clone()),
+            Self::Retry(_) | Self::Blocked(..) | Self::Collision => None,
+        }
+    }
+}
+
 impl<Db: InboxDatabase> From<Retry> for Abort<Db> {
     fn from(retry: Retry) -> Self {
         Self::Retry(retry)

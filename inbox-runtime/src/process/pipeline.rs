@@ -78,6 +78,9 @@ pub(crate) async fn process<Db: InboxDatabase>(
                     if let Abort::Failed(failure) = &abort {
                         error = error_type::of_failure(failure);
                     }
+                    if let Some(text) = abort.error() {
+                        group.handler.counters.activity.record_error(text.as_str());
+                    }
                     // Recovery can take long, and other workers could run the next group meanwhile.
                     conn.claimed_ahead = None;
                     lookahead.cancel();

@@ -35,6 +35,7 @@ pub(crate) fn not_stored(message: &Message<'_>, what: &str, error: &sqlx::Error)
     tracing::error_span!("inbox.store", source = message.source, message_id, bytes)
         .in_scope(|| alerts.report_fault(AlertKind::NotStored, &what, error.as_str()));
     message.counters.count(Event::NotStored);
+    message.counters.activity.record_error(error.as_str());
     Retry::INFRASTRUCTURE
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Suspended<Db: InboxDatabase> {
     state: State<Db>,
     requests: mpsc::UnboundedReceiver<StepRequest<Db>>,
     /// The rest of the handler's timeout. The time that the worker spends on its requests does not count.
-    time_left: Duration,
+    pub(super) time_left: Duration,
 }
 
 enum State<Db: InboxDatabase> {

@@ -40,6 +40,9 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
     /// Whether an UPDATE can select from its own table.
     const UPDATES_FROM_ITSELF: bool = true;
 
+    /// Whether a subquery in FROM can refer to the tables before it.
+    const HAS_LATERAL: bool = false;
+
     /// Whether an INSERT can have RETURNING.
     const HAS_RETURNING: bool = true;
 

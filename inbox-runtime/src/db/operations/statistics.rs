@@ -1,5 +1,6 @@
 //! Measures the backlog and the size of the tables. Counts are bounded, and nothing is locked.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +17,7 @@ use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::tables::outbox::{OutboxRows, OutboxSize};
+use crate::db::tables::stored::IS_CLAIMED;
 
 const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
 
@@ -116,6 +118,59 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
                 .size()
                 .await?,
         })
+    }
+
+    /// Counts each recorded consumer's messages that only wait for their turn, up to [`OutboxSize::MAX_COUNT`].
+    pub(crate) async fn due(&mut self) -> sqlx::Result<BTreeMap<String, u64>> {
+        let names = Query::<Db>::new(format!(
+            "SELECT consumer_name FROM {}",
+            self.tables.consumers
+        ));
+        let mut due = BTreeMap::new();
+        for row in names.uncached().all(self.conn).await? {
+            let consumer = row.text(0)?;
+            let select = self.select_due(&consumer);
+            let count = one_row::<Db>(self.conn, select).await?.integer(0)?;
+            due.insert(consumer, MAX_COUNT.min(count));
+        }
+        Ok(due)
+    }
+
+    /// Counts the pending rows that are due, and the due rows of ordering keys that are moving.
+    ///
+    /// The search starts from the heads, so it need not read the rows of a blocked or delayed key. A head that has just
+    /// ended counts too, because a key with a fast handler spends much of its time in that state. Each ORDER BY selects
+    /// an index: with only a LIMIT, the planner may prefer to scan the table.
+    fn select_due(&self, consumer: &str) -> String {
+        let table = &self.tables.messages;
+        let is_ours = format!("consumer_name = {}", Db::text_literal(consumer));
+        let is_due = Db::is_reached("next_attempt_at", Db::CURRENT_TIME);
+        let [new, retries] = [0, 1].map(|is_retry| {
+            format!(
+                "SELECT * FROM (SELECT ordering_key FROM {table} WHERE status = 'pending' AND {is_ours} \
+                 AND is_retry = {is_retry} AND {is_due} ORDER BY next_attempt_at LIMIT {MAX_COUNT}) AS sample"
+            )
+        });
+        let of_key = format!(
+            "{table} WHERE {is_ours} AND ordering_key = moving_key AND status >= 'pending'"
+        );
+        // With a plain join, or with `=` on the status, PostgreSQL may choose a plan that reads other keys' rows.
+        let followers = match Db::HAS_LATERAL {
+            true => format!(
+                "LATERAL (SELECT next_attempt_at FROM {of_key} AND status >= 'waiting' \
+                 ORDER BY status, id LIMIT {MAX_COUNT}) AS follower"
+            ),
+            false => format!("{of_key} AND status = 'waiting'"),
+        };
+        format!(
+            "WITH due AS ({new} UNION ALL {retries}), \
+             claimed AS (SELECT consumer_name, ordering_key FROM {table} WHERE {IS_CLAIMED} \
+                 ORDER BY claimed_at LIMIT {MAX_COUNT}), \
+             moving AS (SELECT ordering_key AS moving_key FROM due \
+                 UNION SELECT ordering_key FROM claimed WHERE {is_ours}), \
+             queued AS (SELECT next_attempt_at FROM moving CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
+             SELECT (SELECT count(*) FROM due) + (SELECT count(*) FROM queued WHERE {is_due})"
+        )
     }
 
     /// Returns when the oldest open dead letter was written.

@@ -89,6 +89,7 @@ impl Dialect for Postgres {
     const TENANT_OF_ID: &str = r"substring(message_id FROM E'\x1F([^\x1F]+)\x1F$')";
     const BYTE_ORDER: &str = r#"COLLATE "C""#;
     const HAS_PARTITIONS: bool = true;
+    const HAS_LATERAL: bool = true;
     const KEEPS_PLANS: bool = true;
     const HAS_POOLER_MODE: bool = true;
     const BY_INDEX: &[&str] = &[

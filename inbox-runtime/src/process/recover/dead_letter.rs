@@ -461,6 +461,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
     if letter.reason == DeadLetterReason::Collision {
         message.counters.count(Event::Collision);
     }
+    message.counters.activity.record_error(letter.text.as_str());
     tracing::error!(
         consumer = letter.consumer,
         message_id = letter.id.map(StoredId::id),

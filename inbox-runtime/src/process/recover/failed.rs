@@ -155,6 +155,7 @@ fn postpone<Db: InboxDatabase>(
                 failure,
                 "the handler's transaction keeps conflicting with others"
             );
+            handler.counters.activity.record_error(failure);
             delay = delay.max(handler.retry.after_failure(1));
         }
         Fault::Connection => alerts.report_fault(

@@ -1,5 +1,7 @@
 //! The claim and handle stages for a handler that has made its external calls. Its message is alone in its group.
 
+use std::time::Instant;
+
 use super::claim::insert_claims;
 use super::handle::{abort, set_causes};
 use super::starts::Start;
@@ -40,7 +42,10 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     set_causes(cx, group.handler, &mut session, group.members.iter());
     let (handler, member) = group.first();
     let message = member.incoming(cx, handler);
+    let in_steps = handler.spec.timeout.saturating_sub(suspended.time_left);
+    let resumed = Instant::now();
     let finished = Box::pin(suspended.finish(cx, handler, message, session)).await;
+    handler.counters.record_call(in_steps + resumed.elapsed());
     let (session, called) = finished.map_err(Abort::Failed)?;
     let handled = called.and_then(|returned| {
         response::set(&mut member.message, returned).map_err(Unhandled::Failed)

@@ -3,6 +3,7 @@
 //! A crash here rolls back the claim and the effect together.
 
 use std::borrow::Cow;
+use std::time::Instant;
 
 use inbox_core::__private::{ErrorClass, with_middleware};
 use inbox_core::{Incoming, Response};
@@ -147,7 +148,9 @@ async fn call<Db: InboxDatabase>(
         )
         .await
     };
+    let began = Instant::now();
     let ended = supervise(cx, handler.spec.timeout, running).await;
+    handler.counters.record_call(began.elapsed());
     interpret(cx, ended, session, messages.len())
 }
 

@@ -33,6 +33,7 @@ pub(crate) use lease::{FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessa
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
 pub(crate) use park::WaitingMessage;
+pub(in crate::db) use poll::IS_CLAIMED;
 pub use reassign::Reassignment;
 pub(crate) use receipt::{StoreOutcome, StoredCopy};
 pub use replay::{ReplayRecord, ReplayRequest};

@@ -14,7 +14,8 @@ use crate::db::tables::standbys::{RecordedStandbys, Standbys};
 use crate::db::values::owner::Owner;
 
 /// The condition for leases and reminders. MySQL's index begins with the status.
-const IS_CLAIMED: &str = "status IN ('processing', 'done', 'dead') AND claimed_at IS NOT NULL";
+pub(in crate::db) const IS_CLAIMED: &str =
+    "status IN ('processing', 'done', 'dead') AND claimed_at IS NOT NULL";
 
 /// The result of polling the messages table.
 #[derive(Debug, Clone, PartialEq, Eq)]
