@@ -240,7 +240,7 @@ inbox_core::debug_as_display!(AdminError);
 
 impl AdminError {
     /// Returns `true` if a bulk action can continue with the next entry.
-    pub(super) const fn concerns_one_entry(&self) -> bool {
+    pub(crate) const fn concerns_one_entry(&self) -> bool {
         matches!(
             self,
             Self::DeadLetterNotFound { .. }
@@ -248,6 +248,10 @@ impl AdminError {
                 | Self::Erased { .. }
                 | Self::Conflict { .. }
                 | Self::Changed { .. }
+                | Self::NotWaiting { .. }
+                | Self::NotBlocked { .. }
+                | Self::NoDeadLetter { .. }
+                | Self::NotInOutbox { .. }
                 | Self::Busy { .. }
         )
     }

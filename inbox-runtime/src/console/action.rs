@@ -1,53 +1,37 @@
 //! The actions that the CLI and the dashboard offer, with their confirmation prompts and `Admin` calls.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use super::format;
-use super::tables::why_waiting;
+use super::format::{self, plural};
+use super::outcome::{Outcome, total};
+use super::rows::{FORGETTING, RowAction};
 use crate::admin::{
-    Admin, AdminError, BulkReport, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
-    Reassignment, ReplayOutcome, ReplayRequest, WaitingState,
+    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
+    Reassignment, ReplayRequest,
 };
 use crate::db::InboxDatabase;
 use crate::wording::list;
 
-const FORGETTING: &str = "and let later copies run the handler and the dead-letter hook again";
-
 #[derive(Debug)]
 pub(super) enum Action {
-    Replay(i64),
-    ForceReplay {
-        id: i64,
-        /// The last replay that the operator knows about.
-        replayed_at: Option<SystemTime>,
-    },
+    Rows(RowAction, BTreeSet<i64>),
     ReplayAll(Filter),
     ForceReplayAll(Filter),
-    Discard(i64),
     DiscardAll(Filter),
-    Forget(i64),
     ForgetAll(Filter),
-    RetryNow {
-        filter: Filter,
-        /// The only message to retry, or `None` for a bulk action.
-        id: Option<i64>,
-    },
-    DeadLetter(i64),
+    RetryAllNow(Filter),
     Reassign(Reassignment),
-    Resume(i64),
-    Skip(i64),
     ReplayProcessed {
         filter: Filter,
         id: String,
         reason: String,
     },
-    RetryOutbox(i64),
     RetryAllOutbox,
     RedirectOutbox {
         from: String,
         to: String,
     },
-    DiscardOutbox(i64),
     Resend(Filter),
     CancelResend(Option<String>),
     AcceptBroker(String),
@@ -85,20 +69,10 @@ pub(super) struct Confirmation {
     pub(super) count: u64,
 }
 
-pub(super) struct Outcome {
-    pub(super) text: String,
-    pub(super) changed: u64,
-    /// One error for each entry that a bulk action could not change.
-    pub(super) errors: Vec<String>,
-}
-
 impl Action {
-    /// Retries one waiting message, or all that match the filter.
-    pub(super) fn retry_now(mut filter: Filter, id: Option<i64>) -> Self {
-        if let Some(id) = id {
-            filter = filter.id(id);
-        }
-        Self::RetryNow { filter, id }
+    /// Applies `action` once to each of the rows, even if an id is repeated.
+    pub(super) fn rows(action: RowAction, ids: impl IntoIterator<Item = i64>) -> Self {
+        Self::Rows(action, ids.into_iter().collect())
     }
 
     /// Excludes messages that fail or are processed after `time`, for example while the operator reads the prompt.
@@ -135,11 +109,11 @@ impl Action {
         let count = self.count(admin).await?;
         let counted = |noun| format!("{count} {noun}{}", plural(count));
         let text = match self {
-            Self::Replay(_)
-            | Self::Resume(_)
-            | Self::ResumeConsumer(_)
-            | Self::CreatePartitions(_)
-            | Self::RetryOutbox(_) => return Ok(None),
+            Self::Rows(action, ids) => match action.describe(admin, ids).await? {
+                Some(text) => text,
+                None => return Ok(None),
+            },
+            Self::ResumeConsumer(_) | Self::CreatePartitions(_) => return Ok(None),
             Self::PauseConsumer(name) => match pause_effect(admin, name).await? {
                 Some(effect) => format!("pause consumer `{name}`{effect}"),
                 None => return Ok(None),
@@ -151,43 +125,25 @@ impl Action {
                 "close the circuit breakers of `{name}`, and dead-letter the messages that still fail, including one \
                  that holds a source to keep its order"
             ),
-            Self::ForceReplay { id, .. } => format!(
-                "replay dead letter {id} although its message may have been processed, which may apply it twice"
-            ),
             Self::ReplayAll(filter) => format!("replay {} ({filter})", counted("dead letter")),
             Self::ForceReplayAll(filter) => format!(
                 "replay {} ({filter}) although claims may have expired, which may apply messages twice",
                 counted("dead letter")
             ),
-            Self::Discard(id) => format!("permanently delete dead letter {id} and its message"),
             Self::DiscardAll(filter) => {
                 format!("permanently delete {} ({filter})", counted("dead letter"))
             }
-            Self::Forget(id) => format!("permanently delete dead letter {id}, {FORGETTING}"),
             Self::ForgetAll(filter) => format!(
                 "permanently delete {} ({filter}), {FORGETTING}",
                 counted("dead letter")
             ),
-            Self::RetryNow { id: Some(id), .. } => match admin.messages().get(*id).await?.entry {
-                entry if entry.state == WaitingState::Scheduled => {
-                    let due = format::timestamp(entry.next_attempt_at);
-                    format!("run message {id} now, although it is scheduled for {due}")
-                }
-                _ => return Ok(None),
-            },
-            Self::DeadLetter(id) => format!(
-                "dead-letter message {id}, and run any later messages of its ordering key without it"
-            ),
-            Self::RetryNow { filter, .. } => {
+            Self::RetryAllNow(filter) => {
                 format!("retry {} now ({filter})", counted("waiting message"))
             }
             Self::Reassign(change) if change.to_consumer.is_some() => format!(
                 "reassign {change}, where they start over without their step results and order"
             ),
             Self::Reassign(change) => format!("reassign {change}"),
-            Self::Skip(head) => {
-                format!("skip message {head} and run the later messages of its ordering key")
-            }
             Self::ReplayProcessed { reason, .. } => {
                 let messages = counted("processed message");
                 format!("apply {messages} a second time ({reason})")
@@ -199,9 +155,6 @@ impl Action {
             Self::RedirectOutbox { from, to } => {
                 let messages = counted("unsent message");
                 format!("redirect {messages} from `{from}` to `{to}`")
-            }
-            Self::DiscardOutbox(id) => {
-                format!("discard outbox message {id}, so that it is not sent")
             }
             Self::AcceptIds { consumer, .. } => format!(
                 "let consumer `{consumer}` change its id rules, which applies processed messages again if they are \
@@ -267,11 +220,12 @@ impl Action {
             | Self::ForceReplayAll(filter)
             | Self::DiscardAll(filter)
             | Self::ForgetAll(filter) => admin.dead_letters().count(filter).await,
-            Self::RetryNow { filter, .. } => admin.messages().count_delayed(filter).await,
+            Self::RetryAllNow(filter) => admin.messages().count_delayed(filter).await,
             Self::ReplayProcessed { filter, .. } => admin.messages().count_processed(filter).await,
             Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
             Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
             Self::Erase(filter) => admin.count_erasable(filter).await,
+            Self::Rows(_, ids) => Ok(ids.len() as u64),
             _ => Ok(1),
         }
     }
@@ -284,61 +238,26 @@ impl Action {
     ) -> Result<Outcome, AdminError> {
         let (letters, messages, outbox) = (admin.dead_letters(), admin.messages(), admin.outbox());
         Ok(match self {
-            Self::Replay(id) => letters.replay(*id, by).await?.into(),
-            // Two operators may have confirmed the same prompt.
-            Self::ForceReplay { id, replayed_at } => match letters.get(*id).await?.entry {
-                entry if !entry.is_open() && entry.replayed_at != *replayed_at => {
-                    Outcome::new(0, "already replayed, nothing changed".to_owned())
-                }
-                _ => letters.force_replay(*id, by).await?.into(),
-            },
+            Self::Rows(action, ids) => action.run(admin, ids, by).await?,
             Self::ReplayAll(filter) => letters.replay_all(filter, by, progress).await?.into(),
             Self::ForceReplayAll(filter) => {
                 letters.force_replay_all(filter, by, progress).await?.into()
             }
-            Self::Discard(id) => letters
-                .discard(*id, by)
-                .await
-                .map(|()| total(1, "deleted"))?,
             Self::DiscardAll(filter) => letters.discard_all(filter, by, progress).await?.into(),
-            Self::Forget(id) => letters
-                .forget(*id, by)
-                .await
-                .map(|()| total(1, "forgotten"))?,
             Self::ForgetAll(filter) => letters.forget_all(filter, by, progress).await?.into(),
-            Self::RetryNow { filter, id } => {
-                let mut outcome = total(messages.retry_now(filter, by, progress).await?, "due now");
-                if let (0, Some(id)) = (outcome.changed, id) {
-                    outcome
-                        .errors
-                        .push(why_waiting(&messages.get(*id).await?.entry).to_owned());
-                }
-                outcome
+            Self::RetryAllNow(filter) => {
+                total(messages.retry_now(filter, by, progress).await?, "due now")
             }
             Self::Reassign(change) => total(messages.reassign(change, by).await?, "reassigned"),
-            Self::DeadLetter(id) => messages
-                .dead_letter(*id, by)
-                .await
-                .map(|()| total(1, "dead-lettered"))?,
-            Self::Resume(head) => messages.resume(*head, by).await?.into(),
-            Self::Skip(head) => messages
-                .skip(*head, by)
-                .await
-                .map(|()| total(1, "skipped"))?,
             Self::ReplayProcessed { filter, id, reason } => {
                 let request = ReplayRequest { id, by, reason };
                 let report = messages.replay(filter, request, progress).await?;
                 Outcome::new(report.queued, report.to_string())
             }
-            Self::RetryOutbox(id) => outbox.retry(*id, by).await.map(|()| total(1, "due now"))?,
             Self::RetryAllOutbox => total(outbox.retry_all(by).await?, "due now"),
             Self::RedirectOutbox { from, to } => {
                 total(outbox.redirect(from, to, by).await?, "redirected")
             }
-            Self::DiscardOutbox(id) => outbox
-                .discard(*id, by)
-                .await
-                .map(|()| total(1, "discarded"))?,
             Self::CancelResend(to) => {
                 total(outbox.cancel_resend(to.as_deref(), by).await?, "canceled")
             }
@@ -473,47 +392,6 @@ async fn purge_confirmation<Db: InboxDatabase>(
         text,
         count: rows + drops,
     })
-}
-
-impl Outcome {
-    const fn new(changed: u64, text: String) -> Self {
-        Self {
-            text,
-            changed,
-            errors: Vec::new(),
-        }
-    }
-}
-
-impl From<ReplayOutcome> for Outcome {
-    fn from(outcome: ReplayOutcome) -> Self {
-        Self::new(
-            (outcome == ReplayOutcome::Queued).into(),
-            outcome.to_string(),
-        )
-    }
-}
-
-impl From<BulkReport> for Outcome {
-    fn from(report: BulkReport) -> Self {
-        Self {
-            text: report.to_string(),
-            changed: report.changed,
-            errors: report
-                .errors
-                .iter()
-                .map(|(_, error)| error.to_string())
-                .collect(),
-        }
-    }
-}
-
-fn total(changed: u64, verb: &str) -> Outcome {
-    Outcome::new(changed, format!("{changed} {verb}"))
-}
-
-const fn plural(count: u64) -> &'static str {
-    if count == 1 { "" } else { "s" }
 }
 
 const fn or_more(is_capped: bool) -> &'static str {

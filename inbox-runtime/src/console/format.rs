@@ -128,6 +128,10 @@ pub(super) fn number(number: u64) -> String {
     }
 }
 
+pub(super) const fn plural(count: u64) -> &'static str {
+    if count == 1 { "" } else { "s" }
+}
+
 /// Formats a size like `1.2 MB`.
 pub(super) fn bytes(bytes: u64) -> String {
     let unit = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")]

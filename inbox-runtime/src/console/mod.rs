@@ -10,6 +10,8 @@ pub mod cli;
 mod dashboard;
 mod format;
 mod found;
+mod outcome;
+mod rows;
 mod scope;
 mod table;
 mod tables;

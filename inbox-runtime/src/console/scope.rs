@@ -18,7 +18,7 @@ impl Action {
         | Self::ForceReplayAll(filter)
         | Self::DiscardAll(filter)
         | Self::ForgetAll(filter)
-        | Self::RetryNow { filter, .. }
+        | Self::RetryAllNow(filter)
         | Self::ReplayProcessed { filter, .. }
         | Self::Erase(filter)
         | Self::Purge(filter) = self
@@ -33,22 +33,7 @@ impl Action {
         admin: &Admin<Db>,
     ) -> Result<Option<String>, AdminError> {
         let name = match self {
-            Self::ForceReplay { id, .. } | Self::Discard(id) | Self::Forget(id) => {
-                let entry = admin.dead_letters().entry(*id).await?;
-                if !entry.recipients.is_empty() {
-                    let names = list(entry.recipients.iter().map(String::as_str));
-                    return Ok(Some(format!("the consumers of its source ({names})")));
-                }
-                entry.consumer
-            }
-            Self::DeadLetter(id) | Self::RetryNow { id: Some(id), .. } => {
-                Some(admin.messages().get(*id).await?.entry.consumer)
-            }
-            Self::Skip(head) => {
-                let from_head = Filter::new().after(head.saturating_sub(1)).limit(1);
-                let key = admin.messages().blocked(&from_head).await?.entries.pop();
-                key.filter(|key| key.head == *head).map(|key| key.consumer)
-            }
+            Self::Rows(action, ids) => return action.affected_consumers(admin, ids).await,
             _ => match self.filter() {
                 Some(filter) if filter.consumer.is_none() => {
                     let all = admin.consumers().await?;
@@ -67,7 +52,7 @@ impl Action {
             | Self::ForceReplayAll(filter)
             | Self::DiscardAll(filter)
             | Self::ForgetAll(filter)
-            | Self::RetryNow { filter, .. }
+            | Self::RetryAllNow(filter)
             | Self::ReplayProcessed { filter, .. }
             | Self::Erase(filter)
             | Self::Purge(filter) => Some(filter),

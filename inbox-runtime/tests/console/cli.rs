@@ -494,7 +494,7 @@ async fn the_dashboard_is_read_only_and_local_only() {
     let (client, token) = (inbox_guarantees::http::Client::default(), "7".repeat(32));
     assert!(client.get(url).await.text().contains("read only"));
     let cookie = format!("inbox_token={token}");
-    let form = format!("token={token}&action=retry-now&sure=all-consumers");
+    let form = format!("token={token}&action=retry-all&sure=all-consumers");
     assert_eq!(
         client.post(url, &[("cookie", &cookie)], form).await.status,
         403

@@ -354,7 +354,7 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    async fn blocked_by(&self, head: i64) -> Result<BlockedKey, AdminError> {
+    pub(crate) async fn blocked_by(&self, head: i64) -> Result<BlockedKey, AdminError> {
         let filter = Filter::new().after(head.saturating_sub(1)).limit(1);
         let found = self.blocked(&filter).await?.entries.pop();
         found

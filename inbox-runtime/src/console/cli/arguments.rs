@@ -248,19 +248,19 @@ pub(super) enum DeadLetters {
         #[arg(long)]
         forget: bool,
         /// Select discarded dead letters instead of open ones
-        #[arg(long, requires = "forget", conflicts_with = "id")]
+        #[arg(long, requires = "forget", conflicts_with = "ids")]
         discarded: bool,
     },
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Target {
-    /// The id of the dead letter, as shown by `list`
-    #[arg(required_unless_present = "all", conflicts_with_all = ["all", "DeadLetterFilter"], value_parser = dead_letter_id)]
-    pub(super) id: Option<i64>,
+    /// The ids of the dead letters, as shown by `list`
+    #[arg(value_name = "ID", required_unless_present = "all", conflicts_with_all = ["all", "DeadLetterFilter"], value_parser = dead_letter_id)]
+    pub(super) ids: Vec<i64>,
     /// Select all open dead letters that match the filters
     #[arg(long)]
-    all: bool,
+    pub(super) all: bool,
     #[command(flatten)]
     pub(super) filter: DeadLetterFilter,
 }
@@ -279,15 +279,12 @@ pub(super) enum Waiting {
         /// The id of the entry, as shown by `list`
         id: i64,
     },
-    /// Dead-letter a waiting message. Later messages with its ordering key run without it
-    DeadLetter {
-        /// The id of the entry, as shown by `list`
-        id: i64,
-    },
+    /// Dead-letter waiting messages. Later messages with their ordering keys run without them
+    DeadLetter(Ids),
     /// Run waiting messages now. `--all` leaves out those that are scheduled with `not_before`
     Retry {
         #[command(flatten)]
-        target: OneOrAll,
+        target: IdsOrAll,
         #[command(flatten)]
         filter: WaitingFilter,
     },
@@ -324,10 +321,10 @@ pub(super) enum Blocked {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Retry the head, and then run the messages that it was blocking
-    Resume { head: i64 },
-    /// Unblock the ordering key without running its head
-    Skip { head: i64 },
+    /// Retry heads, and then run the messages that they were blocking
+    Resume(Ids),
+    /// Unblock ordering keys without running their heads
+    Skip(Ids),
 }
 
 #[derive(Debug, Subcommand)]
@@ -362,12 +359,12 @@ pub(super) enum Outbox {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Retry one dead or delayed message now, or all dead letters
-    Retry(OneOrAll),
+    /// Retry dead or delayed messages now, or all dead letters
+    Retry(IdsOrAll),
     /// Change the destination of unsent messages, keeping their ids and order
     Redirect { from: String, to: String },
-    /// Delete an unsent message, which unblocks later messages with the same key
-    Discard { id: i64 },
+    /// Delete unsent messages, which unblocks later messages with the same key
+    Discard(Ids),
     /// Send sent messages again with their original ids, after a broker or a receiver lost them
     Resend(SentFilter),
     /// Stop resending, and count the remaining messages as sent again
@@ -398,12 +395,20 @@ pub(super) enum Outbox {
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-pub(super) struct OneOrAll {
-    /// The id of the entry, as shown by `list`
-    pub(super) id: Option<i64>,
-    /// Retry all messages instead of one (in the outbox, all dead letters)
+pub(super) struct IdsOrAll {
+    /// The ids of the entries, as shown by `list`
+    #[arg(value_name = "ID")]
+    pub(super) ids: Vec<i64>,
+    /// Retry all messages (in the outbox, all dead letters)
     #[arg(long)]
-    all: bool,
+    pub(super) all: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Ids {
+    /// The ids in the first column of `list`
+    #[arg(required = true, value_name = "ID")]
+    pub(super) ids: Vec<i64>,
 }
 
 #[derive(Debug, Args)]

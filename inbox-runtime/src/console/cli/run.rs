@@ -14,12 +14,13 @@ use sqlx::{Connection, Pool};
 use tokio::net::TcpListener;
 
 use super::arguments::{
-    Blocked, CliCommand, Consumers, DeadLetters, Options, Outbox, Partitions, Stored, Waiting,
+    Blocked, CliCommand, Consumers, DeadLetters, Ids, Options, Outbox, Partitions, Stored, Waiting,
 };
 use super::output::{Output, confirm, print_error, write};
 use crate::admin::{Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment};
 use crate::console::action::{Action, needs_force};
 use crate::console::dashboard::Dashboard;
+use crate::console::rows::RowAction;
 use crate::console::table::Cell;
 use crate::console::{format, found, tables};
 use crate::db::InboxDatabase;
@@ -240,32 +241,35 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 return Ok(true);
             }
             CliCommand::Size => return self.size().await,
-            CliCommand::DeadLetters(DeadLetters::Replay { target, force }) => match target.id {
-                Some(id) if force => {
-                    let replayed_at = admin.dead_letters().get(id).await?.entry.replayed_at;
-                    Action::ForceReplay { id, replayed_at }
+            CliCommand::DeadLetters(DeadLetters::Replay { target, force }) => match target.all {
+                false if force => {
+                    let known_until = Some(admin.now().await?);
+                    Action::rows(RowAction::ForceReplay { known_until }, target.ids)
                 }
-                Some(id) => Action::Replay(id),
-                None if force => Action::ForceReplayAll(target.filter.build()),
-                None => Action::ReplayAll(target.filter.build()),
+                false => Action::rows(RowAction::Replay, target.ids),
+                true if force => Action::ForceReplayAll(target.filter.build()),
+                true => Action::ReplayAll(target.filter.build()),
             },
             CliCommand::DeadLetters(DeadLetters::Discard {
                 target,
                 forget,
                 discarded,
-            }) => match target.id {
-                Some(id) if forget => Action::Forget(id),
-                Some(id) => Action::Discard(id),
-                None if discarded => {
+            }) => match target.all {
+                false if forget => Action::rows(RowAction::Forget, target.ids),
+                false => Action::rows(RowAction::Discard, target.ids),
+                true if discarded => {
                     Action::ForgetAll(target.filter.build().state(DeadLetterState::Discarded))
                 }
-                None if forget => Action::ForgetAll(target.filter.build()),
-                None => Action::DiscardAll(target.filter.build()),
+                true if forget => Action::ForgetAll(target.filter.build()),
+                true => Action::DiscardAll(target.filter.build()),
             },
-            CliCommand::Waiting(Waiting::Retry { target, filter }) => {
-                Action::retry_now(filter.build(), target.id)
+            CliCommand::Waiting(Waiting::Retry { target, filter }) => match target.all {
+                true => Action::RetryAllNow(filter.build()),
+                false => Action::rows(RowAction::RetryNow(filter.build().into()), target.ids),
+            },
+            CliCommand::Waiting(Waiting::DeadLetter(Ids { ids })) => {
+                Action::rows(RowAction::DeadLetter, ids)
             }
-            CliCommand::Waiting(Waiting::DeadLetter { id }) => Action::DeadLetter(id),
             CliCommand::Waiting(Waiting::Reassign {
                 consumer,
                 source,
@@ -281,8 +285,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 to_type,
                 to_consumer,
             }),
-            CliCommand::Blocked(Blocked::Resume { head }) => Action::Resume(head),
-            CliCommand::Blocked(Blocked::Skip { head }) => Action::Skip(head),
+            CliCommand::Blocked(Blocked::Resume(Ids { ids })) => {
+                Action::rows(RowAction::Resume, ids)
+            }
+            CliCommand::Blocked(Blocked::Skip(Ids { ids })) => Action::rows(RowAction::Skip, ids),
             CliCommand::Stored(Stored::Replay {
                 filter,
                 replay_id,
@@ -292,9 +298,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 id: replay_id,
                 reason,
             },
-            CliCommand::Outbox(Outbox::Retry(target)) => target
-                .id
-                .map_or(Action::RetryAllOutbox, Action::RetryOutbox),
+            CliCommand::Outbox(Outbox::Retry(target)) => match target.all {
+                true => Action::RetryAllOutbox,
+                false => Action::rows(RowAction::RetryOutbox, target.ids),
+            },
             CliCommand::Outbox(Outbox::Redirect { from, to }) => {
                 Action::RedirectOutbox { from, to }
             }
@@ -302,7 +309,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Outbox(Outbox::CancelResend { destination }) => {
                 Action::CancelResend(destination)
             }
-            CliCommand::Outbox(Outbox::Discard { id }) => Action::DiscardOutbox(id),
+            CliCommand::Outbox(Outbox::Discard(Ids { ids })) => {
+                Action::rows(RowAction::DiscardOutbox, ids)
+            }
             CliCommand::ClearMissed { source } => Action::ClearMissed(source),
             CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),
             CliCommand::Consumers(Consumers::CloseBreaker { consumer }) => {
@@ -542,7 +551,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let outcome = outcome?;
         output.print(&format!("Done: {}.", format::line(&outcome.text)));
         output.print(&format!("Installation: {installation}"));
-        if let Action::Replay(id) | Action::ForceReplay { id, .. } = action {
+        if let Action::Rows(RowAction::Replay | RowAction::ForceReplay { .. }, ids) = &action
+            && let Some(id) = ids.first()
+        {
             output.print(&format!(
                 "Check the result with `inbox dead-letters show {id}`."
             ));
@@ -550,7 +561,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         if matches!(action, Action::Resend(_)) {
             output.print("Running relays send them now. `inbox status` shows how many are unsent.");
         }
-        for error in outcome.errors.iter().take(MAX_ERRORS_SHOWN) {
+        let shown = match &action {
+            Action::Rows(_, ids) => ids.len(),
+            _ => MAX_ERRORS_SHOWN,
+        };
+        for error in outcome.errors.iter().take(shown) {
             print_error(error);
         }
         let is_ok = outcome.errors.is_empty();

@@ -12,6 +12,7 @@ use super::request::{PageError, PageRequest, Params, microseconds};
 use crate::admin::{Admin, AdminError};
 use crate::console::action::Action;
 use crate::console::format::line;
+use crate::console::rows::RowAction;
 use crate::db::InboxDatabase;
 
 /// How long the browser waits for an action. A slower one continues in the background.
@@ -68,7 +69,10 @@ pub(super) async fn change<Db: InboxDatabase>(
     }
     if matches!(
         action,
-        Action::Discard(_) | Action::DeadLetter(_) | Action::RetryNow { .. }
+        Action::Rows(
+            RowAction::Discard | RowAction::Forget | RowAction::DeadLetter | RowAction::RetryNow(_),
+            _
+        )
     ) {
         back = back.without("id");
     }
@@ -92,32 +96,32 @@ fn action(form: &Params) -> Result<Action, PageError> {
 }
 
 fn message_action(form: &Params) -> Result<Action, PageError> {
-    Ok(
-        match (
-            form.get("action").unwrap_or_default(),
-            form.number("target")?,
-        ) {
-            ("replay", Some(id)) => Action::Replay(id),
-            ("force-replay", Some(id)) => Action::ForceReplay {
-                id,
-                replayed_at: None,
-            },
-            ("replay-all", None) => Action::ReplayAll(form.filter()?),
-            ("discard", Some(id)) => Action::Discard(id),
-            ("forget", Some(id)) => Action::Forget(id),
-            ("discard-all", None) => Action::DiscardAll(form.filter()?),
-            ("retry-now", id) => Action::retry_now(form.filter()?, id),
-            ("dead-letter", Some(id)) => Action::DeadLetter(id),
-            ("erase", None) => Action::Erase(form.filter()?),
-            ("resume", Some(head)) => Action::Resume(head),
-            ("skip", Some(head)) => Action::Skip(head),
-            ("outbox-retry", id) => id.map_or(Action::RetryAllOutbox, Action::RetryOutbox),
-            ("outbox-resend", None) => Action::Resend(form.filter()?),
-            ("outbox-discard", Some(id)) => Action::DiscardOutbox(id),
-            _ => {
-                let text = "the action is unknown, or needs a `target`";
-                return Err(PageError(StatusCode::BAD_REQUEST, text.to_owned()));
-            }
-        },
-    )
+    let invalid = |text: &str| PageError(StatusCode::BAD_REQUEST, text.to_owned());
+    let ids = Vec::from_iter(form.number("target")?);
+    // An action on all rows has a name of its own, so that an empty selection cannot be mistaken for it.
+    let action = match form.get("action").unwrap_or_default() {
+        name if ids.is_empty() => {
+            return Ok(match name {
+                "replay-all" => Action::ReplayAll(form.filter()?),
+                "discard-all" => Action::DiscardAll(form.filter()?),
+                "retry-all" => Action::RetryAllNow(form.filter()?),
+                "erase" => Action::Erase(form.filter()?),
+                "outbox-retry-all" => Action::RetryAllOutbox,
+                "outbox-resend" => Action::Resend(form.filter()?),
+                _ => return Err(invalid("nothing is selected; select at least one row")),
+            });
+        }
+        "replay" => RowAction::Replay,
+        "force-replay" => RowAction::ForceReplay { known_until: None },
+        "discard" => RowAction::Discard,
+        "forget" => RowAction::Forget,
+        "retry-now" => RowAction::RetryNow(form.filter()?.into()),
+        "dead-letter" => RowAction::DeadLetter,
+        "resume" => RowAction::Resume,
+        "skip" => RowAction::Skip,
+        "outbox-retry" => RowAction::RetryOutbox,
+        "outbox-discard" => RowAction::DiscardOutbox,
+        _ => return Err(invalid("the action is unknown, or takes no `target`")),
+    };
+    Ok(Action::rows(action, ids))
 }

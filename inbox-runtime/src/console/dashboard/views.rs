@@ -280,7 +280,7 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
     let content = html! {
         div.heading {
             h1 { (delayed.title) }
-            @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-now", None)) }
+            @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-all", None)) }
         }
         (filter_form(&request.params, WAITING_FIELDS, has_tenants))
         (table(&delayed, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
@@ -348,7 +348,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
     let content = html! {
         div.heading {
             h1 { "Outbox" }
-            @if size.dead > 0 { (button(request, "Retry all dead letters…", "outbox-retry", None)) }
+            @if size.dead > 0 { (button(request, "Retry all dead letters…", "outbox-retry-all", None)) }
         }
         div.tiles {
             @for (state, count) in counts {
