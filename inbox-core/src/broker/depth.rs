@@ -16,8 +16,8 @@
 pub enum QueueDepth {
     /// The number of messages that are ready for delivery. The inbox adds the unsettled deliveries of its processes.
     Ready(u64),
-    /// The number of messages from a log's committed position to its end, which includes unsettled deliveries.
-    Lag(u64),
+    /// The number of messages that are ready or in flight, such as a Kafka group's lag.
+    Unacknowledged(u64),
     /// Messages may be waiting, but the broker does not report how many.
     Unknown,
     /// The source has no queue, like a webhook. The inbox does not ask again.

@@ -4,6 +4,7 @@
     allow(dead_code)
 )]
 
+use std::fmt;
 use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use inbox_core::{
     BoxError, Disposition, Envelope, Gap, Headers, Place, PublishError, Purpose, Reservation,
-    SettleToken,
+    SettleToken, SourceError,
 };
 use tokio::sync::Notify;
 
@@ -73,6 +74,45 @@ impl Skipped {
     pub(super) async fn take(&self) -> Vec<Gap> {
         self.added.notified().await;
         std::mem::take(&mut lock(&self.gaps))
+    }
+}
+
+/// Keeps a connection between the calls of `Source::queue_depth`.
+///
+/// A call takes the connection, and puts it back only on success. One that fails or is canceled therefore closes it.
+pub(super) struct IdleConnection<C>(Mutex<Option<C>>);
+
+impl<C> IdleConnection<C> {
+    pub(super) const fn new() -> Self {
+        Self(Mutex::new(None))
+    }
+
+    pub(super) async fn take_or(
+        &self,
+        connecting: impl Future<Output = Result<C, SourceError>>,
+    ) -> Result<C, SourceError> {
+        let idle = lock(&self.0).take();
+        match idle {
+            Some(connection) => Ok(connection),
+            None => connecting.await,
+        }
+    }
+
+    pub(super) fn put(&self, connection: C) {
+        *lock(&self.0) = Some(connection);
+    }
+}
+
+/// A clone is empty, because a cloned source may get other settings.
+impl<C> Clone for IdleConnection<C> {
+    fn clone(&self) -> Self {
+        Self::new()
+    }
+}
+
+impl<C> fmt::Debug for IdleConnection<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("IdleConnection")
     }
 }
 

@@ -44,7 +44,7 @@ impl BacklogTracker {
         let sample = self.sample()?;
         let (at_broker, prefetched) = match sample.depth {
             QueueDepth::Ready(count) => (count, sample.unsettled as u64),
-            QueueDepth::Lag(count) => (count, 0),
+            QueueDepth::Unacknowledged(count) => (count, 0),
             _ => return None,
         };
         Some(BacklogCount {

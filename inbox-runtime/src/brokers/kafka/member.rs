@@ -9,6 +9,7 @@ use inbox_core::SourceError;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::metadata::MetadataPartition;
 
 use super::broker::{brokers, connect_error, consumer};
 use super::context::Client;
@@ -186,29 +187,37 @@ pub(super) const fn is_unreadable(error: &KafkaError) -> bool {
     )
 }
 
-/// Checks that the brokers respond, and that the topic exists and is accessible.
+/// Checks that the brokers respond, and that the topic exists and is accessible. Returns its partitions.
 pub(super) fn check_topic(
     config: &ClientConfig,
     client: &Client,
     topic: &str,
     timeout: Duration,
-) -> Result<(), SourceError> {
+) -> Result<Vec<i32>, SourceError> {
     let metadata = client
         .fetch_metadata(Some(topic), timeout)
         .map_err(|error| connect_error(config, client, &error))?;
-    let error = match metadata.topics().iter().find(|found| found.name() == topic) {
-        Some(found) => found.error().map(Code::from),
-        None => Some(Code::UnknownTopic),
+    let code = match metadata.topics().iter().find(|found| found.name() == topic) {
+        Some(found) => match found.error() {
+            None => {
+                return Ok(found
+                    .partitions()
+                    .iter()
+                    .map(MetadataPartition::id)
+                    .collect());
+            }
+            Some(error) => Code::from(error),
+        },
+        None => Code::UnknownTopic,
     };
-    Err(SourceError::new(match error {
-        None => return Ok(()),
-        Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => format!(
+    Err(SourceError::new(match code {
+        Code::UnknownTopicOrPartition | Code::UnknownTopic => format!(
             "there is no topic `{topic}` at Kafka `{}`: create it, or correct its name in `Kafka::topic`",
             brokers(config)
         ),
-        Some(Code::TopicAuthorizationFailed) => format!(
+        Code::TopicAuthorizationFailed => format!(
             "access to the topic `{topic}` is denied: grant the user READ permission on the topic and the group"
         ),
-        Some(code) => format!("the topic `{topic}` cannot be consumed ({code})"),
+        code => format!("the topic `{topic}` cannot be consumed ({code})"),
     }))
 }

@@ -11,6 +11,7 @@ mod committer;
 mod context;
 mod fetcher;
 mod gap;
+mod lag;
 mod member;
 mod message;
 mod poller;

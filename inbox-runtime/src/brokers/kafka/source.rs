@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Purpose, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Purpose, QueueDepth,
+    Reservation, Source, SourceError,
 };
 use rdkafka::config::ClientConfig;
 
 use super::broker::{Kafka, Settings, config_error, is_on};
+use super::lag::LagReader;
 use super::member::{Fencing, Options};
 use super::message::{ID, OrderedBy};
 use super::topic::Topics;
 use super::{assignment, topic};
-use crate::brokers::common::{Skipped, identifies_by_key, sole_reader};
+use crate::brokers::common::{IdleConnection, Skipped, identifies_by_key, sole_reader};
 
 const MAX_TOPIC_BYTES: usize = 249;
 
@@ -134,6 +135,7 @@ pub struct KafkaSource {
     max_payload: Option<u64>,
     fencing: Fencing,
     skipped: Skipped,
+    depth_connection: IdleConnection<LagReader>,
 }
 
 impl Kafka {
@@ -168,6 +170,7 @@ impl Kafka {
             max_payload: None,
             fencing: Fencing::default(),
             skipped: Skipped::default(),
+            depth_connection: IdleConnection::new(),
         }
     }
 }
@@ -483,6 +486,17 @@ impl Source for KafkaSource {
 
     async fn skipped(&self) -> Vec<Gap> {
         self.skipped.take().await
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        let starting = async {
+            let (config, token) = self.cluster.locate(self.config()).await?;
+            LagReader::start(config, token, self.topics.iter().cloned().collect())
+        };
+        let reader = self.depth_connection.take_or(starting).await?;
+        let lag = reader.read().await?;
+        self.depth_connection.put(reader);
+        Ok(QueueDepth::Unacknowledged(lag))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

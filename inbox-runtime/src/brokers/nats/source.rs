@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, QueueDepth, Reservation,
+    Source, SourceError,
 };
 use serde_json::json;
 
@@ -18,7 +18,7 @@ use super::consumer::ConsumerInfo;
 use super::declaration::ConsumerDeclaration;
 use super::gap::Positions;
 use super::{assignment, message};
-use crate::brokers::common::{deleted_unread, lock, sole_reader};
+use crate::brokers::common::{IdleConnection, deleted_unread, lock, sole_reader};
 
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
@@ -110,6 +110,7 @@ pub struct JetStreamSource {
     was_opened: Arc<AtomicBool>,
     /// The positions at the last check for a gap.
     positions: Arc<Mutex<Option<Positions>>>,
+    depth_connection: IdleConnection<Connection>,
 }
 
 impl Nats {
@@ -137,6 +138,7 @@ impl Nats {
             was_lost: Arc::default(),
             was_opened: Arc::default(),
             positions: Arc::default(),
+            depth_connection: IdleConnection::new(),
         }
     }
 }
@@ -423,6 +425,18 @@ impl Source for JetStreamSource {
             ));
         }
         Ok(broker_info)
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        let id = &self.consumer;
+        let connection = self.depth_connection.take_or(self.broker.connect()).await?;
+        let consumer = connection.consumer_info(id).await.map_err(|error| {
+            SourceError::new(format!("cannot count the messages of the {id} ({error})"))
+        })?;
+        self.depth_connection.put(connection);
+        // `num_ack_pending` is left out, because it includes the messages that were nacked with a delay.
+        let ready = consumer["num_pending"].as_u64();
+        Ok(ready.map_or(QueueDepth::Unknown, QueueDepth::Ready))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -7,7 +7,7 @@
 use inbox_core::{BrokerInfo, SourceError};
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
-use lapin::types::FieldTable;
+use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection};
 
 use super::amqp::{is_soft, reason, short};
@@ -17,6 +17,16 @@ use super::declaration::{
 
 /// More than the number of settings that a queue can have.
 const MAX_GUESSES: usize = 32;
+
+/// Returns the number of ready messages. If the queue does not exist, the server closes the channel.
+pub(super) async fn count_ready(channel: &Channel, queue: ShortString) -> lapin::Result<u32> {
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    let declaring = channel.queue_declare(queue, passive, FieldTable::default());
+    Ok(declaring.await?.message_count())
+}
 
 #[derive(Debug)]
 pub(super) struct Queue {
@@ -50,15 +60,8 @@ impl Queue {
     ) -> Result<Self, SourceError> {
         let mut queue = Self::guess(name, expected);
         let name = short(name).map_err(SourceError::new)?;
-        let passive = QueueDeclareOptions {
-            passive: true,
-            ..QueueDeclareOptions::default()
-        };
         let mut channel = queue.channel(connection).await?;
-        match channel
-            .queue_declare(name.clone(), passive, FieldTable::default())
-            .await
-        {
+        match count_ready(&channel, name.clone()).await {
             Ok(_) => queue.exists = true,
             Err(error) if is_soft(&error, &AMQPSoftError::NOTFOUND) => return Ok(queue),
             Err(error) => return Err(queue.unchecked(&error)),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, QueueDepth, Reservation,
+    Source, SourceError,
 };
 use lapin::options::{BasicConsumeOptions, BasicQosOptions};
 use lapin::types::FieldTable;
@@ -15,9 +15,9 @@ use super::amqp::{reason, short};
 use super::assignment;
 use super::broker::RabbitMq;
 use super::declaration::{Declaration, QueueKind, UNLIMITED};
-use super::queue::Queue;
+use super::queue::{Queue, count_ready};
 use super::renewal::Renewal;
-use crate::brokers::common::{identifies_by_key, sole_reader};
+use crate::brokers::common::{IdleConnection, identifies_by_key, sole_reader};
 
 /// RabbitMQ's default `consumer_timeout`.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -103,6 +103,7 @@ pub struct RabbitMqSource {
     delivery_limit: Option<u32>,
     max_payload: Option<u64>,
     orders_by_routing_key: bool,
+    depth_connection: IdleConnection<(lapin::Connection, lapin::Channel)>,
 }
 
 impl RabbitMq {
@@ -124,6 +125,7 @@ impl RabbitMq {
             delivery_limit: None,
             max_payload: None,
             orders_by_routing_key: false,
+            depth_connection: IdleConnection::new(),
         }
     }
 }
@@ -449,6 +451,23 @@ impl Source for RabbitMqSource {
             .add_warnings(broker_info)
             .problems(queue.problem())
             .problems(self.limit_problem(Some(&queue), limits)))
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        let name = short(&self.queue).map_err(SourceError::new)?;
+        let failed = |error: lapin::Error| {
+            let (queue, why) = (&self.queue, reason(&error));
+            SourceError::new(format!("cannot count the messages in `{queue}` ({why})"))
+        };
+        let connecting = async {
+            let connection = self.broker.connect().await?;
+            let channel = connection.create_channel().await.map_err(failed)?;
+            Ok((connection, channel))
+        };
+        let (connection, channel) = self.depth_connection.take_or(connecting).await?;
+        let ready = count_ready(&channel, name).await.map_err(failed)?;
+        self.depth_connection.put((connection, channel));
+        Ok(QueueDepth::Ready(ready.into()))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -65,6 +65,17 @@ const FIND_GAP: &str = "
     if not read or (read_follows and stream.length > 0) then correct(removed) end
     return read and {removed - read, removed}";
 
+/// Returns the number of unread and pending entries, or nil if Redis does not know the lag, as after `XDEL` of an unread
+/// entry. In Redis 7.0, the lag includes entries that were trimmed unread, so the stream's length limits the result.
+const COUNT_UNACKNOWLEDGED: &str = "
+    for _, fields in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
+        local group = {}
+        for n = 1, #fields, 2 do group[fields[n]] = fields[n + 1] end
+        if group.name == ARGV[1] and group.lag and group.lag >= 0 then
+            return math.min(group.lag + group.pending, redis.call('XLEN', KEYS[1]))
+        end
+    end";
+
 /// A consumer group, and this instance's name in it.
 #[derive(Debug, Clone)]
 pub(super) struct Group {
@@ -100,6 +111,10 @@ impl Group {
         let range = (&self.stream, "-", "+", "COUNT", 1);
         let mut entries: Vec<Entry> = cmd("XRANGE").arg(range).query_async(conn).await?;
         Ok(entries.pop())
+    }
+
+    pub(super) async fn unacknowledged(&self, conn: &mut Connection) -> RedisResult<Option<u64>> {
+        self.script(COUNT_UNACKNOWLEDGED).query_async(conn).await
     }
 
     /// Looks for entries that were trimmed before the group read them.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, QueueDepth, Reservation,
+    Source, SourceError,
 };
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
@@ -16,7 +16,7 @@ use super::broker::Redis;
 use super::group::Group;
 use super::server::ServerInfo;
 use super::{assignment, cluster, message};
-use crate::brokers::common::{Skipped, sole_reader};
+use crate::brokers::common::{IdleConnection, Skipped, sole_reader};
 
 const LEASE: Duration = Duration::from_secs(30);
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60 * 60);
@@ -80,6 +80,7 @@ pub struct RedisSource {
     /// Whether the user has named the consumer. A host name may change with each restart.
     is_named: bool,
     payload_field: String,
+    depth_connection: IdleConnection<MultiplexedConnection>,
 }
 
 impl Redis {
@@ -105,6 +106,7 @@ impl Redis {
             },
             is_named: false,
             payload_field: message::PAYLOAD.to_owned(),
+            depth_connection: IdleConnection::new(),
         }
     }
 }
@@ -270,6 +272,15 @@ impl Source for RedisSource {
         let mut conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
         let broker_info = self.read_settings(&mut conn).await;
         broker_info.map_err(|error| self.failed(&error))
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        let connecting = self.broker.connect(RESPONSE_TIMEOUT);
+        let mut conn = self.depth_connection.take_or(connecting).await?;
+        let count = self.group.unacknowledged(&mut conn).await;
+        let count = count.map_err(|error| self.failed(&error))?;
+        self.depth_connection.put(conn);
+        Ok(count.map_or(QueueDepth::Unknown, QueueDepth::Unacknowledged))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

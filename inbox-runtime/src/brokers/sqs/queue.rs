@@ -35,6 +35,17 @@ pub(super) struct Settings {
 }
 
 impl Queue {
+    /// Returns the approximate number of messages that are neither in flight nor delayed.
+    pub(super) async fn count_visible(&self) -> Result<Option<u64>, SourceError> {
+        let name = QueueAttributeName::ApproximateNumberOfMessages;
+        let request = self.sqs.client.get_queue_attributes().queue_url(&self.url);
+        let response = request.attribute_names(name.clone()).send().await;
+        let response = response.map_err(|error| unreadable(&self.url, &error))?;
+        Ok(response
+            .attributes
+            .and_then(|all| all.get(&name)?.parse().ok()))
+    }
+
     /// Returns `None` if access is denied.
     pub(super) async fn settings(&self) -> Result<Option<Settings>, SourceError> {
         match self.settings_at(&self.url).await {

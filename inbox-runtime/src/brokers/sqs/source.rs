@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Reservation, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, QueueDepth, Reservation, Source,
+    SourceError,
 };
 
 use super::assignment;
@@ -28,7 +29,7 @@ const MAX_RECEIVES: u32 = 5;
 /// A source that reads a standard or FIFO SQS queue.
 ///
 /// Created by [`Sqs::queue`]. The source needs the permissions `sqs:ReceiveMessage`, `sqs:DeleteMessage` and
-/// `sqs:ChangeMessageVisibility`. Its [checks](#checks) need `sqs:GetQueueAttributes`.
+/// `sqs:ChangeMessageVisibility`. Its [checks](#checks) and its backlog need `sqs:GetQueueAttributes`.
 ///
 /// Each request returns at most ten messages, so a prefetch of a few dozen is faster and cheaper than a small one.
 ///
@@ -363,6 +364,11 @@ impl Source for SqsSource {
             ));
         }
         Ok(BrokerInfo::new(capabilities).problems(problems))
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        let visible = self.queue.count_visible().await?;
+        Ok(visible.map_or(QueueDepth::Unknown, QueueDepth::Ready))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
