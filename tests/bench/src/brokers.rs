@@ -15,8 +15,8 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use inbox_runtime::Envelope;
 use inbox_runtime::Place;
 use inbox_runtime::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Disposition, Reply, Settle, SettleError,
-    SettleToken, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Disposition, QueueDepth, Reply, Settle,
+    SettleError, SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::Publisher;
 use sqlx::{PgPool, Postgres};
@@ -222,6 +222,10 @@ impl<S: Source> Source for Counted<S> {
         needs: &ConsumerLimits,
     ) -> std::result::Result<BrokerInfo, SourceError> {
         self.source.inspect(needs).await
+    }
+
+    async fn queue_depth(&self) -> std::result::Result<QueueDepth, SourceError> {
+        self.source.queue_depth().await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> std::result::Result<Assignment, SourceError> {

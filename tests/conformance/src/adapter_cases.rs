@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_runtime::adapter::{Disposition, SettleToken, Source as _};
+use inbox_runtime::adapter::{Disposition, QueueDepth, SettleToken, Source as _};
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{BoxError, Envelope};
 use tokio::time::Instant;
@@ -543,4 +543,49 @@ pub(crate) async fn overtaken<R: Rig>() -> Checked {
         "a gap after {received} of 96 messages"
     );
     Ok(())
+}
+
+/// Returns the reason why the source has no count, or `None` if it has one.
+pub(crate) async fn lacks_depth<R: Rig>() -> Result<Option<String>, BoxError> {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    Ok(match queue.rig.source().queue_depth().await {
+        Ok(QueueDepth::NoQueue) => Some("its source has no queue".to_owned()),
+        Ok(QueueDepth::Unknown) => Some("its source does not count messages".to_owned()),
+        _ => None,
+    })
+}
+
+pub(crate) async fn depth<R: Rig>() -> Checked {
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let source = queue.rig.source();
+    let until_depth = async |ready: u64, unsettled: u64| {
+        let expected = [
+            QueueDepth::Ready(ready),
+            QueueDepth::Unacknowledged(ready + unsettled),
+        ];
+        let is_reached = async || {
+            Ok(source
+                .queue_depth()
+                .await
+                .is_ok_and(|it| expected.contains(&it)))
+        };
+        queue
+            .eventually(&format!("one of {expected:?}"), is_reached)
+            .await
+    };
+    queue.rig.publish(&orders(["m-1", "m-2", "m-3"])).await?;
+    until_depth(3, 0).await?;
+
+    let mut opened = queue.open_source(&source, 2).await?;
+    let unsettled = opened.take(2).await?;
+    until_depth(1, 2).await?;
+
+    opened.settle_all(unsettled, Disposition::Ack).await?;
+    let last = opened.next().await?;
+    let disposition = match queue.capabilities().max_delay {
+        None => Disposition::Ack,
+        delay => Disposition::Nack { delay },
+    };
+    opened.settle_all([last], disposition).await?;
+    until_depth(0, 0).await
 }

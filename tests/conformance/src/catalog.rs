@@ -23,6 +23,8 @@ macro_rules! __conformance_cases {
                     "A message that is nacked with a delay is redelivered after it, without blocking others.";
                 Counted deliveries_are_counted
                     "The broker's count of earlier deliveries starts at 0 and increases with each delivery.";
+                Depth the_queue_depth_counts_waiting_messages
+                    "A source counts waiting messages, but not delayed ones, while it is closed or its prefetch is full.";
                 Prefetch unsettled_deliveries_never_exceed_the_prefetch
                     "An assignment delivers up to its prefetch, and then one more message per settled delivery.";
                 DroppedWaits waiting_for_a_delivery_is_cancel_safe

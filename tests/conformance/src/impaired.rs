@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use inbox_runtime::Place;
 use inbox_runtime::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
-    Settle, SettleError, SettleToken, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
+    QueueDepth, Reply, Settle, SettleError, SettleToken, Source, SourceError,
 };
 use tokio::sync::Notify;
 
@@ -45,6 +45,10 @@ impl<S: Source> Source for LosesAck<S> {
 
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         self.source.inspect(limits).await
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        self.source.queue_depth().await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -167,6 +171,10 @@ impl<S: Source> Source for HidesWindow<S> {
 
     fn problems(&self) -> Vec<String> {
         self.0.problems()
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        self.0.queue_depth().await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

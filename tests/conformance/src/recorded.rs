@@ -8,8 +8,8 @@ use std::time::Instant;
 use async_trait::async_trait;
 use inbox_runtime::Place;
 use inbox_runtime::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Reply,
-    Reservation, Settle, SettleError, SettleToken, Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
+    QueueDepth, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
 };
 use inbox_runtime::testing::FailPoint;
 
@@ -216,6 +216,10 @@ impl<S: Source> Source for Recorded<S> {
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let broker_info = self.source.inspect(limits).await;
         broker_info.inspect_err(|_| self.record.add(Event::Opened(false)))
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        self.source.queue_depth().await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -29,6 +29,7 @@ impl Case {
         let capabilities = match self {
             Self::Lease | Self::Window => R::capabilities(Setup::ShortWindow).await?,
             Self::Delayed | Self::Counted => R::capabilities(Setup::Shared).await?,
+            Self::Depth => return adapter_cases::lacks_depth::<R>().await,
             _ => return Ok(None),
         };
         let missing = match self {
@@ -51,6 +52,7 @@ impl Case {
             Self::Nacked => adapter_cases::nacked::<R>().await,
             Self::Delayed => adapter_cases::nacked_with_delay::<R>().await,
             Self::Counted => adapter_cases::counted::<R>().await,
+            Self::Depth => adapter_cases::depth::<R>().await,
             Self::Prefetch => adapter_cases::within_the_prefetch::<R>().await,
             Self::DroppedWaits => adapter_cases::dropped_waits::<R>().await,
             Self::Stopped => adapter_cases::stopped::<R>().await,

@@ -16,7 +16,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
     order, unique,
 };
-use inbox_runtime::adapter::Disposition;
+use inbox_runtime::adapter::{Disposition, QueueDepth};
 use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, InboxSettings, MessageId, RetryPolicy, State, Tx,
@@ -508,9 +508,30 @@ async fn transaction_markers_and_aborted_records_do_not_count_as_lag() {
             .await;
     }
     topic.until_committed().await;
+    until_lag(&topic.source(), 0).await;
     running.stop().await;
     assert_eq!(record.acks().len(), 2);
     assert_eq!(sandbox.ledger_total().await, 2);
+}
+
+async fn until_lag(source: &KafkaSource, lag: u64) {
+    eventually(&format!("a lag of {lag}"), || async {
+        source.queue_depth().await.ok() == Some(QueueDepth::Unacknowledged(lag))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lag_covers_unassigned_partitions_but_not_deleted_records() {
+    let topic = TestTopic::new(2).await;
+    for partition in [0, 0, 0, 1, 1] {
+        topic.publish_to(partition, &order("m-1"), None).await;
+    }
+    topic.trim().await;
+    let source = topic.source();
+    until_lag(&source, 3).await;
+    topic.set(1, "").await;
+    until_lag(&source, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

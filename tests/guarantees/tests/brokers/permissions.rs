@@ -123,6 +123,10 @@ async fn sqs_without_queue_attributes_needs_a_declared_window() {
     })
     .await;
     let source = queue.source_with(denying.config());
+    assert!(
+        source.queue_depth().await.is_err(),
+        "a denied count is known"
+    );
     let (_sandbox, running) = needs_a_window(source, "sqs:GetQueueAttributes").await;
     running.stop().await;
 }

@@ -8,7 +8,7 @@ use inbox_guarantees::redis::{GROUP, TestStream};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, From, Listener, Tap};
 use inbox_guarantees::{BuilderExt as _, EventLog, Running, TestDatabase, eventually, order};
-use inbox_runtime::adapter::{Assignment, Delivery, Disposition, Source};
+use inbox_runtime::adapter::{Assignment, Delivery, Disposition, QueueDepth, Source};
 use inbox_runtime::brokers::{PublishError, Publisher, Redis, RedisSource};
 use inbox_runtime::testing::TimeLimit;
 use redis::streams::StreamInfoConsumersReply;
@@ -423,4 +423,23 @@ mod slow {
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
     }
+}
+
+#[tokio::test]
+async fn the_depth_omits_trimmed_entries_and_is_unknown_without_a_lag() {
+    let stream = TestStream::new().await;
+    let source = stream.source();
+    for id in 1..=6 {
+        stream.run(&format!("XADD $key {id} payload x")).await;
+    }
+    stream
+        .run("XREADGROUP GROUP $group me COUNT 1 STREAMS $key >")
+        .await;
+    stream.run("XTRIM $key MAXLEN 3").await;
+    assert_eq!(
+        source.queue_depth().await.unwrap(),
+        QueueDepth::Unacknowledged(3)
+    );
+    stream.run("XDEL $key 5").await;
+    assert_eq!(source.queue_depth().await.unwrap(), QueueDepth::Unknown);
 }

@@ -155,6 +155,7 @@ mod slow_classic {
         acks_in_any_order_settle_only_their_own_deliveries: AnyOrder,
         a_nacked_message_is_redelivered: Nacked,
         unsettled_deliveries_never_exceed_the_prefetch: Prefetch,
+        the_queue_depth_counts_waiting_messages: Depth,
         a_message_takes_effect_once_when_its_ack_is_lost: LostAck,
         a_failed_message_is_retried_without_blocking_others: Retried,
         poison_messages_are_dead_lettered_and_others_are_processed: Poison,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_conformance::{Ability, Case, Outcome, Rig, Setup, run};
 use inbox_runtime::adapter::{
-    Assignment, Capabilities, Deliveries, Delivery, Disposition, Reply, Settle, SettleError,
-    SettleToken, Source, SourceError,
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, QueueDepth, Reply, Settle,
+    SettleError, SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::{MemoryBroker, MemorySource};
 use inbox_runtime::{BoxError, Envelope, Headers, Place};
@@ -119,6 +119,10 @@ impl Source for WrongSource {
 
     fn id_places(&self) -> Vec<Place> {
         self.source.id_places()
+    }
+
+    async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
+        self.source.queue_depth().await
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
