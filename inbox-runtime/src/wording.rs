@@ -19,8 +19,13 @@ pub(crate) fn format_duration(time: Duration) -> String {
         .into_iter()
         .find(|(unit, _)| seconds.is_multiple_of(*unit))
         .map_or((seconds, "second"), |(unit, name)| (seconds / unit, name));
+    count_of(count, unit)
+}
+
+/// Formats a number and a noun with a regular plural.
+pub(crate) fn count_of(count: u64, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {unit}{plural}")
+    format!("{count} {noun}{plural}")
 }
 
 pub(crate) fn out_of_range(

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError, ProcessState, Status, TableStats};
-use crate::db::{InboxDatabase, StatisticsRows, StoredMessage, Timestamped, Unfinished};
+use crate::db::{
+    InboxDatabase, OutboxSize, StatisticsRows, StoredMessage, Timestamped, Unfinished,
+};
 use crate::maintenance::reports::ProcessReport;
 use crate::maintenance::{is_same_queue, nodes, partitions};
 use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
-use crate::wording::{format_duration, list};
+use crate::wording::{count_of, format_duration, list};
 
 /// How long a message may be due, and how long it may be delayed, without an alert.
 const MAX_LAG: Duration = Duration::from_mins(5);
@@ -23,11 +25,13 @@ impl<Db: InboxDatabase> Admin<Db> {
         let probing = self
             .pool
             .with(|pool| nodes::outage(pool, self.statements()));
-        Ok(probing.await?.map(|detail| Alert {
-            kind: AlertKind::DatabaseNodeDown,
-            subject: Subject::default(),
-            since: None,
-            detail,
+        Ok(probing.await?.map(|detail| {
+            Alert::new(
+                AlertKind::DatabaseNodeDown,
+                Subject::default(),
+                None,
+                detail,
+            )
         }))
     }
 
@@ -38,35 +42,50 @@ impl<Db: InboxDatabase> Admin<Db> {
         now: SystemTime,
     ) -> Result<Vec<Alert>, AdminError> {
         let mut alerts = Vec::new();
-        let mut raise = |kind, since, detail: &str| {
-            alerts.push(Alert {
-                kind,
-                subject: Subject::default(),
-                since,
-                detail: detail.to_owned(),
-            })
+        let describe = |count, total, noun| match total {
+            OutboxSize::MAX_COUNT => format!("at least {}", count_of(count, noun)),
+            _ => count_of(count, noun),
         };
         if unfinished.dead_letters > 0 {
-            let since = self.read(|conn, statements| {
+            let counting = self.read(|conn, statements| {
                 Box::pin(async move {
                     StatisticsRows::<Db>::new(conn, *statements)
-                        .oldest_dead_letter()
+                        .dead_letters()
                         .await
                 })
             });
-            let detail = "there are open dead letters; replay or discard them";
-            raise(AlertKind::DeadLetters, since.await?, detail);
+            for found in counting.await? {
+                let count = describe(found.count, unfinished.dead_letters, "open dead letter");
+                let detail = match &found.consumer {
+                    Some(name) => format!("the consumer `{name}` has {count} to replay or discard"),
+                    None => format!("{count} reached no consumer; replay or discard each"),
+                };
+                let subject = Subject {
+                    consumer: found.consumer,
+                    ..Subject::default()
+                };
+                alerts.push(Alert::new(
+                    AlertKind::DeadLetters,
+                    subject,
+                    Some(found.since),
+                    detail,
+                ));
+            }
         }
         if unfinished.blocked_keys > 0 {
-            let since = self.read(|conn, statements| {
+            let counting = self.read(|conn, statements| {
                 Box::pin(async move {
                     StatisticsRows::<Db>::new(conn, *statements)
-                        .oldest_blocked_key()
+                        .blocked_keys()
                         .await
                 })
             });
-            let detail = "ordering keys are blocked by dead letters";
-            raise(AlertKind::BlockedKeys, since.await?, detail);
+            for found in counting.await? {
+                let (name, since) = (found.consumer.unwrap_or_default(), Some(found.since));
+                let count = describe(found.count, unfinished.blocked_keys, "ordering key");
+                let detail = format!("the consumer `{name}` has {count} blocked by dead letters");
+                alerts.push(about(&name, AlertKind::BlockedKeys, since, detail));
+            }
         }
         for (kind, detail) in outbox_problems(unfinished.outbox) {
             // The outbox does not record when a message became a dead letter.
@@ -74,9 +93,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                 AlertKind::OutboxBehind => now.checked_sub(unfinished.outbox.lag),
                 _ => None,
             };
-            if let Some(detail) = detail {
-                raise(kind, since, &detail);
-            }
+            alerts.extend(detail.map(|detail| Alert::new(kind, Subject::default(), since, detail)));
         }
         Ok(alerts)
     }
@@ -156,28 +173,42 @@ impl<Db: InboxDatabase> Admin<Db> {
 }
 
 fn about(consumer: &str, kind: AlertKind, since: Option<SystemTime>, detail: String) -> Alert {
-    Alert {
-        kind,
-        subject: Subject::consumer(consumer),
-        since,
-        detail,
-    }
+    Alert::new(kind, Subject::consumer(consumer), since, detail)
 }
 
-/// Returns the alerts that the processes raised themselves.
-pub(super) fn reported(running: &[&ProcessReport]) -> Vec<Alert> {
-    let mut alerts = Vec::new();
+/// Adds the alerts of the processes to those that `Admin` has `found`, so that each problem is listed once.
+pub(super) fn merge(found: Vec<Alert>, running: &[&ProcessReport]) -> Vec<Alert> {
+    let key = |alert: &Alert| (alert.kind, alert.subject.clone());
+    let mut all = BTreeMap::from_iter(found.into_iter().map(|alert| (key(&alert), alert)));
+    // The newest report comes first, and provides the detail.
     for report in running {
-        for mut alert in report.alerts.iter().cloned() {
-            alert.subject.process = Some(report.process.clone());
-            alerts.push(alert);
+        for alert in &report.alerts {
+            if !is_in_tables(alert.kind) {
+                let merged = all.entry(key(alert)).or_insert_with(|| alert.clone());
+                merged.processes.push(report.process.clone());
+                merged.processes.sort();
+            }
+            if let Some(merged) = all.get_mut(&key(alert)) {
+                merged.since = merged.since.into_iter().chain(alert.since).min();
+            }
         }
     }
-    // The status reads these from the database, once for all processes.
-    let shared = [AlertKind::MessagesMissed, AlertKind::DatabaseNodeDown];
-    alerts.retain(|alert| !shared.contains(&alert.kind));
-    alerts.sort_by(|a, b| (a.kind, &a.subject).cmp(&(b.kind, &b.subject)));
-    alerts
+    all.into_values().collect()
+}
+
+/// Returns `true` if `Admin` finds this problem itself. A report can still have it after an operator has resolved it.
+const fn is_in_tables(kind: AlertKind) -> bool {
+    matches!(
+        kind,
+        AlertKind::DatabaseNodeDown
+            | AlertKind::MessagesMissed
+            | AlertKind::Paused
+            | AlertKind::ManyDeadLetters
+            | AlertKind::OutboxDeadLetters
+            | AlertKind::OutboxBehind
+            | AlertKind::PartitionsMissing
+            | AlertKind::PartitionsRunningOut
+    )
 }
 
 /// Finds consumers without a process, and tables without any. `reports` must be sorted newest first.
@@ -190,35 +221,44 @@ pub(super) fn not_running(status: &Status, reports: &[Timestamped<ProcessReport>
                 .find(|it| it.report.consumers.contains_key(name));
             let since = last.map(|it| it.written_at);
             let detail = format!(
-                "no process is running the consumer `{name}`; if that is intended, this alert clears after an hour"
+                "no process is running the consumer `{name}`, or it has not reported yet; if it was retired, this \
+                 alert clears after an hour"
             );
             alerts.push(about(name, AlertKind::NotRunning, since, detail));
         }
     }
-    if status
-        .processes
-        .iter()
-        .all(|it| it.state != ProcessState::Running)
+    if alerts.is_empty()
+        && status
+            .processes
+            .iter()
+            .all(|it| it.state != ProcessState::Running)
     {
-        alerts.push(Alert {
-            kind: AlertKind::NotRunning,
-            subject: Subject::default(),
-            since: reports.first().map(|it| it.written_at),
-            detail: "no inbox is running on these tables, or it started less than 5 seconds ago"
-                .to_owned(),
-        });
+        let since = reports.first().map(|it| it.written_at);
+        let detail = "no inbox is running on these tables, or it has not reported yet".to_owned();
+        alerts.push(Alert::new(
+            AlertKind::NotRunning,
+            Subject::default(),
+            since,
+            detail,
+        ));
     }
     alerts
 }
 
 pub(super) fn purge_behind(tables: &[TableStats], measured_at: SystemTime) -> Option<Alert> {
-    let lag = tables.iter().filter_map(|table| table.purge_lag).max()?;
-    (lag > MAX_PURGE_LAG).then(|| Alert {
-        kind: AlertKind::PurgeBehind,
-        subject: Subject::default(),
-        since: measured_at.checked_sub(lag),
-        detail: "the purge is more than an hour behind, so the tables are growing".to_owned(),
-    })
+    let table = tables.iter().max_by_key(|table| table.purge_lag)?;
+    let lag = table.purge_lag.filter(|lag| *lag > MAX_PURGE_LAG)?;
+    let detail = format!(
+        "the purge is more than an hour behind in `{}`; check that a process purges, or run `inbox purge`",
+        table.name
+    );
+    let since = measured_at.checked_sub(lag);
+    Some(Alert::new(
+        AlertKind::PurgeBehind,
+        Subject::default(),
+        since,
+        detail,
+    ))
 }
 
 /// Describes an overdue message if no running process can lease it.

@@ -35,11 +35,13 @@ impl<Db: InboxDatabase> Admin<Db> {
         let details = self.read(|conn, statements| {
             Box::pin(async move { ReportRows::<Db>::new(conn, *statements).gap_alerts().await })
         });
-        let alerts = details.await?.into_iter().map(|(source, detail)| Alert {
-            kind: AlertKind::MessagesMissed,
-            subject: Subject::source(&source),
-            since: None,
-            detail,
+        let alerts = details.await?.into_iter().map(|(source, (since, detail))| {
+            Alert::new(
+                AlertKind::MessagesMissed,
+                Subject::source(&source),
+                Some(since),
+                detail,
+            )
         });
         Ok(alerts.collect())
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::alerts::{not_running, partly_deployed, purge_behind, reported, stopped_with};
+use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
 use super::{Admin, AdminError, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
@@ -35,6 +35,7 @@ pub struct Status {
     /// The [name of the installation](Admin::installation).
     pub installation: String,
     /// The problems that need an operator's attention: those that running processes report, and those in the tables.
+    /// Each is listed once, however many processes have it.
     pub alerts: Vec<Alert>,
     /// The subscriptions that have received no messages since the running processes started.
     ///
@@ -153,20 +154,17 @@ impl<Db: InboxDatabase> Admin<Db> {
             tables,
         };
         status.add_reports(&reports, now);
-        status.alerts = [
+        let found = [
             Vec::from_iter(node_alert),
             self.gap_alerts().await?,
-            reported(&running),
             not_running(&status, &reports),
             partly_deployed(&running),
             self.unfinished_alerts(&status.unfinished, now).await?,
             self.consumer_alerts(&running).await?,
             self.waiting_alerts(&running).await?,
-        ]
-        .concat();
-        status
-            .alerts
-            .extend(purge_behind(&status.tables, measured_at));
+            Vec::from_iter(purge_behind(&status.tables, measured_at)),
+        ];
+        status.alerts = merge(found.concat(), &running);
         Ok(status)
     }
 

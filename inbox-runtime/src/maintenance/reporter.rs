@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__private::ErrorClass;
 use tokio_util::sync::CancellationToken;
@@ -166,10 +166,11 @@ impl<Db: InboxDatabase> Reporter<Db> {
     }
 
     /// Applies the gaps that other processes have found, and that operators have cleared, to this process's health.
-    fn update_gap_alerts(&self, mut details: BTreeMap<String, String>) {
+    fn update_gap_alerts(&self, mut gaps: BTreeMap<String, (SystemTime, String)>) {
         for (source, _) in &self.cx.monitor.health().sources {
             let alerts = self.cx.monitor.alerts().about(Subject::source(source));
-            alerts.set(AlertKind::MessagesMissed, details.remove(source));
+            let detail = gaps.remove(source).map(|(_, detail)| detail);
+            alerts.set(AlertKind::MessagesMissed, detail);
         }
     }
 

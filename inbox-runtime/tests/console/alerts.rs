@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use inbox_guarantees::alerts::{until_cleared, until_raised};
 use inbox_guarantees::redis::TestStream;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, Retention,
     RetryPolicy, SourceConfig, State, Tx, inbox_handler,
@@ -169,7 +171,13 @@ on_each_database_tiered!(
                     Envelope::new("not JSON").id(format!("m-{round}-{n}")),
                 );
             }
-            until_alerts(&sandbox.pool, 2, "open circuit breaker").await;
+            let admin = sandbox.admin().await;
+            eventually("one alert names both processes", || async {
+                let mut alerts = admin.status().await.unwrap().alerts;
+                alerts.retain(|alert| alert.kind == AlertKind::BreakerOpen);
+                matches!(&alerts[..], [alert] if alert.processes.len() == 2)
+            })
+            .await;
             asked(
                 &url_of(&sandbox),
                 "consumers close-breaker billing --yes",
@@ -318,14 +326,14 @@ async fn a_pause_that_ends_before_every_delivery_is_nacked_keeps_the_order() {
     reached(&stage, 2).await;
 
     inbox(&sandbox.url, "consumers pause billing --yes", 0).await;
-    until_alerts(pool, 1, "`billing` is paused").await;
+    until_raised(&running.monitor(), AlertKind::Paused).await;
     stage.send_replace(3);
     eventually("3 is nacked", || async {
         sandbox.broker.queue_state("orders").ready == 1
     })
     .await;
     inbox(&sandbox.url, "consumers resume billing", 0).await;
-    until_alerts(pool, 0, "`billing` is paused").await;
+    until_cleared(&running.monitor(), AlertKind::Paused).await;
     stage.send_replace(4);
     sandbox.until_count(3, "ledger").await;
     let billed = Postgres::texts(pool, "SELECT msg_id FROM ledger ORDER BY id").await;

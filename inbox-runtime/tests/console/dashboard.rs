@@ -165,7 +165,7 @@ mod slow {
         look_at(&browser, &url, &views).await;
 
         browser.go(&url).await;
-        browser.sees("there are open dead letters").await;
+        browser.sees("open dead letter").await;
         browser.click("dead letters", "").await;
         browser.sees("<img src=x onerror=alert(1)>").await;
         browser.enter("consumer", "billing").await;

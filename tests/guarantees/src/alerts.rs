@@ -1,6 +1,21 @@
 //! Queries on a list of alerts.
 
+use inbox_runtime::Monitor;
 use inbox_runtime::monitor::{Alert, AlertKind};
+
+use crate::waiting::eventually;
+
+/// Waits until a process has an alert of this kind.
+pub async fn until_raised(monitor: &Monitor, kind: AlertKind) {
+    let is_raised = || async { monitor.health().alerts.has(kind) };
+    eventually(&format!("{kind:?} is raised"), is_raised).await;
+}
+
+/// Waits until a process has no alert of this kind.
+pub async fn until_cleared(monitor: &Monitor, kind: AlertKind) {
+    let is_cleared = || async { !monitor.health().alerts.has(kind) };
+    eventually(&format!("{kind:?} clears"), is_cleared).await;
+}
 
 /// The methods that tests add to the alerts of a process or of `Admin::status`.
 pub trait AlertsExt {

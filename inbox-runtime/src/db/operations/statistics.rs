@@ -67,6 +67,14 @@ pub(crate) struct TableSize {
     pub(crate) oldest: Option<Duration>,
 }
 
+/// One consumer's share of the first [`MAX_COUNT`] rows in some state.
+pub(crate) struct Tally {
+    pub(crate) consumer: Option<String>,
+    pub(crate) count: u64,
+    /// When the first of them entered that state.
+    pub(crate) since: SystemTime,
+}
+
 /// The statistics queries on one connection.
 pub(crate) struct StatisticsRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
@@ -173,26 +181,35 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
         )
     }
 
-    /// Returns when the oldest open dead letter was written.
-    pub(crate) async fn oldest_dead_letter(&mut self) -> sqlx::Result<Option<SystemTime>> {
+    /// Counts each consumer's open dead letters.
+    pub(crate) async fn dead_letters(&mut self) -> sqlx::Result<Vec<Tally>> {
         let rows = format!("{} WHERE {IS_OPEN_LETTER}", self.tables.dead_letters);
-        self.earliest("last_failed_at", &rows).await
+        self.tally("last_failed_at", &rows).await
     }
 
-    /// Returns since when an ordering key has been blocked.
-    pub(crate) async fn oldest_blocked_key(&mut self) -> sqlx::Result<Option<SystemTime>> {
+    /// Counts each consumer's blocked ordering keys.
+    pub(crate) async fn blocked_keys(&mut self) -> sqlx::Result<Vec<Tally>> {
         // `next_attempt_at` is set together with the status.
         let rows = self.in_key_index("stopped");
-        self.earliest("next_attempt_at", &rows).await
+        self.tally("next_attempt_at", &rows).await
     }
 
-    async fn earliest(&mut self, column: &str, rows: &str) -> sqlx::Result<Option<SystemTime>> {
-        let select = format!(
-            "SELECT {} AS earliest FROM (SELECT {column} AS since FROM {rows} LIMIT {MAX_COUNT}) AS sample",
+    async fn tally(&mut self, time: &str, rows: &str) -> sqlx::Result<Vec<Tally>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT consumer_name, count(*) AS found, {} AS earliest \
+             FROM (SELECT consumer_name, {time} AS since FROM {rows} LIMIT {MAX_COUNT}) AS sample \
+             GROUP BY consumer_name ORDER BY earliest",
             Db::epoch_microseconds("min(since)")
-        );
-        let row = one_row::<Db>(self.conn, select).await?;
-        row.optional_time("earliest")
+        ));
+        let rows = select.uncached().all(self.conn).await?;
+        let tallies = rows.iter().map(|row| {
+            Ok(Tally {
+                consumer: row.optional_text("consumer_name")?,
+                count: row.integer("found")?,
+                since: row.time("earliest")?,
+            })
+        });
+        tallies.collect()
     }
 
     /// Repeats the condition of the partial index on ordering keys, so that the index is used.

@@ -4,13 +4,13 @@
 //! only the first and operators only the second, so clearing cannot overwrite a new loss.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::Gap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::reports::{Report, ReportRows};
+use super::reports::{Report, ReportRows, Timestamped};
 use crate::db::driver::dialect::{Dialect, Hex};
 
 #[derive(Serialize, Deserialize)]
@@ -61,15 +61,24 @@ impl<Db: Dialect> ReportRows<'_, Db> {
         Ok(is_new)
     }
 
-    /// Returns the detail of each source's latest gap that is not cleared.
-    pub(crate) async fn gap_alerts(&mut self) -> sqlx::Result<BTreeMap<String, String>> {
-        let oldest_first = self.open_gaps().await?.into_iter().rev();
-        Ok(oldest_first.map(|gap| (gap.source, gap.detail)).collect())
+    /// Returns when each source's first open gap was found, and the detail of its latest one.
+    pub(crate) async fn gap_alerts(
+        &mut self,
+    ) -> sqlx::Result<BTreeMap<String, (SystemTime, String)>> {
+        let mut alerts = BTreeMap::new();
+        // The newest gap comes first.
+        for Timestamped { report, written_at } in self.open_gaps().await? {
+            let (since, _) = alerts
+                .entry(report.source)
+                .or_insert((written_at, report.detail));
+            *since = written_at;
+        }
+        Ok(alerts)
     }
 
     /// Clears a source's gaps. Returns `false` if it had none.
     pub(crate) async fn clear_gaps(&mut self, source: &str) -> sqlx::Result<bool> {
-        let open = self.open_gaps().await?.into_iter();
+        let open = self.open_gaps().await?.into_iter().map(|row| row.report);
         let cleared = Vec::from_iter(open.filter(|gap| gap.source == source).map(Cleared));
         for gap in &cleared {
             self.put(&gap.0.name, gap, Duration::ZERO).await?;
@@ -77,11 +86,11 @@ impl<Db: Dialect> ReportRows<'_, Db> {
         Ok(!cleared.is_empty())
     }
 
-    async fn open_gaps(&mut self) -> sqlx::Result<Vec<Found>> {
+    async fn open_gaps(&mut self) -> sqlx::Result<Vec<Timestamped<Found>>> {
         let mut found = self.all::<Found>(u32::MAX).await?;
         for cleared in self.all::<Cleared>(u32::MAX).await? {
             found.retain(|row| !row.report.is_same_loss(&cleared.report.0));
         }
-        Ok(found.into_iter().map(|row| row.report).collect())
+        Ok(found)
     }
 }

@@ -84,11 +84,13 @@ impl Alerts {
         self.lock()
             .iter()
             .filter(|(_, entry)| entry.is_active())
-            .map(|((kind, subject), entry)| Alert {
-                kind: *kind,
-                subject: Subject::clone(subject),
-                since: Some(entry.since),
-                detail: entry.detail.clone(),
+            .map(|((kind, subject), entry)| {
+                Alert::new(
+                    *kind,
+                    Subject::clone(subject),
+                    Some(entry.since),
+                    entry.detail.clone(),
+                )
             })
             .collect()
     }

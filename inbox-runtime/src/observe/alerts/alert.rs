@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// A problem that needs attention, identified by its kind and subject.
 ///
 /// [`Health`](crate::monitor::Health) lists the alerts of one process. [`Admin::status`](crate::Admin::status) lists
-/// those of all processes, and those that it finds in the tables. An alert displays as its process, if it has one,
+/// those of all processes, and those that it finds in the tables. An alert displays as its processes, if it has any,
 /// followed by its detail.
 ///
 /// # Examples
@@ -32,9 +32,12 @@ pub struct Alert {
     pub kind: AlertKind,
     /// The part of the inbox that has the problem.
     pub subject: Subject,
-    /// When a process raised the alert, by its own clock. This does not change while the problem recurs.
-    ///
-    /// For an alert that `Admin` finds in the tables, this is when the problem began, or `None` if they do not tell.
+    /// The processes that report the problem. Only [`Status::alerts`](crate::admin::Status::alerts) names them, and
+    /// only for a problem that the tables do not show.
+    #[serde(default)]
+    pub processes: Vec<String>,
+    /// When the problem began according to the tables, or when the first process raised the alert, by its own
+    /// clock. This is `None` if neither is known, and does not change while the problem recurs.
     pub since: Option<SystemTime>,
     /// A description for people, with the latest error and the remedy. Its wording may change in any release.
     ///
@@ -42,10 +45,29 @@ pub struct Alert {
     pub detail: String,
 }
 
+impl Alert {
+    pub(crate) const fn new(
+        kind: AlertKind,
+        subject: Subject,
+        since: Option<SystemTime>,
+        detail: String,
+    ) -> Self {
+        Self {
+            kind,
+            subject,
+            processes: Vec::new(),
+            since,
+            detail,
+        }
+    }
+}
+
 impl fmt::Display for Alert {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(process) = &self.subject.process {
-            write!(f, "{process}: ")?;
+        match &self.processes[..] {
+            [] => {}
+            [process] => write!(f, "{process}: ")?,
+            several => write!(f, "{} processes: ", several.len())?,
         }
         f.write_str(&self.detail)
     }
@@ -79,7 +101,8 @@ pub enum AlertKind {
     Paused,
     /// A handler failed ten times in a row, and has not processed or dead-lettered a message since.
     Failing,
-    /// A handler or a source had ten dead letters, each within a minute of the previous one.
+    /// A handler or a source had ten dead letters, each within a minute of the previous one. `Admin` lists
+    /// [`DeadLetters`](Self::DeadLetters) instead.
     ManyDeadLetters,
     /// The outbox has dead letters.
     OutboxDeadLetters,
@@ -117,15 +140,15 @@ pub enum AlertKind {
     /// Fault: the database rejected a statement of the relay.
     RelayFailed,
 
-    /// `Admin` found no running process, either at all or for a consumer that ran in the last hour.
+    /// `Admin` found no running process for a consumer that ran in the last hour, or else none at all.
     NotRunning,
     /// `Admin` found a consumer whose backlog would take too long at its current throughput.
     Behind,
-    /// `Admin` found a consumer that only some of a queue's processes run.
+    /// `Admin` found a consumer, or one of its message types, that only some of a queue's processes handle.
     PartlyDeployed,
-    /// `Admin` found open dead letters.
+    /// `Admin` found open dead letters of a consumer, or ones that have no consumer.
     DeadLetters,
-    /// `Admin` found ordering keys that are blocked by dead letters.
+    /// `Admin` found a consumer's ordering keys that are blocked by dead letters.
     BlockedKeys,
     /// `Admin` found an overdue message that no running handler takes.
     MessageUnmatched,
@@ -147,8 +170,6 @@ pub enum AlertKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Subject {
-    /// The process that reported the alert. Only [`Status::alerts`](crate::admin::Status::alerts) has it.
-    pub process: Option<String>,
     /// The name of a source.
     pub source: Option<String>,
     /// The name of a consumer.
@@ -202,6 +223,7 @@ mod tests {
         let expected = Alert {
             kind: AlertKind::Unknown,
             subject: Subject::consumer("billing"),
+            processes: Vec::new(),
             since: None,
             detail: "text".to_owned(),
         };

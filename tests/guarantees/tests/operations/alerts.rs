@@ -53,7 +53,7 @@ on_each_database_tiered!(
                 .unwrap()
         };
         let reported = fault(admin.status().await.unwrap().alerts);
-        assert!(reported.subject.process.is_some(), "{reported:?}");
+        assert_eq!(reported.processes.len(), 1, "{reported:?}");
         assert_eq!(
             reported.since,
             fault(running.monitor().health().alerts).since
