@@ -82,6 +82,8 @@ pub struct ProcessStatus {
     pub consumers: Vec<String>,
     /// Whether the process runs an outbox relay.
     pub has_relay: bool,
+    /// Whether one of its handlers runs in stored mode.
+    pub has_stored_handlers: bool,
     /// The process's [`Health::alerts`](crate::monitor::Health::alerts).
     pub alerts: Vec<Alert>,
 }
@@ -346,6 +348,10 @@ impl Status {
                         .cloned()
                         .collect(),
                     has_relay: report.has_relay,
+                    has_stored_handlers: report
+                        .subscriptions
+                        .iter()
+                        .any(|(it, _)| !report.inline.contains(it)),
                     alerts: report.alerts.clone(),
                 });
             }

@@ -69,6 +69,12 @@ impl Browser {
         self.on(&path, "click", json!({})).await;
     }
 
+    /// Toggles the checkbox of the first table row that contains `row_text`.
+    pub(crate) async fn select(&self, row_text: &str) {
+        let path = format!("//tr[contains(., '{row_text}')]//input[@type='checkbox']");
+        self.on(&path, "click", json!({})).await;
+    }
+
     /// Types into a field, and presses Enter.
     pub(crate) async fn enter(&self, field: &str, text: &str) {
         self.on(

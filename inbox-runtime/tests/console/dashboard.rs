@@ -1,8 +1,10 @@
 //! Tests the dashboard, nested in an application, with a real browser.
 
+use std::time::Duration;
+
 use base64::Engine as _;
 use inbox_guarantees::http::Client;
-use inbox_guarantees::{TestDatabase as _, order};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually};
 use inbox_runtime::admin::Admin;
 use inbox_runtime::{Dashboard, Tables};
 use serde_json::json;
@@ -10,7 +12,8 @@ use sqlx::{PgPool, Postgres};
 use tokio::net::TcpListener;
 
 use crate::browser::Browser;
-use crate::incident::Incident;
+use crate::cli::inbox;
+use crate::incident::{Incident, Served as _, World};
 
 /// Serves the dashboard and returns its URL.
 pub(crate) async fn serve(pool: &PgPool) -> String {
@@ -130,7 +133,7 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     let done = client.post(&url, &[cookie], form(token)).await;
     assert_eq!(done.status, 303);
     let result = format!("{url}{}", done.header("location").unwrap());
-    inbox_guarantees::eventually("the page shows the result", || async {
+    eventually("the page shows the result", || async {
         let page = client.get(&result).await;
         page.text()
             .contains("Asked to discard dead letters (no filter): 4 changed")
@@ -143,8 +146,152 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     incident.running.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn pages_and_prompts_name_the_installation_without_its_credentials() {
+    let (sandbox, client) = (Postgres::fresh(10).await, Client::default());
+    let [charge, _] = Postgres::handlers();
+    let service = sandbox
+        .inbox()
+        .register(charge)
+        .state(World::default())
+        .namespace("staging");
+    let running = service
+        .report_interval(Duration::from_millis(50))
+        .start()
+        .await;
+    let pool = sandbox.another_pool(2).await;
+    let (url, admin) = (serve(&pool).await, sandbox.admin().await);
+    eventually("the process reports its namespace", || async {
+        admin.installation().await.unwrap().starts_with("staging, ")
+    })
+    .await;
+    let name = admin.installation().await.unwrap();
+    assert!(
+        name.contains(pool.connect_options().get_database().unwrap()),
+        "{name}"
+    );
+    assert!(name.contains(", server ") && !name.contains('@'), "{name}");
+    assert!(
+        inbox(&sandbox.url, "clear-missed orders", 1)
+            .await
+            .contains(&name)
+    );
+
+    let (page, title) = (client.get(&url).await, format!("<title>{name}"));
+    assert!(page.text().contains(&title));
+    for unused in ["view=outbox", "view=waiting", "view=causes"] {
+        assert!(!page.text().contains(unused), "{unused}");
+    }
+    pool.close().await;
+    let page = client.get(&url).await;
+    assert_eq!(page.status, 503);
+    assert!(page.text().contains(&title));
+
+    // The report remains, as it would in a restored copy.
+    running.stop().await;
+    assert!(!admin.installation().await.unwrap().contains("staging"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_action_changes_only_the_selected_rows_and_reports_those_that_are_gone() {
+    let (incident, client) = (Incident::<Postgres>::new().await, Client::default());
+    let (sandbox, token) = (&incident.sandbox, "0".repeat(32));
+    let id = async |name| {
+        incident
+            .id(&format!("inbox_dead_letters WHERE message_id = '{name}'"))
+            .await
+    };
+    let (first, second, other) = (id("bad-1").await, id("bad-2").await, id("bad-3").await);
+    // A link cannot add to the selection.
+    let url = format!("{}?target={other}", serve(&sandbox.pool).await);
+    let cookie = format!("inbox_token={token}");
+    let replay = async |targets: &str| {
+        let form = format!("token={token}&action=replay{targets}");
+        client
+            .post(&url, &[("cookie", cookie.as_str())], form)
+            .await
+    };
+    incident.world.fix();
+
+    assert_eq!(replay("").await.status, 400);
+    let page = replay(&format!("&target={first}&target=999999&target={second}")).await;
+    assert!(
+        page.text().contains("2 changed, 0 skipped, 1 failed"),
+        "{}",
+        page.text()
+    );
+    sandbox
+        .until_count(2, "ledger WHERE msg_id IN ('bad-1', 'bad-2')")
+        .await;
+    assert_eq!(
+        sandbox
+            .count("inbox_dead_letters WHERE replayed_at IS NULL")
+            .await,
+        2
+    );
+    incident.running.stop().await;
+}
+
 mod slow {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_operator_follows_alerts_and_resolves_several_rows_together() {
+        let (incident, browser) = tokio::join!(Incident::<Postgres>::new(), Browser::start());
+        let (sandbox, url) = (&incident.sandbox, serve(&incident.sandbox.pool).await);
+        incident.world.fix();
+        browser.go(&url).await;
+        browser.click("blocked keys: invoices", "").await;
+        browser.select("ordering key").await;
+
+        // A refresh updates the header, and keeps the selection.
+        browser
+            .evaluate("document.querySelector('header').replaceChildren()")
+            .await;
+        browser.sees("Overview").await;
+        browser.click("Skip selected", "").await;
+        let name = sandbox.admin().await.installation().await.unwrap();
+        browser.sees(&format!("Installation: {name}")).await;
+        browser.click("Confirm", "").await;
+        sandbox
+            .until_count(2, "ledger WHERE msg_id IN ('ok-2', 'ok-3')")
+            .await;
+
+        browser.go(&url).await;
+        browser.click("dead letters: billing", "").await;
+        browser.click("Open", "the account acc-").await;
+        browser.select("bad-1").await;
+        browser.click("Replay selected", "").await;
+        sandbox
+            .until_count(1, "ledger WHERE msg_id = 'bad-1'")
+            .await;
+
+        browser.go(&url).await;
+        browser.click("outbox dead letters", "").await;
+        browser.select("receipts").await;
+        browser.click("Retry selected", "").await;
+        sandbox
+            .until_count(1, "inbox_outbox WHERE status = 'sent'")
+            .await;
+
+        let gap = json!({ "name": "reader", "source": "orders", "end": 3, "detail": "3 messages were lost" });
+        let columns = "kind, name, report, written_at, expires_at";
+        sandbox.run(&format!("INSERT INTO inbox_reports ({columns}) VALUES ('gap', 'reader', '{gap}', now(), now())")).await;
+        browser.go(&url).await;
+        browser.click("messages missed: orders", "").await;
+        browser.click("Clear", "").await;
+        browser.click("Confirm", "").await;
+        browser
+            .sees("clear the missed messages of source `orders`: done")
+            .await;
+        assert_eq!(
+            browser
+                .evaluate("document.body.innerText.includes('were lost')")
+                .await,
+            false
+        );
+        incident.running.stop().await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_operator_finds_reads_and_replays_a_failure_and_sees_it_processed() {
@@ -161,12 +308,13 @@ mod slow {
             "causes",
             "waiting",
             "outbox",
+            "system",
         ];
         look_at(&browser, &url, &views).await;
 
         browser.go(&url).await;
         browser.sees("open dead letter").await;
-        browser.click("dead letters", "").await;
+        browser.click("Dead letters", "").await;
         browser.sees("<img src=x onerror=alert(1)>").await;
         browser.enter("consumer", "billing").await;
         browser.sees("2 dead letters").await;
@@ -181,11 +329,9 @@ mod slow {
         // The page refreshes automatically.
         browser.click("Overview", "").await;
         browser.sees("replay dead letter").await;
-        incident
-            .sandbox
-            .broker
-            .publish_copies("orders", order("ok-1"), 76);
-        browser.sees("\t77\t").await;
+        let admin = incident.sandbox.admin().await;
+        admin.close_breaker("billing", "grace").await.unwrap();
+        browser.sees("grace").await;
 
         // The remaining actions must work without JavaScript.
         browser
@@ -217,8 +363,12 @@ mod slow {
             .sandbox
             .until_count(1, "inbox_outbox WHERE status = 'sent'")
             .await;
-        browser.click("Resend", "").await;
-        browser.sees("resend 1 message (no filter)").await;
+        browser.enter("destination", "refunds").await;
+        browser.sees("resend 0 messages (destination").await;
+        browser.click("Confirm", "").await;
+        browser.sees("0 queued").await;
+        browser.enter("destination", "receipts").await;
+        browser.sees("resend 1 message (destination").await;
         browser.click("Confirm", "").await;
         browser.sees("1 queued").await;
 

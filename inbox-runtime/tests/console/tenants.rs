@@ -413,7 +413,8 @@ mod slow {
         browser.sees("0 dead letters").await;
 
         browser.go(&format!("{url}?view=waiting&tenant=acme")).await;
-        browser.click("Run now", "far").await;
+        browser.select("far").await;
+        browser.click("Retry selected", "").await;
         browser.click("Confirm", "").await;
         booked(&incident, "acme", &["bad-1", "far", "ok-3"]).await;
         browser.go(&format!("{url}?view=waiting")).await;

@@ -1,57 +1,10 @@
 //! The HTML components of the views. maud escapes every value.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{Markup, html};
 
-use super::request::PageRequest;
+use super::request::{PageRequest, Params};
 use crate::console::table::{Cell, Table};
-
-const VIEWS: [(&str, &str); 7] = [
-    ("overview", "Overview"),
-    ("dead-letters", "Dead letters"),
-    ("causes", "Causes"),
-    ("waiting", "Waiting"),
-    ("outbox", "Outbox"),
-    ("consumers", "Consumers"),
-    ("find", "Find"),
-];
-
-/// Renders a whole page. If `is_live` is set, a script refreshes its content.
-pub(super) fn frame(
-    request: &PageRequest<'_>,
-    title: &str,
-    is_live: bool,
-    content: &Markup,
-) -> Markup {
-    let current = request.params.get("view").unwrap_or("overview");
-    html! {
-        (DOCTYPE)
-        html lang="en" {
-            head {
-                meta charset="utf-8";
-                meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (title) " · inbox" }
-                link rel="stylesheet" href="?view=style";
-                script src="?view=script" defer {}
-            }
-            body {
-                a.skip href="#content" { "Skip to content" }
-                header {
-                    strong { "inbox" }
-                    nav {
-                        @for (view, name) in VIEWS {
-                            a href={ "?view=" (view) } aria-current=[(view == current).then_some("page")] { (name) }
-                        }
-                    }
-                    @if request.token.is_none() { span.note { "read only" } }
-                }
-                p #stale .banner .bad role="alert" hidden {
-                    "This page is out of date, because the server or its database is not responding."
-                }
-                main #content data-live[is_live] { (content) }
-            }
-        }
-    }
-}
+use crate::console::tables::consumer_name;
 
 fn cell(cell: &Cell, text: &str) -> Markup {
     html! {
@@ -70,6 +23,58 @@ pub(super) fn table(
     link: Option<(&str, &str)>,
     last: impl Fn(usize) -> Markup,
 ) -> Markup {
+    table_in_form(table, None, link, last)
+}
+
+/// Renders a table whose rows an operator can select. Its first column must have their ids.
+///
+/// `form` is unique on the page, and `actions` has the label and the action of each button.
+pub(super) fn selectable(
+    request: &PageRequest<'_>,
+    form: &str,
+    actions: &[(&str, &str)],
+    table: &Table,
+    link: Option<(&str, &str)>,
+    last: impl Fn(usize) -> Markup,
+) -> Markup {
+    let Some(token) = request.token else {
+        return self::table(table, link, last);
+    };
+    html! {
+        div.selectable {
+            (table_in_form(table, Some(form), link, last))
+            form.selection.heading id=(form) method="post" autocomplete="off" {
+                input type="hidden" name="token" value=(token);
+                // Enter in a checkbox would otherwise run the first action.
+                button disabled hidden {}
+                strong { "selected" }
+                @for (label, action) in actions { button name="action" value=(action) { (label) } }
+                span.note { "Updates are paused." }
+            }
+        }
+    }
+}
+
+/// The checkboxes refer to `form` by its id, because the rows have forms of their own, and forms cannot be nested.
+fn table_in_form(
+    table: &Table,
+    form: Option<&str>,
+    link: Option<(&str, &str)>,
+    last: impl Fn(usize) -> Markup,
+) -> Markup {
+    let is_used = |number: usize| {
+        table
+            .rows
+            .iter()
+            .any(|row| !matches!(row[number], Cell::Empty))
+    };
+    let columns = Vec::from_iter(
+        table
+            .columns
+            .iter()
+            .enumerate()
+            .filter(|(number, _)| is_used(*number)),
+    );
     let is_long = |column: &str| matches!(column, "failure" | "value" | "action" | "result");
     let lasts = Vec::from_iter((0..table.rows.len()).map(last));
     let has_last = lasts.iter().any(|last| !last.0.is_empty());
@@ -79,7 +84,8 @@ pub(super) fn table(
         } @else {
             div.scroll { table {
                 thead { tr {
-                    @for (number, column) in table.columns.iter().enumerate() {
+                    @if form.is_some() { th.select { input type="checkbox" form=[form] aria-label="Select all on this page"; } }
+                    @for &(number, column) in &columns {
                         th.number[table.is_numeric(number)] scope="col" { (column) }
                     }
                     @if has_last { td {} }
@@ -87,11 +93,18 @@ pub(super) fn table(
                 tbody {
                     @for (row, last) in table.rows.iter().zip(lasts) {
                         tr {
-                            @for (number, (column, value)) in table.columns.iter().zip(row).enumerate() {
+                            @if let (Some(form), Some(Cell::Id(id))) = (form, row.first()) {
+                                td.select { input type="checkbox" form=(form) name="target" value=(id) aria-label={ "Select #" (id) }; }
+                            }
+                            @for &(number, column) in &columns {
+                                @let value = &row[number];
                                 td.number[table.is_numeric(number)].long[is_long(column)] data-label=(column) {
                                     @match (value, link) {
                                         (Cell::Id(id), Some((linked, view))) if linked == *column => {
                                             a href={ "?view=" (view) "&id=" (id) } { "#" (id) }
+                                        }
+                                        (Cell::Text(name), _) if *column == "consumer" && name != consumer_name("") => {
+                                            a href=(Params::view("consumer").with("name", name).link()) { (value.truncated()) }
                                         }
                                         _ => (cell(value, &value.truncated())),
                                     }
@@ -124,6 +137,11 @@ pub(super) fn section(table: &Table) -> Markup {
         h2 { (table.title) }
         (self::table(table, None, |_| html! {}))
     }
+}
+
+/// Like [`section`], but a table without rows takes no space.
+pub(super) fn section_if_any(table: &Table) -> Markup {
+    html! { @if !table.rows.is_empty() { (section(table)) } }
 }
 
 /// Renders a one-button form that posts to the current URL. Read-only visitors do not see it.

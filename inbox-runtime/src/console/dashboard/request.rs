@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::http::StatusCode;
 
-use crate::admin::{AdminError, DeadLetterState, Filter, UnknownReason};
+use crate::admin::{AdminError, DeadLetterState, Filter, Status, UnknownReason};
 use crate::console::format::parse_time;
 
 /// Query parameters, overridden by those of a form. Empty values are dropped.
@@ -13,11 +13,41 @@ use crate::console::format::parse_time;
 pub(super) struct Params(BTreeMap<String, String>);
 
 impl Params {
+    pub(super) fn view(name: &str) -> Self {
+        Self::default().with("view", name)
+    }
+
     pub(super) fn add(&mut self, encoded: &[u8]) {
         let pairs: Vec<(String, String)> =
             serde_urlencoded::from_bytes(encoded).unwrap_or_default();
+        for (name, value) in pairs.into_iter().filter(|(_, value)| !value.is_empty()) {
+            match self.0.get_mut(&name) {
+                // Each selected row adds a target.
+                Some(ids) if name == "target" => *ids += &format!(",{value}"),
+                _ => _ = self.0.insert(name, value),
+            }
+        }
+    }
+
+    /// Returns the ids of the rows that an action is for.
+    pub(super) fn targets(&self) -> Result<Vec<i64>, PageError> {
+        let ids = self
+            .get("target")
+            .into_iter()
+            .flat_map(|ids| ids.split(','));
+        Result::from_iter(ids.map(str::parse)).map_err(|_| {
+            PageError(
+                StatusCode::BAD_REQUEST,
+                "`target` is not a number".to_owned(),
+            )
+        })
+    }
+
+    /// Returns `true` unless a parameter has different values in the two.
+    pub(super) fn agrees_with(&self, other: &Self) -> bool {
         self.0
-            .extend(pairs.into_iter().filter(|(_, value)| !value.is_empty()));
+            .iter()
+            .all(|(name, value)| other.get(name).is_none_or(|it| it == value))
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
@@ -74,6 +104,10 @@ impl Params {
         Self(all)
     }
 
+    pub(super) fn pairs(self) -> impl Iterator<Item = (String, String)> {
+        self.0.into_iter()
+    }
+
     pub(super) fn link(&self) -> String {
         format!(
             "?{}",
@@ -91,6 +125,9 @@ pub(super) fn microseconds(time: SystemTime) -> u128 {
 /// The parts of a request that views need.
 pub(super) struct PageRequest<'a> {
     pub(super) params: Params,
+    pub(super) installation: String,
+    /// The last status that could be read, for the navigation.
+    pub(super) status: Option<&'a Status>,
     /// The operator's name, or `None` for a read-only visitor.
     pub(super) by: Option<&'a str>,
     /// The CSRF token, or `None` for a read-only visitor.

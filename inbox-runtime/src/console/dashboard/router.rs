@@ -13,13 +13,14 @@ use axum::response::{Html, IntoResponse as _, Response};
 use axum::routing::get;
 use maud::html;
 use tokio::net::TcpListener;
+use tokio::sync::Mutex;
 
-use super::components::frame;
+use super::frame::frame;
 use super::request::{PageError, PageRequest, Params};
 use super::security::{Token, is_loopback_host};
 use super::submit::change;
 use super::views::show;
-use crate::admin::Admin;
+use crate::admin::{Admin, Status};
 use crate::console::format::line;
 use crate::db::InboxDatabase;
 
@@ -54,6 +55,8 @@ type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 pub struct Dashboard<Db: InboxDatabase> {
     admin: Admin<Db>,
     authorize: Box<Authorize>,
+    /// Lets an error page name the installation while its database is down.
+    last_status: Mutex<Option<Arc<Status>>>,
 }
 
 impl<Db: InboxDatabase> Dashboard<Db> {
@@ -63,6 +66,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         Self {
             admin,
             authorize: Box::new(|_| None),
+            last_status: Mutex::default(),
         }
     }
 
@@ -161,22 +165,35 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         };
         let (by, mut params) = ((self.authorize)(&request), Params::default());
         params.add(request.uri.query().unwrap_or_default().as_bytes());
+        let file = |kind, text: &'static str| {
+            token.protect(([(header::CONTENT_TYPE, kind)], text).into_response())
+        };
+        let status = match params.get("view") {
+            // An action does not wait for the status.
+            _ if request.method == Method::POST => None,
+            Some("style") => return file("text/css", include_str!("style.css")),
+            Some("script") => return file("text/javascript", include_str!("live.js")),
+            _ => Some(Box::pin(self.admin.status()).await.map(Arc::new)),
+        };
+        if let Some(Ok(status)) = &status {
+            *self.last_status.lock().await = Some(Arc::clone(status));
+        }
+        let last = self.last_status.lock().await.clone();
         let page_request = PageRequest {
             params,
+            installation: last
+                .as_ref()
+                .map_or_else(|| self.admin.address(), |it| it.installation.clone()),
+            status: last.as_deref(),
             by: by.as_deref(),
             token: by.is_some().then_some(&*token.text),
         };
-        let file =
-            |kind, text: &'static str| ([(header::CONTENT_TYPE, kind)], text).into_response();
-        let response = match page_request.params.get("view") {
-            _ if request.method == Method::POST => {
-                self.submit(&request, body, &page_request, &token).await
-            }
-            Some("style") => Ok(file("text/css", include_str!("style.css"))),
-            Some("script") => Ok(file("text/javascript", include_str!("live.js"))),
-            _ => show(&self.admin, &page_request)
+        let response = match status {
+            None => self.submit(&request, body, &page_request, &token).await,
+            Some(Ok(status)) => show(&self.admin, &page_request, &status)
                 .await
                 .map(|page| Html(page.0).into_response()),
+            Some(Err(error)) => Err(error.into()),
         };
         token.protect(response.unwrap_or_else(|PageError(status, message)| {
             let content = html! {

@@ -6,8 +6,8 @@ use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use maud::html;
 
-use super::components::frame;
 use super::find::unfinished;
+use super::frame::frame;
 use super::request::{PageError, PageRequest, Params, microseconds};
 use crate::admin::{Admin, AdminError};
 use crate::console::action::Action;
@@ -17,6 +17,8 @@ use crate::db::InboxDatabase;
 
 /// How long the browser waits for an action. A slower one continues in the background.
 const MAX_WAIT: Duration = Duration::from_secs(3);
+
+const MAX_ERRORS_SHOWN: usize = 10;
 
 /// `form` also contains the query parameters.
 pub(super) async fn change<Db: InboxDatabase>(
@@ -48,21 +50,26 @@ pub(super) async fn change<Db: InboxDatabase>(
         return Ok((StatusCode::CONFLICT, Html(page.0)).into_response());
     }
     if let Some(confirmation) = confirmation? {
+        let installation = admin.installation().await?;
         let question = html! {
-            h1 { "Are you sure?" }
-            p {
-                "This will " strong { (line(&confirmation.text)) } ". "
-                "The audit log will show " (line(&by)) " as the operator."
-            }
-            form.heading method="post" {
-                @for name in ["token", "action", "target"] { input type="hidden" name=(name) value=[form.get(name)]; }
-                input type="hidden" name="as_of" value=(microseconds(as_of));
-                @if action.lacks_consumer() {
-                    button name="sure" value="all-consumers" { "Confirm for all consumers" }
-                } @else {
-                    button name="sure" value="yes" { "Confirm" }
+            div.banner.confirmation {
+                h1 { "Are you sure?" }
+                p { "Installation: " strong { (line(&installation)) } }
+                p {
+                    "This will " strong { (line(&confirmation.text)) } ". "
+                    "The audit log will show " (line(&by)) " as the operator."
                 }
-                a href=(back.link()) { "Cancel" }
+                form.heading method="post" {
+                    @for (name, value) in form.with("as_of", microseconds(as_of)).pairs() {
+                        input type="hidden" name=(name) value=(value);
+                    }
+                    @if action.lacks_consumer() {
+                        button name="sure" value="all-consumers" { "Confirm for all consumers" }
+                    } @else {
+                        button name="sure" value="yes" { "Confirm" }
+                    }
+                    a href=(back.link()) { "Cancel" }
+                }
             }
         };
         return Ok(Html(frame(request, "Are you sure?", false, &question).0).into_response());
@@ -79,8 +86,13 @@ pub(super) async fn change<Db: InboxDatabase>(
     // Spawn a task, so that the action is not canceled if the browser disconnects.
     let admin = admin.clone();
     let running = tokio::spawn(async move { action.run(&admin, &by, |_| ()).await });
-    if let Ok(Ok(Err(error))) = tokio::time::timeout(MAX_WAIT, running).await {
-        return Err(error.into());
+    if let Ok(Ok(outcome)) = tokio::time::timeout(MAX_WAIT, running).await {
+        let outcome = outcome?;
+        if !outcome.errors.is_empty() {
+            let errors = Vec::from_iter(outcome.errors.into_iter().take(MAX_ERRORS_SHOWN));
+            let text = format!("{}: {}", outcome.text, errors.join("; "));
+            return Err(PageError(StatusCode::CONFLICT, text));
+        }
     }
     Ok(Redirect::to(&back.with("done", microseconds(now)).link()).into_response())
 }
@@ -91,13 +103,14 @@ fn action(form: &Params) -> Result<Action, PageError> {
         (Some("resume-consumer"), Some(name)) => Ok(Action::ResumeConsumer(name)),
         (Some("clear-missed"), Some(source)) => Ok(Action::ClearMissed(source)),
         (Some("close-breaker"), Some(name)) => Ok(Action::CloseBreaker(name)),
+        (Some("outbox-cancel-resend"), None) => Ok(Action::CancelResend(None)),
         _ => message_action(form),
     }
 }
 
 fn message_action(form: &Params) -> Result<Action, PageError> {
     let invalid = |text: &str| PageError(StatusCode::BAD_REQUEST, text.to_owned());
-    let ids = Vec::from_iter(form.number("target")?);
+    let ids = form.targets()?;
     // An action on all rows has a name of its own, so that an empty selection cannot be mistaken for it.
     let action = match form.get("action").unwrap_or_default() {
         name if ids.is_empty() => {

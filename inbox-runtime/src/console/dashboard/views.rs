@@ -4,17 +4,18 @@ use axum::http::StatusCode;
 use inbox_core::Envelope;
 use maud::{Markup, html};
 
-use super::chart::{chart, legend};
-use super::components::{button, button_for, frame, record, section, table};
+use super::alerts::resolved_here;
+use super::components::{button, button_for, record, section_if_any, selectable, table};
 use super::find::find;
+use super::frame::frame;
+use super::overview::{overview, system};
 use super::request::{PageError, PageRequest, Params};
-use crate::admin::{Admin, DeadLetterReason, Filter, WaitingEntry, WaitingState};
+use crate::admin::{Admin, DeadLetterReason, Filter, Status, WaitingEntry, WaitingState};
 use crate::console::action::needs_force;
 use crate::console::format::{self, line, lines};
 use crate::console::table::Cell;
 use crate::console::tables;
 use crate::db::InboxDatabase;
-use crate::observe::AlertKind;
 
 /// The maximum number of rows in a list.
 const ROWS: u32 = 50;
@@ -43,9 +44,11 @@ type View = Result<(String, Markup), PageError>;
 pub(super) async fn show<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
+    status: &Status,
 ) -> Result<Markup, PageError> {
     let (title, content) = match (request.params.get("view"), request.params.number("id")?) {
-        (None | Some("overview"), _) => overview(admin, request).await?,
+        (None | Some("overview"), _) => overview(admin, request, status).await?,
+        (Some("system"), _) => system(admin, request, status.clone()).await?,
         (Some("dead-letters"), None) => dead_letters(admin, request).await?,
         (Some("dead-letters"), Some(id)) => dead_letter(admin, request, id).await?,
         (Some("causes"), _) => causes(admin, request).await?,
@@ -62,19 +65,23 @@ pub(super) async fn show<Db: InboxDatabase>(
         }
     };
     // The URL has only the time of the action, so that a link cannot make the page show arbitrary text.
-    let done = match request.params.time("done")? {
-        Some(time) => {
-            let mut entries = admin.audit_log(ROWS).await?.into_iter();
-            entries.rfind(|entry| entry.started_at >= time && Some(&*entry.by) == request.by)
-        }
-        None => None,
-    };
+    let mut done = Vec::new();
+    if let Some(time) = request.params.time("done")? {
+        done = admin.audit_log(ROWS).await?;
+        done.retain(|entry| entry.started_at >= time && Some(&*entry.by) == request.by);
+    }
+    // The overview and a consumer's page place their alerts themselves.
+    let is_list = !matches!(request.params.get("view"), None | Some("consumer"))
+        && request.params.get("id").is_none();
     let content = html! {
-        @if let Some(done) = done {
-            p.banner role="status" {
-                "Asked to " (line(&done.action)) ": " (line(done.result.as_deref().unwrap_or("still running"))) "."
+        @if !done.is_empty() {
+            div.banner role="status" {
+                @for entry in &done {
+                    div { "Asked to " (line(&entry.action)) ": " (line(entry.result.as_deref().unwrap_or("still running"))) "." }
+                }
             }
         }
+        @if is_list { (resolved_here(request, status)) }
         (content)
     };
     // Grouping and finding scan tables, and the page of a waiting message disappears when the message runs.
@@ -84,51 +91,6 @@ pub(super) async fn show<Db: InboxDatabase>(
         _ => true,
     };
     Ok(frame(request, &title, is_live, &content))
-}
-
-async fn overview<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
-    let (status, audit_log) = (admin.status().await?, admin.audit_log(10).await?);
-    let (alerts, consumers) = (&status.alerts, tables::consumers(&status));
-    let (unfinished, charts) = (
-        tables::unfinished(&status.unfinished),
-        Vec::from_iter(status.consumers.values()),
-    );
-    let view_of = |column: &str| match column {
-        "dead letters" => "?view=dead-letters",
-        _ if column.starts_with("outbox") => "?view=outbox",
-        _ => "?view=waiting",
-    };
-    let is_bad = |column: &str, value: &Cell| {
-        matches!(value, Cell::Count(1..)) && (column.contains("dead") || column.contains("blocked"))
-    };
-    let content = html! {
-        @if alerts.is_empty() {
-            h1.banner.good { "Nothing needs attention" }
-        } @else {
-            div.banner.bad {
-                h1 { "Needs attention" }
-                ul { @for alert in alerts { li {
-                    (format::alert(alert))
-                    @if alert.kind == AlertKind::MessagesMissed {
-                        (button_for(request, "Clear", "clear-missed", alert.subject.source.as_deref()))
-                    }
-                } } }
-            }
-        }
-        div.tiles {
-            @for (column, value) in unfinished.columns.iter().zip(unfinished.rows.iter().flatten()) {
-                a.tile.bad[is_bad(column, value)] href=(view_of(column)) { strong { (value.to_text()) } " " (column) }
-            }
-        }
-        h2 { (consumers.title) }
-        (table(&consumers, None, |row| chart(&charts[row].minutes)))
-        @if !charts.is_empty() { (legend()) }
-        (section(&tables::unused_subscriptions(&status)))
-        (section(&tables::processes(&status)))
-        (section(&tables::table_stats(&status.tables)))
-        (section(&tables::audit_log(&audit_log)))
-    };
-    Ok(("Overview".to_owned(), content))
 }
 
 async fn consumers<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
@@ -159,6 +121,13 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
     let list = tables::dead_letters(&page.entries);
     let has_tenants = list.columns.contains(&"tenant");
     let here = request.params.without("done");
+    let actions: &[_] = match is_replayed {
+        true => &[("Discard selected…", "discard")],
+        false => &[
+            ("Replay selected", "replay"),
+            ("Discard selected…", "discard"),
+        ],
+    };
     let content = html! {
         div.heading {
             h1 {
@@ -171,7 +140,7 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
             }
         }
         (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
-        (table(&list, Some(("id", "dead-letters")), |_| html! {}))
+        (selectable(request, "letters", actions, &list, Some(("id", "dead-letters")), |_| html! {}))
         p.pages {
             @if here.get("after").is_some() { a href=(here.without("after").link()) { "Newest" } }
             @if let Some(next) = page.next { a href=(here.with("after", next).link()) { "Older" } }
@@ -209,29 +178,35 @@ fn filter_form(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
     html! {
         form.filter {
             input type="hidden" name="view" value=[params.get("view")];
-            @for &name in fields {
-                @let value = params.get(name);
-                @match name {
-                    "tenant" if !has_tenants && value.is_none() => {},
-                    "cause" if value.is_none() => {},
-                    "since" | "until" => label.wide {
-                        @if fields == SENT_FIELDS { "sent " } @else { "failed " }
-                        (name) input name=(name) value=[value] placeholder="2026-12-24T02:00Z";
-                    },
-                    "replayed" => label.check { input type="checkbox" name=(name) checked[value.is_some()]; (name) },
-                    "reason" => label {
-                        (name)
-                        select name=(name) {
-                            option value="" { "any" }
-                            @for reason in DeadLetterReason::ALL {
-                                option selected[value == Some(reason.as_str())] { (reason.as_str()) }
-                            }
-                        }
-                    },
-                    _ => label { (name.replace('_', " ")) input name=(name) value=[value]; },
-                }
-            }
+            (filter_fields(params, fields, has_tenants))
             button { "Filter" }
+        }
+    }
+}
+
+fn filter_fields(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
+    html! {
+        @for &name in fields {
+            @let value = params.get(name);
+            @match name {
+                "tenant" if !has_tenants && value.is_none() => {},
+                "cause" if value.is_none() => {},
+                "since" | "until" => label.wide {
+                    @if fields == SENT_FIELDS { "sent " } @else { "failed " }
+                    (name) input name=(name) value=[value] placeholder="2026-12-24T02:00Z";
+                },
+                "replayed" => label.check { input type="checkbox" name=(name) checked[value.is_some()]; (name) },
+                "reason" => label {
+                    (name)
+                    select name=(name) {
+                        option value="" { "any" }
+                        @for reason in DeadLetterReason::ALL {
+                            option selected[value == Some(reason.as_str())] { (reason.as_str()) }
+                        }
+                    }
+                },
+                _ => label { (name.replace('_', " ")) input name=(name) value=[value]; },
+            }
         }
     }
 }
@@ -266,7 +241,7 @@ async fn dead_letter<Db: InboxDatabase>(
         @if entry.is_open() { p.note { (tables::remedy(entry)) } }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&envelope)) }
-        (section(&tables::headers(&envelope)))
+        (section_if_any(&tables::headers(&envelope)))
     };
     Ok((title, content))
 }
@@ -283,14 +258,19 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
             @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-all", None)) }
         }
         (filter_form(&request.params, WAITING_FIELDS, has_tenants))
-        (table(&delayed, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
+        @if !blocked.entries.is_empty() {
+            h2 { (heads.title) }
+            @let actions = [("Resume selected", "resume"), ("Skip selected…", "skip")];
+            (selectable(request, "keys", &actions, &heads, Some(("dead letter", "dead-letters")), |row| {
+                let head = Some(blocked.entries[row].head);
+                html! { (button(request, "Resume", "resume", head)) (button(request, "Skip…", "skip", head)) }
+            }))
+            @if let Some(next) = blocked.next { p.pages { a href=(request.params.without("done").with("after", next).link()) { "More" } } }
+            h2 { "Messages" }
+        }
+        @let actions = [("Retry selected", "retry-now"), ("Dead-letter selected…", "dead-letter")];
+        (selectable(request, "messages", &actions, &delayed, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
         @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ", by consumer, with new messages before retries." } }
-        h2 { (heads.title) }
-        (table(&heads, Some(("dead letter", "dead-letters")), |row| {
-            let head = Some(blocked.entries[row].head);
-            html! { (button(request, "Resume", "resume", head)) (button(request, "Skip…", "skip", head)) }
-        }))
-        @if let Some(next) = blocked.next { p.pages { a href=(request.params.without("done").with("after", next).link()) { "More" } } }
     };
     Ok(("Waiting".to_owned(), content))
 }
@@ -316,7 +296,7 @@ async fn waiting_message<Db: InboxDatabase>(
         }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&message.envelope)) }
-        (section(&tables::headers(&message.envelope)))
+        (section_if_any(&tables::headers(&message.envelope)))
     };
     Ok((title, content))
 }
@@ -349,13 +329,15 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
         div.heading {
             h1 { "Outbox" }
             @if size.dead > 0 { (button(request, "Retry all dead letters…", "outbox-retry-all", None)) }
+            @if size.resending > 0 { (button(request, "Cancel the resend…", "outbox-cancel-resend", None)) }
         }
         div.tiles {
-            @for (state, count) in counts {
-                div.tile.bad[state == "dead" && count > 0] { strong { (Cell::Count(count).to_text()) } " " (state) }
+            @for (state, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
+                div.tile.bad[state == "dead"] { strong { (Cell::Count(count).to_text()) } " " (state) }
             }
         }
-        (table(&tables::outbox(&unsent), None, |row| {
+        @let actions = [("Retry selected", "outbox-retry"), ("Discard selected…", "outbox-discard")];
+        (selectable(request, "unsent", &actions, &tables::outbox(&unsent), None, |row| {
             let (state, entry) = &unsent[row];
             html! {
                 @if *state == "dead" { (button(request, "Retry", "outbox-retry", Some(entry.id))) }
@@ -363,10 +345,13 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
             }
         }))
         @if counts.iter().any(|(_, count)| *count > ROWS.into()) { p.note { "Showing the oldest " (ROWS) " in each state." } }
-        @if request.token.is_some() {
-            div.heading { h2 { "Sent messages" } (button(request, "Resend…", "outbox-resend", None)) }
-            (filter_form(&request.params, SENT_FIELDS, true))
-            p.note { "Selected for resending: " (line(&request.params.filter()?.to_string())) "." }
+        @if let Some(token) = request.token {
+            h2 { "Resend sent messages" }
+            form.filter method="post" action="?view=outbox" {
+                input type="hidden" name="token" value=(token);
+                (filter_fields(&request.params, SENT_FIELDS, true))
+                button name="action" value="outbox-resend" { "Resend…" }
+            }
         }
     };
     Ok(("Outbox".to_owned(), content))
