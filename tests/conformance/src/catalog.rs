@@ -24,7 +24,7 @@ macro_rules! __conformance_cases {
                 Counted deliveries_are_counted
                     "The broker's count of earlier deliveries starts at 0 and increases with each delivery.";
                 Depth the_queue_depth_counts_waiting_messages
-                    "A source counts waiting messages, but not delayed ones, while it is closed or its prefetch is full.";
+                    "A source counts all but delayed messages, even while it is closed or its prefetch is full.";
                 Prefetch unsettled_deliveries_never_exceed_the_prefetch
                     "An assignment delivers up to its prefetch, and then one more message per settled delivery.";
                 DroppedWaits waiting_for_a_delivery_is_cancel_safe

@@ -26,7 +26,7 @@ const POLL_TIME: Duration = Duration::from_millis(5);
 
 type Request = oneshot::Sender<Result<u64, BoxError>>;
 
-/// A handle to the client's thread, which ends when this is dropped. A blocking task would delay the runtime's shutdown.
+/// The client's thread, which ends when this is dropped. A blocking task would delay the runtime's shutdown.
 pub(super) struct LagReader(mpsc::Sender<Request>);
 
 impl LagReader {

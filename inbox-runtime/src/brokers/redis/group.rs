@@ -65,7 +65,7 @@ const FIND_GAP: &str = "
     if not read or (read_follows and stream.length > 0) then correct(removed) end
     return read and {removed - read, removed}";
 
-/// Returns the number of unread and pending entries, or nil if Redis does not know the lag, as after `XDEL` of an unread
+/// Returns the number of unread and pending entries, or nil if the lag is unknown, as after `XDEL` of an unread
 /// entry. In Redis 7.0, the lag includes entries that were trimmed unread, so the stream's length limits the result.
 const COUNT_UNACKNOWLEDGED: &str = "
     for _, fields in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do

@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    OrderPlaced, Running, TestDatabase as _, eventually, on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase as _, eventually, on_each_database_tiered,
+    order,
 };
-use inbox_runtime::{Batch, Outcome, Tx, inbox_handler};
+use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::{Batch, MessageId, Outcome, Tx, inbox_handler};
+use sqlx::Postgres;
+use tokio::sync::Notify;
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -80,3 +84,54 @@ on_each_database_tiered!(
         );
     }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backlog_is_counted_with_a_full_prefetch_and_during_a_pause() {
+    static RELEASE: Notify = Notify::const_new();
+
+    #[inbox_handler(consumer = "billing")]
+    async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+        if id.as_str() == "slow" {
+            RELEASE.notified().await;
+        }
+        Postgres::bill(tx, &order, id.as_str()).await?;
+        Ok(())
+    }
+
+    let sandbox = Postgres::fresh(6).await;
+    let inbox = sandbox
+        .inbox()
+        .register(charge::handler())
+        .concurrency(1)
+        .prefetch(2);
+    let running = inbox
+        .poll_interval(POLL)
+        .report_interval(2 * POLL)
+        .start()
+        .await;
+    let admin = sandbox.admin().await;
+    let until_backlog = async |count: u64| {
+        eventually(&format!("a backlog of {count}"), || async {
+            let sources = admin.status().await.unwrap().sources;
+            sources.get("orders").and_then(|it| it.backlog) == Some(count)
+        })
+        .await;
+    };
+    for id in ["slow", "m-2", "m-3"] {
+        sandbox.publish(order(id));
+    }
+    until_backlog(3).await;
+    RELEASE.notify_one();
+    until_backlog(0).await;
+
+    admin.pause("billing", "ada").await.unwrap();
+    eventually("the pause is noticed", || async {
+        let alerts = running.monitor().health().alerts;
+        alerts.iter().any(|it| it.kind == AlertKind::Paused)
+    })
+    .await;
+    sandbox.publish(order("m-4"));
+    until_backlog(1).await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger_total().await, 3);
+}
