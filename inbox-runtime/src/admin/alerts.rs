@@ -39,6 +39,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     pub(super) async fn unfinished_alerts(
         &self,
         unfinished: &Unfinished,
+        running: &[&ProcessReport],
         now: SystemTime,
     ) -> Result<Vec<Alert>, AdminError> {
         let mut alerts = Vec::new();
@@ -86,6 +87,18 @@ impl<Db: InboxDatabase> Admin<Db> {
                 let detail = format!("the consumer `{name}` has {count} blocked by dead letters");
                 alerts.push(about(&name, AlertKind::BlockedKeys, since, detail));
             }
+        }
+        // Without a relay, a resend never fails, so the lag does not show it.
+        if unfinished.outbox.resending > 0 && !running.iter().any(|report| report.has_relay) {
+            let detail =
+                "a resend is waiting for a relay; start one, or run `inbox outbox cancel-resend`";
+            let kind = AlertKind::OutboxBehind;
+            alerts.push(Alert::new(
+                kind,
+                Subject::default(),
+                None,
+                detail.to_owned(),
+            ));
         }
         for (kind, detail) in outbox_problems(unfinished.outbox) {
             // The outbox does not record when a message became a dead letter.
@@ -155,9 +168,11 @@ impl<Db: InboxDatabase> Admin<Db> {
                 let since = Some(message.entry.next_attempt_at);
                 if let Some(detail) = unmatched(&message, running) {
                     raise(AlertKind::MessageUnmatched, since, detail);
+                } else if !found.is_advancing || running.is_empty() {
+                    // A backlog that moves is left to `Behind`, but that alert needs reports.
+                    let detail = describe(id, "has been due for", MAX_LAG);
+                    raise(AlertKind::MessageOverdue, since, detail);
                 }
-                let detail = describe(id, "has been due for", MAX_LAG);
-                raise(AlertKind::MessageOverdue, since, detail);
             }
             if let Some(id) = found.delayed {
                 let detail = describe(id, "has been failing or postponed for", MAX_DELAY);
@@ -165,7 +180,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             }
             if let Some(id) = found.blocking {
                 let detail = describe(id, "will block its ordering key for", MAX_DELAY);
-                raise(AlertKind::MessageBlocking, None, detail);
+                raise(AlertKind::MessageBlocking, found.blocking_since, detail);
             }
         }
         Ok(alerts)
@@ -313,36 +328,48 @@ pub(super) fn stopped_with<'r>(consumer: &str, running: &[&'r ProcessReport]) ->
     for report in running {
         let inline = report.inline.iter().filter(|it| it.consumer == consumer);
         for source in inline.filter_map(|it| it.source.as_deref()) {
-            stopped.extend(report.consumers_of(source));
+            stopped.extend(
+                report
+                    .subscriptions_to(source)
+                    .iter()
+                    .map(|(name, _)| *name),
+            );
         }
     }
     stopped.remove(consumer);
     stopped
 }
 
-/// Finds each consumer that only some of a queue's processes run.
+/// Finds each consumer that takes messages in only some of a queue's processes.
 pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
     let mut readers = BTreeSet::new();
     for report in running {
         let queues = report.queues.iter();
-        readers.extend(queues.map(|(source, queue)| (queue, report.consumers_of(source))));
+        readers.extend(queues.map(|(source, queue)| (queue, report.subscriptions_to(source))));
     }
     let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
-    for (queue, consumers) in &readers {
+    for (queue, own) in &readers {
         for (_, others) in readers
             .iter()
             .filter(|(other, _)| is_same_queue(other, queue))
         {
-            for name in consumers.difference(others) {
-                missing.entry(name).or_default().insert(queue.as_str());
+            for &(name, message_type) in own.difference(others) {
+                // A handler for all types takes this one too.
+                if !others.contains(&(name, None)) {
+                    let what = message_type.map_or("all types".to_owned(), |it| format!("{it:?}"));
+                    missing
+                        .entry(name)
+                        .or_default()
+                        .insert(format!("{what} from {queue}"));
+                }
             }
         }
     }
-    let alerts = missing.into_iter().map(|(name, queues)| {
-        let queues = Vec::from_iter(queues).join(" or ");
+    let alerts = missing.into_iter().map(|(name, messages)| {
+        let messages = Vec::from_iter(messages).join(" and ");
         let detail = format!(
-            "only some processes that read {queues} run the consumer `{name}`, which misses the messages that the \
-             others acknowledge; finish the deploy, or give it a separate queue"
+            "only some processes run the consumer `{name}` for {messages}, so it misses messages that the others \
+             receive; finish the deploy, or give it a separate queue"
         );
         about(name, AlertKind::PartlyDeployed, None, detail)
     });

@@ -161,7 +161,8 @@ impl<Db: InboxDatabase> Admin<Db> {
             self.gap_alerts().await?,
             not_running(&status, &reports),
             partly_deployed(&running),
-            self.unfinished_alerts(&status.unfinished, now).await?,
+            self.unfinished_alerts(&status.unfinished, &running, now)
+                .await?,
             self.consumer_alerts(&running).await?,
             self.waiting_alerts(&running).await?,
             Vec::from_iter(purge_behind(&status.tables, measured_at)),

@@ -112,7 +112,7 @@ impl<Db: InboxDatabase> Context<Db> {
         };
         self.monitor
             .alerts()
-            .set_with(AlertKind::CommitsStalled, detail);
+            .set_with(AlertKind::CommitsStalled, None, detail);
     }
 
     /// Reads the records of all consumers, on a connection of its own.

@@ -98,7 +98,7 @@ impl<Db: InboxDatabase> Recovery<Db> for Refusal {
             Action::Wait(delay) => Err(retry_by_client(delay)),
             Action::CountAttempt { retry_after, .. } => {
                 let message = group.first_message();
-                message.counters.count(Event::Failure);
+                message.counters.count_failure(retry_after);
                 tracing::warn!(
                     source = message.source,
                     failure = failure.as_str(),

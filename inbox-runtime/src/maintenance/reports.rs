@@ -38,11 +38,11 @@ pub(crate) struct ProcessReport {
 }
 
 impl ProcessReport {
-    /// Returns the consumers of a source. There are none unless the process receives from that source.
-    pub(crate) fn consumers_of(&self, source: &str) -> BTreeSet<&str> {
+    /// Returns the consumer and type of each subscription to a source that the process receives from.
+    pub(crate) fn subscriptions_to(&self, source: &str) -> BTreeSet<(&str, Option<&str>)> {
         let all = self.subscriptions.iter().map(|(it, _)| it);
         all.filter(|it| it.source.as_deref() == Some(source) && self.sources.contains_key(source))
-            .map(|it| it.consumer.as_str())
+            .map(|it| (it.consumer.as_str(), it.message_type.as_deref()))
             .collect()
     }
 }

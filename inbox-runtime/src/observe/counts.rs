@@ -3,7 +3,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::activity::ActivityTracker;
 use super::alerts::{AlertKind, Alerts};
@@ -17,7 +19,14 @@ const ALERT_THRESHOLD: u32 = 10;
 /// A series of dead letters ends after this long without a new one.
 const SERIES_GAP: Duration = Duration::from_secs(60);
 
-const IS_FAILING: &str = "is failing on every message";
+/// How long a handler may finish no message before its [setbacks](Counters::record_setback) count as failures.
+const SETBACK_GRACE: Duration = Duration::from_mins(1);
+
+/// How long the alert for a streak outlasts its last failure. Another process or an operator may have finished the
+/// messages since. This is three times the default for the longest retry delay.
+const STREAK_LIFETIME: Duration = Duration::from_mins(15);
+
+const IS_FAILING: &str = "keeps failing: none of its last ten runs succeeded";
 const IS_STALLED: &str = "gets no confirmation of its commits; check the database's synchronous standbys, its disk \
     and the network";
 const IS_HELD: &str = "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`; to \
@@ -107,6 +116,7 @@ pub(crate) struct Counters {
     /// The alerts about this handler or source.
     pub(crate) alerts: Alerts,
     failed_in_a_row: Level,
+    setbacks: Mutex<Option<Setbacks>>,
     unknown_in_a_row: Level,
     /// The time of the last dead letter, and the length of the current series.
     series: Mutex<Option<(Instant, u32)>>,
@@ -114,6 +124,15 @@ pub(crate) struct Counters {
     holds: Level,
     /// Limits how often a long-failing message is logged as an error.
     pub(crate) alarm: Throttle,
+}
+
+/// A series of setbacks during which the handler has finished no message.
+#[derive(Debug, Clone, Copy)]
+struct Setbacks {
+    /// The number of messages that were finished before. Comparing it spares each success a lock.
+    finished: u64,
+    first: Instant,
+    last: Instant,
 }
 
 /// A delivery that holds up its source.
@@ -135,6 +154,11 @@ impl Counters {
             alerts: alerts.clone(),
             kind,
             state,
+            lifetime: None,
+        };
+        let streak = |kind, threshold, state| Level {
+            lifetime: Some(STREAK_LIFETIME),
+            ..level(kind, threshold, state)
         };
         let (failing_after, is_open) = match consumer {
             Some(_) => (ALERT_THRESHOLD, HANDLER_IS_OPEN),
@@ -145,8 +169,9 @@ impl Counters {
             events: Default::default(),
             activity: ActivityTracker::new(),
             meters: Meters::new(consumer.unwrap_or_default()),
-            failed_in_a_row: level(AlertKind::Failing, failing_after, IS_FAILING),
-            unknown_in_a_row: level(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED),
+            failed_in_a_row: streak(AlertKind::Failing, failing_after, IS_FAILING),
+            setbacks: Mutex::default(),
+            unknown_in_a_row: streak(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED),
             series: Mutex::default(),
             open_breakers: level(AlertKind::BreakerOpen, 1, is_open),
             holds: level(AlertKind::SourceHeld, 1, IS_HELD),
@@ -163,7 +188,7 @@ impl Counters {
         }
         match event {
             Event::Processed | Event::DeadLetter => self.failed_in_a_row.reset(),
-            Event::Failure | Event::Infrastructure => self.record_failed_run(),
+            Event::Infrastructure => self.record_setback(),
             _ => {}
         }
         match event {
@@ -177,8 +202,33 @@ impl Counters {
         }
     }
 
-    pub(crate) fn record_failed_run(&self) {
-        self.failed_in_a_row.increment();
+    /// Counts a failed attempt. A handler that chooses its delay expects the failure, as with a rate limit.
+    pub(crate) fn count_failure(&self, retry_after: Option<Duration>) {
+        self.count(Event::Failure);
+        match retry_after {
+            Some(_) => self.record_setback(),
+            None => self.failed_in_a_row.increment(),
+        }
+    }
+
+    /// Records a failure that a healthy handler has in bursts: one commit makes all its rivals conflict, and one lost
+    /// connection fails a whole batch.
+    pub(crate) fn record_setback(&self) {
+        let count = |event: Event| self.events[event as usize].load(Relaxed);
+        let mut series = self.setbacks.lock().unwrap_or_else(PoisonError::into_inner);
+        let finished = count(Event::Processed) + count(Event::DeadLetter);
+        let now = Instant::now();
+        let first = series
+            .filter(|it| it.finished == finished && now < it.last + STREAK_LIFETIME)
+            .map_or(now, |it| it.first);
+        *series = Some(Setbacks {
+            finished,
+            first,
+            last: now,
+        });
+        if now >= first + SETBACK_GRACE {
+            self.failed_in_a_row.increment();
+        }
     }
 
     /// Records how long one call of the handler took, however it ended.
@@ -210,7 +260,7 @@ impl Counters {
     }
 }
 
-/// A count whose alert is active while it is at or above a threshold. Only crossing the threshold takes a lock.
+/// A count whose alert is active while it is at or above a threshold. Below that, it takes no lock.
 #[derive(Debug)]
 pub(crate) struct Level {
     count: AtomicU32,
@@ -219,11 +269,13 @@ pub(crate) struct Level {
     kind: AlertKind,
     /// The alert's detail, after the name of its subject.
     state: &'static str,
+    /// How long the alert lasts after an increment, if the count may never come down.
+    lifetime: Option<Duration>,
 }
 
 impl Level {
     pub(crate) fn increment(&self) {
-        if self.count.fetch_add(1, Relaxed) == self.threshold - 1 {
+        if self.count.fetch_add(1, Relaxed) >= self.threshold - 1 {
             self.update_alert();
         }
     }
@@ -242,7 +294,7 @@ impl Level {
     }
 
     fn update_alert(&self) {
-        self.alerts.set_with(self.kind, || {
+        self.alerts.set_with(self.kind, self.lifetime, || {
             let is_reached = self.count.load(Relaxed) >= self.threshold;
             is_reached.then(|| format!("{} {}", self.alerts.subject().describe(), self.state))
         });
@@ -251,7 +303,33 @@ impl Level {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::advance;
+
     use super::*;
+    use crate::observe::Subject;
+
+    #[tokio::test(start_paused = true)]
+    async fn setbacks_raise_an_alert_only_while_they_last_without_a_success() {
+        let setbacks: [fn(&Counters); 2] = [
+            |it| it.count(Event::Infrastructure),
+            |it| it.count_failure(Some(Duration::ZERO)),
+        ];
+        for setback in setbacks {
+            let counters = Counters::new(Alerts::default().about(Subject::consumer("billing")));
+            let alerts_after_burst = || {
+                (0..100).for_each(|_| setback(&counters));
+                counters.alerts.all()
+            };
+            assert_eq!(alerts_after_burst(), []);
+            advance(SETBACK_GRACE).await;
+            counters.count(Event::Processed);
+            assert_eq!(alerts_after_burst(), []);
+            advance(SETBACK_GRACE).await;
+            assert_eq!(alerts_after_burst()[0].kind, AlertKind::Failing);
+            advance(STREAK_LIFETIME).await;
+            assert_eq!(alerts_after_burst(), []);
+        }
+    }
 
     #[test]
     fn ten_unknown_commits_in_a_row_raise_an_alert() {

@@ -9,6 +9,7 @@ use super::alerts::{AlertKind, Alerts};
 use super::health::{Condition, ConditionTracker};
 use super::metrics::{Counter, sent_messages};
 use crate::db::OutboxSize;
+use crate::wording::count_of;
 
 /// An outbox lag this long raises an alert.
 const MAX_LAG: Duration = Duration::from_mins(1);
@@ -88,12 +89,14 @@ impl RelayTracker {
 pub(crate) fn outbox_problems(size: OutboxSize) -> [(AlertKind, Option<String>); 2] {
     const BEHIND: &str = "the outbox is lagging; check that a relay is running, its broker is up, and the \
         destinations exist (see `inbox outbox redirect`)";
-    let dead = (size.dead > 0).then(|| "the outbox has dead letters".to_owned());
-    let behind = (size.lag >= MAX_LAG).then(|| match size.resending {
-        0 => BEHIND.to_owned(),
-        _ => format!(
-            "{BEHIND}; the lag includes an unfinished resend (see `inbox outbox cancel-resend`)"
-        ),
+    let dead = (size.dead > 0).then(|| {
+        let count = count_of(size.dead, "dead letter");
+        format!("the outbox has {count} to retry or discard")
+    });
+    let behind = (size.lag >= MAX_LAG).then(|| match (size.dead, size.resending) {
+        (0, 0) => BEHIND.to_owned(),
+        (0, _) => format!("{BEHIND}; a resend may be failing (see `inbox outbox cancel-resend`)"),
+        _ => format!("{BEHIND}; its dead letters may be blocking ordering keys"),
     });
     [
         (AlertKind::OutboxDeadLetters, dead),

@@ -164,7 +164,7 @@ impl<'a> Message<'a> {
             Err(Cause::Fault(Fault::Conflict)) => ("undecided", Some(Event::Conflict)),
             Err(Cause::Postponed(Fault::Conflict)) => {
                 // A handler that never gets past its conflicts must still raise an alert.
-                self.counters.record_failed_run();
+                self.counters.record_setback();
                 ("undecided", Some(Event::Conflict))
             }
             Err(Cause::Postponed(Fault::NotReady)) => ("postponed", None),

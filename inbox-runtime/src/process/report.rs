@@ -1,5 +1,7 @@
 //! Runs the inbox's own statements with a time limit, and reports their errors.
 
+use inbox_core::__private::ErrorClass;
+
 use super::message::Message;
 use super::outcome::Retry;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
@@ -17,13 +19,17 @@ pub(super) async fn statement<T>(
 }
 
 /// Like [`statement`], for one that writes a dead letter or parks a message. If it fails, the delivery is stuck.
-pub(super) async fn storing<T>(
+pub(super) async fn storing<Db: InboxDatabase, T>(
     message: &Message<'_>,
     what: &'static str,
     statement: impl Future<Output = Result<T, sqlx::Error>>,
 ) -> Result<T, Retry> {
     let result = with_timeout(STATEMENT_LIMIT, what, statement).await;
-    result.map_err(|error| not_stored(message, what, &error))
+    result.map_err(|error| match Db::classify(&error) {
+        // A busy database has lock conflicts, and the next try gets past them.
+        ErrorClass::Transient => infrastructure(what, &error),
+        _ => not_stored(message, what, &error),
+    })
 }
 
 /// Raises an alert for a message that the database did not accept.

@@ -285,6 +285,7 @@ impl PurgePolicy {
     }
 
     /// Sets the time between runs, from 1 second to 1 day, with 10% jitter. Defaults to 1 minute.
+    /// With an hour or more, [`PurgeBehind`](crate::monitor::AlertKind::PurgeBehind) is raised between runs.
     ///
     /// The first run starts after 10% to 20% of the interval. A run ends when no expired rows are left, or when
     /// another process is purging.

@@ -49,23 +49,28 @@ impl Alerts {
 
     /// Raises an alert until it is cleared, or clears it if there is no detail.
     pub(crate) fn set(&self, kind: AlertKind, detail: Option<String>) {
-        self.set_with(kind, || detail);
+        self.set_with(kind, None, || detail);
     }
 
     /// Like [`set`](Self::set), for a condition that several tasks change. `detail` runs under the map's lock, so an
-    /// older reading cannot overwrite a newer one.
-    pub(crate) fn set_with(&self, kind: AlertKind, detail: impl FnOnce() -> Option<String>) {
+    /// older reading cannot overwrite a newer one. With a `lifetime`, the alert also clears unless it is raised again.
+    pub(crate) fn set_with(
+        &self,
+        kind: AlertKind,
+        lifetime: Option<Duration>,
+        detail: impl FnOnce() -> Option<String>,
+    ) {
+        let expires_at = lifetime.map(|time| Instant::now() + time);
         let mut entries = self.lock();
         match detail() {
-            Some(detail) => self.insert(&mut entries, kind, detail, None),
+            Some(detail) => self.insert(&mut entries, kind, detail, expires_at),
             None => _ = entries.remove(&self.key(kind)),
         }
     }
 
     /// Raises an alert that clears after `lifetime`, unless it is raised again.
     pub(crate) fn raise_for(&self, kind: AlertKind, detail: String, lifetime: Duration) {
-        let expires_at = Instant::now() + lifetime;
-        self.insert(&mut self.lock(), kind, detail, Some(expires_at));
+        self.set_with(kind, Some(lifetime), || Some(detail));
     }
 
     /// Raises the alert for a fault, which lasts while the fault recurs.

@@ -100,13 +100,16 @@ pub enum AlertKind {
     /// An operator has [paused](crate::Admin::pause) a consumer.
     Paused,
     /// A handler failed ten times in a row, and has not processed or dead-lettered a message since.
+    ///
+    /// Conflicts, outages and [`retry_after`](crate::HandlerError::retry_after) count only once they have lasted for a
+    /// minute, and postponements never do. The alert also clears after 15 minutes without a failure.
     Failing,
     /// A handler or a source had ten dead letters, each within a minute of the previous one. `Admin` lists
     /// [`DeadLetters`](Self::DeadLetters) instead.
     ManyDeadLetters,
     /// The outbox has dead letters.
     OutboxDeadLetters,
-    /// An outbox message has waited for a minute or more to be sent or resent.
+    /// An outbox message has waited for a minute or more to be sent, or a resend is failing or has no relay.
     OutboxBehind,
     /// A source is local while relays send its destination to the broker, or the reverse.
     DestinationMoving,
@@ -152,7 +155,8 @@ pub enum AlertKind {
     BlockedKeys,
     /// `Admin` found an overdue message that no running handler takes.
     MessageUnmatched,
-    /// `Admin` found a message that has been due for more than five minutes.
+    /// `Admin` found a message that has been due for more than five minutes, in which its consumer has finished no
+    /// waiting message.
     MessageOverdue,
     /// `Admin` found a message that has been failing or postponed for more than an hour.
     MessageDelayed,

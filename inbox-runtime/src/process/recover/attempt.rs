@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::dead_letter;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase};
-use crate::observe::{ALERT_AFTER, Event};
+use crate::observe::ALERT_AFTER;
 use crate::process::attempts::FailedAttempt;
 use crate::process::connection::Connection;
 use crate::process::group::Member;
@@ -35,7 +35,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     message.history.has_counts = true;
     message.history.has_open_start = false;
 
-    handler.counters.count(Event::Failure);
+    handler.counters.count_failure(retry_after);
     tracing::warn!(
         consumer = %handler.consumer,
         message_id = %member.id,

@@ -396,7 +396,8 @@ async fn outcome_of<Db: InboxDatabase>(
     message: &Message<'_>,
     letter: &DeadLetter<'_>,
 ) -> Outcome {
-    let is_copy = storing(message, STORING, session.dead_letters().contains(letter)).await?;
+    let is_copy =
+        storing::<Db, _>(message, STORING, session.dead_letters().contains(letter)).await?;
     Ok(Finished::DeadLetter(match is_copy {
         true => DeadLetterReason::Blocked,
         false => letter.reason,
@@ -416,7 +417,7 @@ async fn drop_if_discarded<Db: InboxDatabase>(
     }
     let retries_vary = cx.varying_sources.contains(message.source);
     let reading = session.dead_letters().was_discarded(letter, retries_vary);
-    let is_discarded = storing(message, STORING, reading).await?;
+    let is_discarded = storing::<Db, _>(message, STORING, reading).await?;
     if is_discarded && let Some(row) = message.stored_row() {
         let (consumer, ordering_key) = (&row.consumer, row.ordering_key.as_ref());
         guarded(
@@ -445,7 +446,7 @@ async fn write<Db: InboxDatabase>(
         statement(STORING, session.messages().remove(&[row.lease])).await?;
     }
     let writing = session.store_dead_letter(letter, existing);
-    storing(message, STORING, writing).await
+    storing::<Db, _>(message, STORING, writing).await
 }
 
 fn ending(message: &Message<'_>, reason: DeadLetterReason) -> FinalStatus {

@@ -45,7 +45,7 @@ pub(crate) async fn park<Db: InboxDatabase>(
         content: member.message.content,
     };
     let mut rows = session.messages();
-    storing(&member.message, PARKING, rows.park(&waiting, delay)).await?;
+    storing::<Db, _>(&member.message, PARKING, rows.park(&waiting, delay)).await?;
     commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)
 }
@@ -66,7 +66,7 @@ pub(crate) async fn park_unidentified<Db: InboxDatabase>(
         message.content,
         delay,
     );
-    storing(message, PARKING, parking).await?;
+    storing::<Db, _>(message, PARKING, parking).await?;
     conn.commit(session).await.and(Ok(Finished::Parked))
 }
 

@@ -56,7 +56,7 @@ pub struct OutboxSize {
     pub dead: u64,
     /// Messages that a [resend](crate::admin::Outbox::resend) has yet to send.
     pub resending: u64,
-    /// The age of the oldest pending or waiting message or unfinished resend, or zero if there is none.
+    /// The age of the oldest pending, waiting or overdue message or failing resend, or zero if there is none.
     pub lag: Duration,
 }
 
@@ -117,28 +117,34 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let [pending, delayed, waiting, dead, resending] =
             [Pending, Delayed, Waiting, Dead, Resending]
                 .map(|state| count_up_to(OutboxSize::MAX_COUNT, &rows(state)));
-        let [pending_age, waiting_age, resending_age] =
-            [Pending, Waiting, Resending].map(|state| {
-                format!(
-                    "(SELECT {} FROM {} LIMIT 1)",
-                    age::<Db>("COALESCE(resent_at, created_at)"),
-                    rows(state)
-                )
-            });
+        // A large resend takes long, which is no lag while the broker confirms its messages.
+        let since =
+            "CASE WHEN resent_at IS NULL THEN created_at WHEN attempts > 0 THEN resent_at END";
+        let [pending_age, waiting_age, resending_age] = [Pending, Waiting, Resending]
+            .map(|state| format!("(SELECT {} FROM {} LIMIT 1)", age::<Db>(since), rows(state)));
+        let due_age = format!(
+            "(SELECT {} FROM {} WHERE {} ORDER BY next_attempt_at LIMIT 1)",
+            age::<Db>("next_attempt_at"),
+            self.table,
+            is_due::<Db>()
+        );
         let select = format!(
             "SELECT {pending} AS pending_rows, {delayed} AS delayed_rows, {waiting} AS waiting_rows, \
              {dead} AS dead_rows, {pending_age} AS pending_age, {waiting_age} AS waiting_age, \
-             {resending} AS resending_rows, {resending_age} AS resending_age"
+             {resending} AS resending_rows, {resending_age} AS resending_age, {due_age} AS due_age"
         );
         let row = one_row::<Db>(self.conn, select).await?;
-        let lag = u64::max(row.integer("pending_age")?, row.integer("waiting_age")?);
+        let mut lag = 0_u64;
+        for column in ["pending_age", "waiting_age", "resending_age", "due_age"] {
+            lag = lag.max(row.integer(column)?);
+        }
         Ok(OutboxSize {
             pending: row.integer("pending_rows")?,
             delayed: row.integer("delayed_rows")?,
             waiting: row.integer("waiting_rows")?,
             dead: row.integer("dead_rows")?,
             resending: row.integer("resending_rows")?,
-            lag: Duration::from_micros(lag.max(row.integer("resending_age")?)),
+            lag: Duration::from_micros(lag),
         })
     }
 }

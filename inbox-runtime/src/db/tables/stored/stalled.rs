@@ -14,12 +14,16 @@ pub(crate) struct Stalled {
     pub(crate) consumer: String,
     /// No process has taken it.
     pub(crate) overdue: Option<i64>,
+    /// Whether the consumer is running another message, or has recently finished one.
+    pub(crate) is_advancing: bool,
     /// It failed or was postponed long ago, and is still delayed.
     pub(crate) delayed: Option<i64>,
     /// When the longest such delay began.
     pub(crate) delayed_since: Option<SystemTime>,
     /// It is not due for a long time, and the message behind it could run.
     pub(crate) blocking: Option<i64>,
+    /// When the first message behind such a one was stored.
+    pub(crate) blocking_since: Option<SystemTime>,
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
@@ -48,16 +52,22 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         });
         let is_unscheduled = format!("(not_before IS NULL OR not_before <= {now})");
         let select = format!(
-            "WITH sampled AS ({samples}) SELECT COALESCE({overdue}) AS overdue_id, \
-             (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_id, \
-             (SELECT min(id) FROM sampled WHERE next_attempt_at > {delay_ahead} AND \
-              (SELECT CASE WHEN {is_unscheduled} THEN 1 END FROM {table} WHERE consumer_name = $1 \
+            "WITH sampled AS ({samples}), heads AS (SELECT id, \
+              (SELECT CASE WHEN {is_unscheduled} THEN stored_at END FROM {table} WHERE consumer_name = $1 \
                AND ordering_key = sampled.ordering_key AND status >= 'pending' AND status = 'waiting' \
-               ORDER BY id LIMIT 1) = 1) AS blocking_id, \
+               ORDER BY id LIMIT 1) AS since FROM sampled WHERE next_attempt_at > {delay_ahead}) \
+             SELECT COALESCE({overdue}) AS overdue_id, COALESCE( \
+              (SELECT id FROM {table} WHERE consumer_name = $1 AND done_at > {lag_ago} ORDER BY done_at LIMIT 1), \
+              (SELECT id FROM {table} WHERE consumer_name = $1 AND status = 'processing' AND claimed_at > {lag_ago} \
+               ORDER BY claimed_at LIMIT 1)) AS recent_id, \
+             (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_id, \
+             (SELECT min(id) FROM heads WHERE since IS NOT NULL) AS blocking_id, \
+             (SELECT {earliest} FROM heads) AS blocking_since, \
              (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1) AS next_consumer, \
              (SELECT {earliest} FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_since",
             earliest = Db::epoch_microseconds("min(since)"),
             samples = samples.join(" UNION "),
+            lag_ago = ago(max_lag),
             delay_ago = ago(max_delay),
             delay_ahead = Db::now_plus(&max_delay.as_micros().to_string()),
         );
@@ -69,9 +79,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             all.push(Stalled {
                 consumer,
                 overdue: row.optional_integer("overdue_id")?,
+                is_advancing: row.optional_integer("recent_id")?.is_some(),
                 delayed: row.optional_integer("delayed_id")?,
                 delayed_since: row.optional_time("delayed_since")?,
                 blocking: row.optional_integer("blocking_id")?,
+                blocking_since: row.optional_time("blocking_since")?,
             });
         }
         Ok(all)
