@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::alerts::{until_cleared, until_raised};
+use inbox_guarantees::alerts::{until_cleared, until_listed, until_raised};
 use inbox_guarantees::redis::TestStream;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database_tiered, order,
@@ -12,7 +12,7 @@ use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, Retention,
-    RetryPolicy, SourceConfig, State, Tx, inbox_handler,
+    SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::{Pool, Postgres};
 use tokio::sync::watch;
@@ -119,13 +119,14 @@ on_each_database_tiered!(
                 "slow-2",
                 "`invoices` has been failing or postponed for more than 1 hour",
             ),
-            ("slow-1", "`removed` has been due for more than 5 minutes"),
         ] {
             let id = incident
                 .id(&format!("inbox_messages WHERE message_id = '{message}'"))
                 .await;
             until_alerts(pool, 1, &format!("{alert}; run `inbox waiting show {id}`")).await;
         }
+
+        until_alerts(pool, 1, "no running handler of `removed`").await;
 
         // A replayed message starts over.
         let (url, id) = (
@@ -148,6 +149,15 @@ on_each_database_tiered!(
                 "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'",
             )
             .await;
+        until_listed(&incident.sandbox, 0, AlertKind::MessageDelayed).await;
+
+        until_listed(&incident.sandbox, 1, AlertKind::MessageBlocking).await;
+        let admin = incident.sandbox.admin().await;
+        let id = incident
+            .id("inbox_messages WHERE message_id = 'ok-4'")
+            .await;
+        admin.messages().dead_letter(id, "ada").await.unwrap();
+        until_listed(&incident.sandbox, 0, AlertKind::MessageBlocking).await;
         incident.running.stop().await;
     }
 
@@ -272,10 +282,10 @@ async fn an_operator_releases_a_source_that_a_transform_holds() {
     // Each command releases one message.
     for billed in [0, 1] {
         sandbox.until_count(billed, "ledger").await;
-        until_alerts(&sandbox.pool, 1, "`bills` is held").await;
+        until_listed(&sandbox, 1, AlertKind::SourceHeld).await;
         asked(&sandbox.url, "consumers close-breaker invoices --yes", 0).await;
     }
-    until_alerts(&sandbox.pool, 0, "`bills` is held").await;
+    until_listed(&sandbox, 0, AlertKind::SourceHeld).await;
     running.stop().await;
 }
 
@@ -373,28 +383,33 @@ async fn a_cleared_alert_for_trimmed_entries_does_not_return_with_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lasting_conflicts_are_not_infrastructure_faults() {
-    #[inbox_handler(consumer = "billing")]
-    async fn conflict(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-        sqlx::query("DO $$ BEGIN RAISE serialization_failure; END $$")
-            .execute(tx)
-            .await?;
+async fn a_canary_that_adds_a_type_raises_an_alert_unless_the_others_take_all_types() {
+    #[inbox_handler(consumer = "audit", on = "Placed")]
+    async fn placed(_: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
         Ok(())
     }
-    let sandbox = Postgres::fresh(10).await;
-    let running = builder(&sandbox.pool)
-        .source("orders", sandbox.broker.queue("orders"))
-        .register(conflict::handler())
-        .retry(RetryPolicy::default().max_conflict_runs(2))
+    #[inbox_handler(consumer = "audit", on = "Refunded")]
+    async fn refunded(_: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+    let (sandbox, stream) = tokio::join!(Postgres::fresh(10), TestStream::new());
+    let pool = &sandbox.pool;
+    let service = || builder(pool).source("orders", stream.source());
+    let old = service().register(placed::handler()).start().await;
+    let new = service()
+        .register(placed::handler())
+        .register(refunded::handler())
         .start()
         .await;
-    let monitor = running.monitor();
-    for n in 0..10 {
-        sandbox.publish(order(&format!("m-{n}")));
-    }
-    until_alerts(&sandbox.pool, 1, "is failing on every message").await;
-    assert_eq!(monitor.total().infrastructure, 0);
-    running.stop().await;
+    until_alerts(pool, 1, r#"`audit` for "Refunded" from"#).await;
+    until_listed(&sandbox, 1, AlertKind::PartlyDeployed).await;
+    old.stop().await;
+    until_listed(&sandbox, 0, AlertKind::PartlyDeployed).await;
+
+    let catch_all = service().register(audit::handler()).start().await;
+    until_alerts(pool, 1, "`audit` for all types from").await;
+    until_alerts(pool, 0, "Refunded").await;
+    tokio::join!(new.stop(), catch_all.stop());
 }
 
 mod slow {

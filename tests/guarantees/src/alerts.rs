@@ -4,6 +4,7 @@ use inbox_runtime::Monitor;
 use inbox_runtime::monitor::{Alert, AlertKind};
 
 use crate::waiting::eventually;
+use crate::{Sandbox, TestDatabase};
 
 /// Waits until a process has an alert of this kind.
 pub async fn until_raised(monitor: &Monitor, kind: AlertKind) {
@@ -15,6 +16,23 @@ pub async fn until_raised(monitor: &Monitor, kind: AlertKind) {
 pub async fn until_cleared(monitor: &Monitor, kind: AlertKind) {
     let is_cleared = || async { !monitor.health().alerts.has(kind) };
     eventually(&format!("{kind:?} clears"), is_cleared).await;
+}
+
+/// Waits until `Admin::status` lists exactly `count` alerts of this kind, and returns them.
+pub async fn until_listed<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    count: usize,
+    kind: AlertKind,
+) -> Vec<Alert> {
+    let admin = sandbox.admin().await;
+    let listed = || async {
+        let mut alerts = Box::pin(admin.status()).await.expect("no status").alerts;
+        alerts.retain(|alert| alert.kind == kind);
+        alerts
+    };
+    let has_count = || async { listed().await.len() == count };
+    eventually(&format!("{count} of {kind:?}"), has_count).await;
+    listed().await
 }
 
 /// The methods that tests add to the alerts of a process or of `Admin::status`.

@@ -1,14 +1,54 @@
-//! No alert hides another, and each tells when its problem began.
+//! An alert appears with its cause, tells where and since when, and clears. A healthy service has none.
 
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::alerts::{AlertsExt as _, until_listed, until_raised};
+use inbox_guarantees::script::{Script, Step, run};
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database_tiered,
-    order,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, from_orders,
+    on_each_database_tiered, order,
 };
+use inbox_runtime::admin::{Filter, ProcessState};
+use inbox_runtime::handler::{ExtractError, FromDelivery, Incoming};
 use inbox_runtime::monitor::{Alert, AlertKind};
-use inbox_runtime::{Envelope, HandlerError, MessageId, Tx, inbox_handler};
+use inbox_runtime::{
+    Envelope, FailedMessage, HandlerError, InboxBuilder, MessageId, Monitor, Outcome, Place,
+    PurgePolicy, Retention, RetryPolicy, SourceConfig, State, Tx, inbox_handler,
+};
+use sqlx::Postgres;
+
+const LONG_AGO: &str = "'2020-01-01 00:00:00'";
+const CONFLICT: &str = "DO $$ BEGIN RAISE serialization_failure; END $$";
+const MINUTE: Duration = Duration::from_mins(1);
+
+/// Advances the clock of a single-threaded runtime.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
+/// Returns the alerts that are left in a minute unless their cause recurs. Reads them by another runtime's clock.
+pub(crate) fn in_a_minute(monitor: &Monitor) -> Vec<Alert> {
+    #[tokio::main(flavor = "current_thread")]
+    async fn read(monitor: Monitor) -> Vec<Alert> {
+        skip(MINUTE).await;
+        monitor.health().alerts
+    }
+    let monitor = monitor.clone();
+    std::thread::spawn(|| read(monitor)).join().unwrap()
+}
+
+fn service<Db: TestDatabase>(sandbox: &Sandbox<Db>, script: Script) -> InboxBuilder<Db> {
+    sandbox
+        .inbox_on(sandbox.lazy_pool(10))
+        .state(script)
+        .fast_polls()
+        .report_interval(Duration::from_millis(100))
+}
 
 on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", mode = "stored")]
@@ -61,12 +101,13 @@ on_each_database_tiered!(
 
         sandbox.run("CREATE TABLE drafts (id INTEGER)").await;
         sandbox.until_count(1, "ledger").await;
+        let monitor = running.monitor();
         running.stop().await;
+        assert_eq!(in_a_minute(&monitor), []);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_alert_from_the_tables_starts_at_the_time_that_they_record() {
-        const LONG_AGO: &str = "'2020-01-01 00:00:00'";
         let sandbox = Db::fresh(10).await;
         let running = sandbox.inbox().register(charge::handler()).start().await;
         sandbox.deliver(Envelope::new("{").id("m-1")).await;
@@ -103,4 +144,367 @@ on_each_database_tiered!(
             assert_eq!(since, Some(long_ago), "{kind:?}: {alerts:?}");
         }
     }
+
+    #[inbox_handler(consumer = "books", mode = "stored", order_by = "key")]
+    pub(super) async fn book(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
+        script.play(&id, tx).await?;
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn dead_letters_and_blocked_keys_are_counted_by_consumer_until_they_are_discarded() {
+        let sandbox = Db::fresh(4).await;
+        let inbox = service(&sandbox, Script::default()).circuit_breaker(None);
+        let running = inbox.register(book::handler()).start().await;
+        for n in 0..10 {
+            sandbox.publish(Envelope::new("{").id(format!("m-{n}")).key(n.to_string()));
+        }
+        until_raised(&running.monitor(), AlertKind::ManyDeadLetters).await;
+        for kind in [AlertKind::DeadLetters, AlertKind::BlockedKeys] {
+            let alerts = until_listed(&sandbox, 1, kind).await;
+            assert_eq!(alerts.subjects(kind), ["books"]);
+            assert!(alerts.text().contains("has 10 "), "{alerts:?}");
+        }
+
+        let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+        admin
+            .dead_letters()
+            .discard_all(&all, "ada", drop)
+            .await
+            .unwrap();
+        until_listed(&sandbox, 0, AlertKind::NotRunning).await;
+        assert_eq!(admin.status().await.unwrap().alerts, []);
+        assert_eq!(in_a_minute(&running.monitor()), []);
+        running.stop().await;
+    }
 );
+
+#[inbox_handler(consumer = "billing", isolation = "serializable")]
+async fn pay(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(script): State<Script>,
+) -> Result<(), HandlerError> {
+    script.play(&id, tx).await?;
+    bill!(Postgres, order, id, tx);
+    tx.publish("receipts", &order).key(&order.account).await?;
+    tx.publish("reminders", &order).delay(120 * MINUTE).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_healthy_busy_service_raises_no_alert_through_a_rolling_restart() {
+    const WAVE: i64 = 15;
+    #[inbox_handler(
+        consumer = "mail",
+        mode = "stored",
+        order_by = "key",
+        not_before = "header:due"
+    )]
+    async fn mail(_: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+    let sandbox = Postgres::fresh(4).await;
+    let ids = || (0..3 * WAVE).map(|n| format!("m-{n}"));
+    // All messages also update the same row.
+    let script = ids()
+        .enumerate()
+        .fold(Script::default(), |script, (n, id)| match n % 8 {
+            0 => script.once(&id, [Step::Fail("the bank is busy")]),
+            _ => script.once(&id, [run(CONFLICT)]),
+        });
+    let start = || {
+        let retry = RetryPolicy::default()
+            .first_delay(Duration::from_millis(20))
+            .max_conflict_runs(2);
+        let purge = PurgePolicy::default().interval(Duration::from_secs(1));
+        service(&sandbox, script.clone())
+            .concurrency(2)
+            .register(pay::handler())
+            .register(mail::handler())
+            .relay(sandbox.broker.clone())
+            .retry(retry)
+            .retention(Retention::default().purge(purge))
+            .start()
+    };
+    let admin = sandbox.admin().await;
+    let mut instances = vec![start().await, start().await];
+    let monitors = RefCell::new(Vec::from_iter(instances.iter().map(Running::monitor)));
+    let both_report = || async {
+        let mut processes = admin.status().await.unwrap().processes;
+        processes.retain(|it| it.state == ProcessState::Running);
+        processes.len() == 2
+    };
+    eventually("both report", both_report).await;
+
+    let working = Box::pin(async {
+        for (n, id) in (0..).zip(ids()) {
+            if n > 0 && n % WAVE == 0 {
+                instances.remove(0).stop().await;
+                instances.push(start().await);
+                monitors.borrow_mut().push(instances[1].monitor());
+                eventually("both report", both_report).await;
+            }
+            let message = match n % 5 {
+                0 => order(&id).key(&id).header("due", "2062-01-01T00:00:00Z"),
+                key => order(&id).key(key.to_string()),
+            };
+            sandbox.broker.publish_copies("orders", message, 2);
+        }
+        sandbox
+            .until_count(3 * WAVE, "inbox_outbox WHERE status = 'sent'")
+            .await;
+    });
+    let watching_processes = async {
+        loop {
+            for monitor in monitors.borrow().iter() {
+                assert_eq!(monitor.health().alerts, []);
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let watching_status = Box::pin(async {
+        loop {
+            assert_eq!(admin.status().await.unwrap().alerts, []);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+    tokio::select! {
+        () = working => {}
+        () = watching_processes => {}
+        () = watching_status => {}
+    }
+    for instance in instances {
+        instance.stop().await;
+    }
+    assert_eq!(sandbox.ledger_total().await, 3 * WAVE);
+}
+
+#[tokio::test]
+async fn conflicts_raise_an_alert_only_after_a_minute_without_a_success() {
+    let sandbox = Postgres::fresh(4).await;
+    let inbox = service(&sandbox, Script::default().always("m-1", [run(CONFLICT)]))
+        .register(pay::handler())
+        .retry(RetryPolicy::default().max_conflict_runs(1))
+        .build()
+        .await
+        .unwrap();
+    let monitor = inbox.monitor();
+    let is_failing_after = async |id| {
+        for _ in 0..10 {
+            let outcome = Box::pin(inbox.process(from_orders(order(id))))
+                .await
+                .unwrap();
+            assert_eq!(matches!(outcome, Outcome::Retry(_)), id == "m-1");
+        }
+        monitor.health().alerts.has(AlertKind::Failing)
+    };
+    assert!(!is_failing_after("m-1").await);
+    assert_eq!(monitor.total().infrastructure, 0);
+    skip(MINUTE).await;
+    assert!(is_failing_after("m-1").await);
+    assert!(!is_failing_after("m-2").await);
+    assert_eq!(sandbox.ledger().await, ["m-2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_backlog_is_overdue_only_while_it_stands_still() {
+    let (sandbox, may_finish) = (Postgres::fresh(4).await, Arc::<AtomicBool>::default());
+    let ids = || (0..20).map(|n| format!("m-{n}"));
+    let script = ids().fold(Script::default(), |script, id| {
+        script.always(&id, [Step::Until(Arc::clone(&may_finish))])
+    });
+    let inbox = service(&sandbox, script)
+        .concurrency(1)
+        .register(postgres::book::handler())
+        .build()
+        .await
+        .unwrap();
+    let admin = inbox.admin();
+    admin.pause("books", "ada").await.unwrap();
+    until_listed(&sandbox, 1, AlertKind::NotRunning).await;
+    let running = Running::start(inbox);
+    until_raised(&running.monitor(), AlertKind::Paused).await;
+    until_listed(&sandbox, 0, AlertKind::NotRunning).await;
+    ids().for_each(|id| sandbox.publish(order(&id).key(id)));
+    sandbox.until_acked().await;
+    let overdue = format!("UPDATE inbox_messages SET next_attempt_at = {LONG_AGO}");
+    sandbox.run(&overdue).await;
+    until_listed(&sandbox, 1, AlertKind::MessageOverdue).await;
+    until_listed(&sandbox, 1, AlertKind::Paused).await;
+
+    admin.resume("books", "ada").await.unwrap();
+    assert!(!admin.status().await.unwrap().alerts.has(AlertKind::Paused));
+    until_listed(&sandbox, 0, AlertKind::MessageOverdue).await;
+    assert!(
+        sandbox
+            .count("inbox_messages WHERE status = 'pending'")
+            .await
+            > 0
+    );
+    may_finish.store(true, SeqCst);
+    sandbox.until_count(20, "ledger").await;
+    running.stop().await;
+    let stopped = until_listed(&sandbox, 1, AlertKind::NotRunning).await;
+    assert_eq!(stopped.subjects(AlertKind::NotRunning), ["books"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_rows_raise_an_alert_until_they_are_purged() {
+    let sandbox = Postgres::fresh(4).await;
+    let inbox = service(&sandbox, Script::default())
+        .report_interval(None)
+        .register(pay::handler());
+    let running = inbox.start().await;
+    sandbox.deliver(order("m-1")).await;
+    running.stop().await;
+    let expired = format!("UPDATE inbox_processed_messages SET received_at = {LONG_AGO}");
+    sandbox.run(&expired).await;
+    until_listed(&sandbox, 1, AlertKind::PurgeBehind).await;
+    let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+    assert_eq!(admin.purge(&all, "ada", drop).await.unwrap(), 1);
+    until_listed(&sandbox, 0, AlertKind::PurgeBehind).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_table_that_rejects_a_message_on_its_way_raises_an_alert_that_expires() {
+    #[inbox_handler(consumer = "billing", mode = "stored")]
+    async fn forward(
+        order: OrderPlaced,
+        tx: &mut Tx<Postgres>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        bill!(Postgres, order, id, tx);
+        tx.publish("receipts", &order).await?;
+        Ok(())
+    }
+    let sandbox = Postgres::fresh(4).await;
+    let running = service(&sandbox, Script::default())
+        .register(forward::handler())
+        .relay(sandbox.broker.clone())
+        .start()
+        .await;
+    let faults = [
+        (AlertKind::NotStored, "messages", "false"),
+        (AlertKind::LeasingFailed, "messages", "status = 'pending'"),
+        (AlertKind::ClaimFailed, "processed_messages", "false"),
+        (AlertKind::WriteRejected, "outbox", "false"),
+        (AlertKind::RelayFailed, "outbox", "status <> 'sent'"),
+    ];
+    for (kind, table, check) in faults {
+        let fault = format!("ALTER TABLE inbox_{table} ADD CONSTRAINT {kind:?} CHECK ({check})");
+        sandbox.run(&fault).await;
+    }
+    sandbox.publish(order("m-1"));
+    for (kind, table, _) in faults {
+        until_raised(&running.monitor(), kind).await;
+        let remedy = format!("ALTER TABLE inbox_{table} DROP CONSTRAINT {kind:?}");
+        sandbox.run(&remedy).await;
+    }
+    sandbox
+        .until_count(1, "inbox_outbox WHERE status = 'sent'")
+        .await;
+    assert_eq!(in_a_minute(&running.monitor()), []);
+    running.stop().await;
+    sandbox.assert_stored_once("m-1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_fault_in_the_applications_code_raises_an_alert_that_expires() {
+    struct Region;
+    impl FromDelivery for Region {
+        fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {
+            match incoming.envelope().id.as_deref() {
+                Some("argument") => Err(ExtractError::misconfigured("no region is set")),
+                _ => Ok(Self),
+            }
+        }
+    }
+    #[inbox_handler(consumer = "billing")]
+    async fn refuse(
+        _: OrderPlaced,
+        tx: &mut Tx<Postgres>,
+        id: MessageId,
+        _region: Region,
+    ) -> Result<(), HandlerError> {
+        if id.as_str() == "connection" {
+            sqlx::query("SELECT pg_terminate_backend(pg_backend_pid())")
+                .execute(tx)
+                .await?;
+        }
+        Err(HandlerError::reject("the account is closed"))
+    }
+    async fn hook(_: FailedMessage<'_>, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+        sqlx::query("DELETE FROM nowhere").execute(tx).await?;
+        Ok(())
+    }
+    let sandbox = Postgres::fresh(10).await;
+    let orders = SourceConfig::new(sandbox.broker.queue("orders"))
+        .id([Place::IdProperty])
+        .transform(|envelope| async {
+            match envelope.id.as_deref() {
+                Some("transform") => Err(HandlerError::retry_after(MINUTE, "the vault is down")),
+                _ => Ok(envelope),
+            }
+        });
+    let running = sandbox
+        .builder()
+        .source("orders", orders)
+        .register(refuse::handler().dead_letter_hook(hook))
+        .circuit_breaker(None)
+        .start()
+        .await;
+    let monitor = running.monitor();
+    for (id, kind) in [
+        ("connection", AlertKind::ConnectionLost),
+        ("hook", AlertKind::HookFailed),
+        ("transform", AlertKind::TransformFailed),
+        ("argument", AlertKind::ArgumentMissing),
+    ] {
+        sandbox.publish(order(id));
+        until_raised(&monitor, kind).await;
+    }
+    running.stop().await;
+    assert_eq!(in_a_minute(&monitor), []);
+    assert_eq!(sandbox.dead_letters().await, [""; 0]);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_has_alerts_while_the_records_contradict_its_configuration() {
+        let sandbox = Postgres::fresh(10).await;
+        let inbox = sandbox
+            .builder()
+            .source("booked", SourceConfig::local())
+            .state(Script::default());
+        let running = inbox.register(pay::handler()).start().await;
+        let outbox = sandbox.admin().await.outbox();
+        for (is_local, partitioned_from) in [(false, "now()"), (true, "NULL")] {
+            outbox.set_local("booked", is_local, "ada").await.unwrap();
+            let record =
+                format!("UPDATE inbox_consumers SET partitioned_from = {partitioned_from}");
+            sandbox.run(&record).await;
+            // The process reads the records once a minute. `eventually` would count the skipped time.
+            for seconds in 0.. {
+                let alerts = running.monitor().health().alerts;
+                let kinds = [AlertKind::DestinationMoving, AlertKind::CreatedAtMissing];
+                if kinds.iter().all(|kind| alerts.has(*kind) != is_local) {
+                    break;
+                }
+                assert!(seconds < 3000, "{alerts:?}");
+                skip(Duration::from_secs(1)).await;
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+        running.stop().await;
+    }
+}

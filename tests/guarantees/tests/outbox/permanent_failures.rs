@@ -1,11 +1,12 @@
 //! A message that can never be sent stays in the outbox with its reason, and blocks at most its own key. An outage is
 //! never mistaken for such a failure.
 
-use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually, on_each_database_tiered};
+use inbox_guarantees::alerts::{until_cleared, until_raised};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered};
 use inbox_runtime::AdminError;
 use inbox_runtime::admin::{Filter, OutboxState};
 use inbox_runtime::handler::OnDeadLetter;
-use inbox_runtime::monitor::Condition;
+use inbox_runtime::monitor::{AlertKind, Condition};
 use inbox_runtime::outbox::RelayPolicy;
 use sqlx::Sqlite;
 
@@ -24,10 +25,7 @@ on_each_database_tiered!(
         let monitor = running.monitor();
         producer.post.expect(&["c-1", "x"]).await;
         producer.until_rows(2, "status = 'waiting'").await;
-        eventually("an alert is raised", || async {
-            monitor.health().needs_attention()
-        })
-        .await;
+        until_raised(&monitor, AlertKind::OutboxDeadLetters).await;
         assert_eq!(monitor.relay().unwrap().broker, Condition::Up);
 
         let outbox = producer.outbox().await;
@@ -67,6 +65,7 @@ on_each_database_tiered!(
             .expect(&["a-1", "a-2", "b-2", "c-1", "x"])
             .await;
         producer.until_rows(0, "status <> 'sent'").await;
+        until_cleared(&monitor, AlertKind::OutboxDeadLetters).await;
         for again in [
             outbox.retry(a.id, "ada").await,
             outbox.discard(a.id, "ada").await,

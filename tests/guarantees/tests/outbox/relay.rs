@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use futures_util::future::join_all;
-use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::alerts::{AlertsExt as _, until_cleared, until_listed};
 use inbox_guarantees::{
     BuilderExt as _, TestDatabase, eventually, on_each_database_tiered, on_each_server_tiered,
 };
@@ -341,7 +341,15 @@ on_each_database_tiered!(
             "{status:?}"
         );
         assert!(monitor.health().is_ready() && monitor.health().needs_attention());
+        producer.post.recover();
+        until_cleared(&monitor, AlertKind::OutboxBehind).await;
         running.stop().await;
+
+        let due = Db::in_seconds(-600);
+        let overdue =
+            format!("UPDATE inbox_outbox SET next_attempt_at = {due} WHERE status = 'delayed'");
+        producer.sandbox.run(&overdue).await;
+        until_listed(&producer.sandbox, 1, AlertKind::OutboxBehind).await;
     }
 );
 

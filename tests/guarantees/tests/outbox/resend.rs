@@ -3,8 +3,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered};
 use inbox_runtime::admin::Filter;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{Publish as _, Retention, Tenant};
 use tokio::sync::Notify;
 
@@ -66,6 +68,10 @@ on_each_database_tiered!(
         producer.sandbox.run(&sent).await;
 
         outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+        let began = format!("UPDATE inbox_outbox SET resent_at = {long_ago}");
+        producer.sandbox.run(&began).await;
+        // No relay is running, but a resend lags only once it fails.
+        until_listed(&producer.sandbox, 1, AlertKind::OutboxBehind).await;
         let size = outbox.size().await.unwrap();
         assert!(size.resending == 1025 && size.lag < HOUR, "{size:?}");
         post.fail_these(&["a-1", "gone"], Fault::Down);
@@ -73,6 +79,7 @@ on_each_database_tiered!(
         post.expect(&["x"]).await;
         producer.publish(&["a-3"]).await;
         post.expect(&["x", "a-3"]).await;
+        assert!(outbox.size().await.unwrap().lag > HOUR);
         post.fail_these(&["gone"], Fault::Down);
         post.expect(&["x", "a-3", "a-1", "a-2"]).await;
         assert_eq!(outbox.cancel_resend(Some("none"), "ada").await.unwrap(), 0);

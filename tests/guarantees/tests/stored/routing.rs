@@ -1,9 +1,10 @@
 //! A row runs only in a handler of its consumer that matches its source and type, whichever versions are running.
 
-use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::{BuilderExt as _, TestDatabase, eventually, on_each_database_tiered};
 use inbox_runtime::admin::{Filter, Reassignment};
 use inbox_runtime::handler::{HandlerSpec, Mode};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{Admin, HandlerError, InboxBuilder, Place, SourceConfig};
 use sqlx::Postgres;
 
@@ -195,6 +196,8 @@ on_each_database_tiered!(
         })
         .await;
 
+        until_listed(&fleet.sandbox, 1, AlertKind::MessageUnmatched).await;
+
         let (messages, from) = (admin.messages(), Reassignment::new("billing", "orders"));
         let error = messages
             .reassign(&from.clone().to_source("invoice"), "ada")
@@ -209,6 +212,7 @@ on_each_database_tiered!(
             2
         );
         fleet.expect_in_order(&["a-1", "a-2", "b-1"]).await;
+        until_listed(&fleet.sandbox, 0, AlertKind::MessageUnmatched).await;
         running.stop().await;
         assert!(fleet.sandbox.dead_letters().await.is_empty());
     }

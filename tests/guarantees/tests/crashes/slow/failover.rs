@@ -14,6 +14,7 @@ use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, TestDatabase as _,
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::brokers::{PublishError, Publisher};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     Durability, Envelope, Inbox, InboxBuilder, MessageId, Monitor, Outcome, Processor,
     SourceConfig, Tx, inbox_handler,
@@ -90,8 +91,8 @@ fn builder(cluster: &Cluster, name: &str, durability: Durability) -> InboxBuilde
         .report_interval(None)
 }
 
-fn has_alert(monitor: &Monitor, word: &str) -> bool {
-    monitor.health().alerts.text().contains(word)
+fn has_alert(monitor: &Monitor, kind: AlertKind) -> bool {
+    monitor.health().alerts.has(kind)
 }
 
 /// Returns the ids of the messages in the first `rounds` rounds.
@@ -216,7 +217,10 @@ impl ReplicatedService {
 
     fn each_way_alerts(&self) -> bool {
         let mut monitors = self.monitors.iter().take(WAYS.len());
-        monitors.all(|monitor| has_alert(monitor, "standby"))
+        monitors.all(|monitor| {
+            has_alert(monitor, AlertKind::StandbysBehind)
+                || has_alert(monitor, AlertKind::CommitsStalled)
+        })
     }
 
     /// Signals the sessions whose commit waits for the standby, and returns their inboxes' names.
@@ -378,7 +382,8 @@ async fn acks_wait_with_an_alert_while_a_required_standby_is_missing() {
         let monitor = running.monitor();
         broker.publish("orders", order(id));
         eventually("an alert about the standby", || async {
-            cluster.sandbox.ledger_rows(id).await == 1 && has_alert(&monitor, "standby")
+            cluster.sandbox.ledger_rows(id).await == 1
+                && has_alert(&monitor, AlertKind::StandbysBehind)
         })
         .await;
         let mut settled = broker.settled().into_iter();
@@ -398,7 +403,7 @@ async fn acks_wait_with_an_alert_while_a_required_standby_is_missing() {
     cluster.link_with_delay(Duration::ZERO);
     cluster.sandbox.until_acked().await;
     eventually("the alert clears", || async {
-        !has_alert(&monitor, "standby")
+        !has_alert(&monitor, AlertKind::StandbysBehind)
     })
     .await;
     running.stop().await;
@@ -425,7 +430,10 @@ async fn stalled_commits_raise_an_alert_and_do_not_pile_up_sessions() {
     for id in &ids[1..] {
         broker.publish("orders", order(id));
     }
-    eventually("an alert", || async { has_alert(&monitor, "commit") }).await;
+    eventually("an alert", || async {
+        has_alert(&monitor, AlertKind::CommitsStalled)
+    })
+    .await;
     // Long enough for each worker to abandon many commits. A slow machine can only make the count smaller.
     sleep(30 * POLL).await;
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'inline'";
@@ -435,7 +443,7 @@ async fn stalled_commits_raise_an_alert_and_do_not_pile_up_sessions() {
     cluster.link_with_delay(Duration::ZERO);
     cluster.sandbox.until_acked().await;
     eventually("the alert clears", || async {
-        !has_alert(&monitor, "commit")
+        !has_alert(&monitor, AlertKind::CommitsStalled)
     })
     .await;
     running.stop().await;

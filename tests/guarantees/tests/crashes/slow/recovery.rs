@@ -1,5 +1,6 @@
 //! Processing resumes automatically after a database or broker outage, and the monitor reports the cause meanwhile.
 
+use inbox_guarantees::alerts::{until_cleared, until_raised};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::outage::OwnDatabase;
 use inbox_guarantees::rabbitmq::TestQueue;
@@ -9,7 +10,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::QueueKind;
 use inbox_runtime::handler::Handler;
-use inbox_runtime::monitor::Condition;
+use inbox_runtime::monitor::{AlertKind, Condition};
 use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, Monitor, Tx, inbox_handler};
 use sqlx::Pool;
 use tokio::sync::Barrier;
@@ -113,8 +114,10 @@ on_each_database!(
             consumer.monitor.total().processed <= 20,
             "without a database"
         );
+        until_raised(&consumer.monitor, AlertKind::DatabaseDown).await;
         database.again();
         consumer.has_recovered(&database.sandbox).await;
+        until_cleared(&consumer.monitor, AlertKind::DatabaseDown).await;
         consumer.close(&database.sandbox).await;
     }
 );
@@ -139,6 +142,7 @@ where
     let health = consumer.monitor.health();
     assert!(!health.is_ready() && health.needs_attention(), "{health:?}");
     assert_eq!(health.database, Condition::Up);
+    until_raised(&consumer.monitor, AlertKind::SourceDown).await;
     if all.wait().await.is_leader() {
         tokio::task::block_in_place(|| broker.again());
     }
@@ -146,6 +150,7 @@ where
     consumer.queue = consumer.queue.after_restart().await;
     consumer.publish(1).await;
     consumer.has_recovered(&sandbox).await;
+    until_cleared(&consumer.monitor, AlertKind::SourceDown).await;
     consumer.close(&sandbox).await;
 }
 

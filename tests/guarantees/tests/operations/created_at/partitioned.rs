@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::alerts::{AlertsExt as _, until_listed, until_raised};
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, environment, eventually,
@@ -12,6 +12,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::admin::{Filter, Partition, ReplayRequest};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     Attempt, HandlerError, Outcome, Partitions, PurgePolicy, Response, State, Steps, Tx,
     inbox_handler,
@@ -22,6 +23,7 @@ use tokio::net::TcpListener;
 
 use super::late::{audit, charge, stored, untimed};
 use super::timeline::{DAY, HOUR, Timeline, created, seconds, with_other_payload};
+use crate::alerts::in_a_minute;
 
 impl Timeline<Postgres> {
     async fn daily() -> Self {
@@ -378,12 +380,11 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
 
     let (monitor, _running) = (inbox.monitor(), Running::start(inbox));
-    let has_alert = || monitor.health().alerts.text().contains("partition");
     timeline
         .sandbox
         .broker
         .publish_copies("orders", timeline.recent("m-1"), 2);
-    eventually("an alert is raised", || async { has_alert() }).await;
+    until_raised(&monitor, AlertKind::ClaimWithoutPartition).await;
     assert_eq!(timeline.sandbox.attempts("m-1").await, 0);
     timeline
         .admin
@@ -392,6 +393,7 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
         .unwrap();
     timeline.until_idle().await;
     assert_eq!(timeline.sorted_ledger().await, ["m-1"]);
+    assert!(!in_a_minute(&monitor).has(AlertKind::ClaimWithoutPartition));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -405,6 +407,13 @@ async fn an_alert_is_raised_before_the_partitions_run_out_and_for_a_detached_one
     timeline.undo_partitions().await;
     timeline.admin.create_partitions(HOUR, "ada").await.unwrap();
     assert!(timeline.alerts().await.contains("inbox partitions create"));
+    until_listed(&timeline.sandbox, 1, AlertKind::PartitionsRunningOut).await;
+    timeline
+        .admin
+        .create_partitions(DAY + 2 * HOUR, "ada")
+        .await
+        .unwrap();
+    until_listed(&timeline.sandbox, 0, AlertKind::PartitionsRunningOut).await;
 
     let name = &timeline.admin.partitions().await.unwrap()[1].name;
     timeline
@@ -449,7 +458,9 @@ async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted(
             .admin
             .accept_lost_partitions("billing", None, "ada")
     };
+    until_listed(&timeline.sandbox, 1, AlertKind::PartitionsMissing).await;
     assert!(accept().await.unwrap());
+    until_listed(&timeline.sandbox, 0, AlertKind::PartitionsMissing).await;
     assert!(!accept().await.unwrap());
     inbox.run_until(timeline.deliver(messages)).await;
     assert_eq!(timeline.sorted_ledger().await, ["m-1", "m-2"]);
