@@ -1,4 +1,4 @@
-//! Formats handlers, durations and lists for error messages.
+//! Formats handlers, durations and lists for error messages, and parses durations.
 
 use std::time::Duration;
 
@@ -26,6 +26,22 @@ pub(crate) fn format_duration(time: Duration) -> String {
 pub(crate) fn count_of(count: u64, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} {noun}{plural}")
+}
+
+/// Parses a whole number and a unit, such as `200ms` or `15d`.
+pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
+    let units = [
+        ("ms", 1),
+        ("s", 1_000),
+        ("m", 60_000),
+        ("h", 3_600_000),
+        ("d", 86_400_000),
+    ];
+    let parse = |(unit, millis): (&str, u64)| {
+        let count = text.strip_suffix(unit)?.parse().ok()?;
+        Some(Duration::from_millis(millis.checked_mul(count)?))
+    };
+    units.into_iter().find_map(parse)
 }
 
 pub(crate) fn out_of_range(

@@ -67,7 +67,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Returns one page of the messages in the given state, oldest first.
     ///
-    /// The filter supports `after` and `limit`.
+    /// The filter supports `since`, `until`, `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -77,7 +77,11 @@ impl<Db: InboxDatabase> Outbox<Db> {
         state: OutboxState,
         filter: &Filter,
     ) -> Result<Page<OutboxEntry>, AdminError> {
-        check_filter(filter, "listing the outbox", &[&["after", "limit"]])?;
+        check_filter(
+            filter,
+            "listing the outbox",
+            &[&["since", "until", "after", "limit"]],
+        )?;
         let reading = self.admin.read(|conn, statements| {
             Box::pin(async move {
                 OutboxRows::<Db>::new(conn, *statements)

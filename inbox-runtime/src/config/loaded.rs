@@ -11,6 +11,7 @@ use serde::de::{self, Deserializer, Unexpected, Visitor};
 use super::values::Config;
 use crate::db::InboxDatabase;
 use crate::settings::Durability;
+use crate::wording::parse_duration;
 
 /// Settings that are loaded with serde, for [`InboxBuilder::settings`](crate::InboxBuilder::settings).
 ///
@@ -217,20 +218,8 @@ impl Visitor<'_> for TimeVisitor {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Time, E> {
-        let units = [
-            ("ms", 1),
-            ("s", 1_000),
-            ("m", 60_000),
-            ("h", 3_600_000),
-            ("d", 86_400_000),
-        ];
-        let parse = |(unit, millis): (&str, u64)| {
-            let count = text.strip_suffix(unit)?.parse().ok()?;
-            Some(Time(Duration::from_millis(millis.checked_mul(count)?)))
-        };
-        units
-            .into_iter()
-            .find_map(parse)
+        parse_duration(text)
+            .map(Time)
             .ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
     }
 }

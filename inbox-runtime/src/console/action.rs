@@ -144,9 +144,9 @@ impl Action {
                 "reassign {change}, where they start over without their step results and order"
             ),
             Self::Reassign(change) => format!("reassign {change}"),
-            Self::ReplayProcessed { reason, .. } => {
+            Self::ReplayProcessed { filter, reason, .. } => {
                 let messages = counted("processed message");
-                format!("apply {messages} a second time ({reason})")
+                format!("apply {messages} a second time ({reason}; {filter})")
             }
             Self::RetryAllOutbox => {
                 let more = or_more(count == OutboxSize::MAX_COUNT);

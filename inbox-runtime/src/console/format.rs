@@ -167,16 +167,6 @@ pub(super) fn timestamp(time: SystemTime) -> String {
     jiff::Timestamp::try_from(time).map_or_else(|_| format!("{time:?}"), |time| time.to_string())
 }
 
-/// Parses a time that an operator has typed.
-pub(super) fn parse_time(text: &str) -> Result<SystemTime, &'static str> {
-    let time = text
-        .parse::<jiff::Timestamp>()
-        .and_then(SystemTime::try_from);
-    time.or(Err(
-        "expected a timestamp with a time zone, such as 2026-12-24T02:00Z or 2026-12-24T03:00+01:00",
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,6 +10,7 @@ pub mod cli;
 mod dashboard;
 mod format;
 mod found;
+mod moment;
 mod outcome;
 mod rows;
 mod scope;

@@ -12,7 +12,7 @@ use crate::db::{
 pub use replay::ReplayReport;
 
 /// The filter conditions that select waiting messages.
-const WAITING: &[&str] = &["consumer", "tenant", "message_ids", "id"];
+const WAITING: &[&str] = &["consumer", "tenant", "message_ids", "since", "until", "id"];
 
 /// The filter conditions that select processed or dead stored messages.
 const STORED: &[&str] = &[
@@ -78,7 +78,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// A consumer's new messages come before its retries and replays, and both are sorted by due time. Messages that
     /// are behind another message come last.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `id` and `limit`.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until`, `id` and `limit`.
     ///
     /// # Errors
     ///
@@ -148,7 +148,7 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Counts the messages that [`retry_now`](Self::retry_now) would make due.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids` and `id`.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until` and `id`.
     ///
     /// # Errors
     ///
@@ -163,7 +163,8 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Makes waiting messages due immediately, and returns how many were changed.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids` and `id`. `progress` is called after each batch.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until` and `id`. `progress` is called after
+    /// each batch.
     ///
     /// A message that is scheduled with `not_before` keeps waiting, unless you select it by `id`. A message never
     /// overtakes an earlier one with the same ordering key, so run or [dead-letter](Self::dead_letter) that one first.
@@ -275,7 +276,7 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Returns one page of blocked ordering keys, oldest head first.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `after` and `limit`.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until`, `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -284,7 +285,15 @@ impl<Db: InboxDatabase> Messages<Db> {
         check_filter(
             filter,
             "listing blocked ordering keys",
-            &[&["consumer", "tenant", "message_ids", "after", "limit"]],
+            &[&[
+                "consumer",
+                "tenant",
+                "message_ids",
+                "since",
+                "until",
+                "after",
+                "limit",
+            ]],
         )?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let keys = self

@@ -6,7 +6,8 @@ use clap::{Args, Parser, Subcommand};
 use inbox_core::Tables;
 
 use crate::admin::{DeadLetterReason, Filter};
-use crate::console::format::parse_time;
+use crate::console::moment::Moment;
+use crate::wording::parse_duration;
 
 /// Inspects and repairs an inbox through its database. Start with `inbox status`.
 #[derive(Debug, Parser)]
@@ -186,8 +187,8 @@ pub(super) enum Partitions {
     Start { consumer: String },
     /// Create the missing partitions of all partitioned consumers. Run this as the owner of the tables
     Create {
-        /// How far into the future to create them, in days or hours, such as 7d or 36h
-        #[arg(long, default_value = "7d", value_parser = days_or_hours, value_name = "DURATION")]
+        /// How far into the future to create them, such as 7d or 36h
+        #[arg(long, default_value = "7d", value_parser = duration, value_name = "DURATION")]
         ahead: Duration,
     },
     /// Replace partitions that were dropped by mistake with empty ones. Their messages become late. Cannot be undone
@@ -195,8 +196,8 @@ pub(super) enum Partitions {
         consumer: String,
         /// Promise that all lost claims are of messages created before this time, such as 2026-12-24T02:00Z. Later
         /// messages run normally. Defaults to an hour from now, which is always safe
-        #[arg(long, value_parser = parse_time, value_name = "TIME")]
-        created_before: Option<SystemTime>,
+        #[arg(long, value_name = "TIME")]
+        created_before: Option<Moment>,
     },
 }
 
@@ -270,7 +271,7 @@ pub(super) enum Waiting {
     /// List waiting messages by consumer: new ones, then retries, each by due time
     List {
         #[command(flatten)]
-        filter: WaitingFilter,
+        filter: MessageFilter,
         #[command(flatten)]
         limit: Limit,
     },
@@ -286,7 +287,7 @@ pub(super) enum Waiting {
         #[command(flatten)]
         target: IdsOrAll,
         #[command(flatten)]
-        filter: WaitingFilter,
+        filter: MessageFilter,
     },
     /// Move the messages that wait for a handler that was moved or renamed
     #[command(group = clap::ArgGroup::new("to").required(true).multiple(true))]
@@ -317,7 +318,7 @@ pub(super) enum Blocked {
     /// List blocked ordering keys, and the message that blocks each one (its head)
     List {
         #[command(flatten)]
-        filter: WaitingFilter,
+        filter: MessageFilter,
         #[command(flatten)]
         limit: Limit,
     },
@@ -356,6 +357,12 @@ pub(super) enum Outbox {
         /// Filter by state
         #[arg(long, value_parser = ["dead", "waiting", "pending", "resending", "delayed"])]
         state: Option<String>,
+        /// Select messages written at or after this time, such as 1h (ago) or 2026-12-24T02:00Z
+        #[arg(long, value_name = "TIME")]
+        since: Option<Moment>,
+        /// Select messages written before this time
+        #[arg(long, value_name = "TIME")]
+        until: Option<Moment>,
         #[command(flatten)]
         limit: Limit,
     },
@@ -442,7 +449,7 @@ impl Selection {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct WaitingFilter {
+pub(super) struct MessageFilter {
     /// Filter by consumer
     #[arg(long)]
     consumer: Option<String>,
@@ -452,6 +459,12 @@ pub(super) struct WaitingFilter {
     /// Filter by message id (can be repeated)
     #[arg(long)]
     message_id: Vec<String>,
+    /// Select messages received at or after this time, such as 1h (ago) or 2026-12-24T02:00Z
+    #[arg(long, value_name = "TIME")]
+    since: Option<Moment>,
+    /// Select messages received before this time
+    #[arg(long, value_name = "TIME")]
+    until: Option<Moment>,
 }
 
 #[derive(Debug, Args)]
@@ -471,12 +484,12 @@ pub(super) struct DeadLetterFilter {
     /// Filter by cause, as shown by `causes`
     #[arg(long)]
     cause: Option<String>,
-    /// Select messages that last failed at or after this time, such as 2026-12-24T02:00Z
-    #[arg(long, value_parser = parse_time)]
-    since: Option<SystemTime>,
+    /// Select messages that last failed at or after this time, such as 1h (ago) or 2026-12-24T02:00Z
+    #[arg(long, value_name = "TIME")]
+    since: Option<Moment>,
     /// Select messages that last failed before this time
-    #[arg(long, value_parser = parse_time)]
-    until: Option<SystemTime>,
+    #[arg(long, value_name = "TIME")]
+    until: Option<Moment>,
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
@@ -487,24 +500,11 @@ pub(super) struct DeadLetterFilter {
 
 #[derive(Debug, Args)]
 pub(super) struct StoredFilter {
-    /// Filter by consumer
-    #[arg(long)]
-    consumer: Option<String>,
-    /// Filter by tenant
-    #[arg(long)]
-    tenant: Option<String>,
+    #[command(flatten)]
+    messages: MessageFilter,
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
-    /// Filter by message id (can be repeated)
-    #[arg(long)]
-    message_id: Vec<String>,
-    /// Select messages received at or after this time, such as 2026-12-24T02:00Z
-    #[arg(long, value_parser = parse_time)]
-    since: Option<SystemTime>,
-    /// Select messages received before this time
-    #[arg(long, value_parser = parse_time)]
-    until: Option<SystemTime>,
 }
 
 #[derive(Debug, Args)]
@@ -515,32 +515,33 @@ pub(super) struct SentFilter {
     /// Filter by tenant
     #[arg(long)]
     tenant: Option<String>,
-    /// Select messages sent at or after this time, such as 2026-12-24T02:00Z. Defaults to all that are retained
-    #[arg(long, value_parser = parse_time)]
-    since: Option<SystemTime>,
+    /// Select messages sent at or after this time, such as 1h (ago) or 2026-12-24T02:00Z. Defaults to all that are retained
+    #[arg(long, value_name = "TIME")]
+    since: Option<Moment>,
     /// Select messages sent before this time
-    #[arg(long, value_parser = parse_time)]
-    until: Option<SystemTime>,
+    #[arg(long, value_name = "TIME")]
+    until: Option<Moment>,
 }
 
 impl SentFilter {
-    pub(super) fn build(self) -> Filter {
+    pub(super) fn build(self, now: SystemTime) -> Filter {
         let mut filter = message_filter(None, self.tenant, None, Vec::new());
         if let Some(destination) = self.destination {
             filter = filter.destination(destination);
         }
-        in_period(filter, self.since, self.until)
+        in_period(filter, self.since, self.until, now)
     }
 }
 
-impl WaitingFilter {
-    pub(super) fn build(self) -> Filter {
-        message_filter(self.consumer, self.tenant, None, self.message_id)
+impl MessageFilter {
+    pub(super) fn build(self, now: SystemTime) -> Filter {
+        let filter = message_filter(self.consumer, self.tenant, None, self.message_id);
+        in_period(filter, self.since, self.until, now)
     }
 }
 
 impl DeadLetterFilter {
-    pub(super) fn build(self) -> Filter {
+    pub(super) fn build(self, now: SystemTime) -> Filter {
         let mut filter = message_filter(
             self.consumer,
             self.tenant,
@@ -556,28 +557,31 @@ impl DeadLetterFilter {
         if let Some(reason) = self.reason {
             filter = filter.reason(reason);
         }
-        in_period(filter, self.since, self.until)
+        in_period(filter, self.since, self.until, now)
     }
 }
 
 impl StoredFilter {
-    pub(super) fn build(self) -> Filter {
-        let filter = message_filter(
-            self.consumer,
-            self.tenant,
-            self.message_type,
-            self.message_id,
-        );
-        in_period(filter, self.since, self.until)
+    pub(super) fn build(self, now: SystemTime) -> Filter {
+        let filter = self.messages.build(now);
+        match self.message_type {
+            Some(name) => filter.message_type(name),
+            None => filter,
+        }
     }
 }
 
-fn in_period(mut filter: Filter, since: Option<SystemTime>, until: Option<SystemTime>) -> Filter {
+pub(super) fn in_period(
+    mut filter: Filter,
+    since: Option<Moment>,
+    until: Option<Moment>,
+    now: SystemTime,
+) -> Filter {
     if let Some(since) = since {
-        filter = filter.since(since);
+        filter = filter.since(since.resolve(now));
     }
     if let Some(until) = until {
-        filter = filter.until(until);
+        filter = filter.until(until.resolve(now));
     }
     filter
 }
@@ -605,14 +609,10 @@ fn message_filter(
     }
 }
 
-fn days_or_hours(text: &str) -> Result<Duration, &'static str> {
-    let parse = |unit: char, hours: u64| {
-        let count: u16 = text.strip_suffix(unit)?.parse().ok()?;
-        Some(Duration::from_hours(hours * u64::from(count)))
-    };
-    parse('d', 24)
-        .or_else(|| parse('h', 1))
-        .ok_or("expected whole days or hours, such as 7d or 36h")
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text)
+        .filter(|time| !time.is_zero())
+        .ok_or("expected a positive whole number and a unit, such as 5s, 36h or 7d")
 }
 
 fn dead_letter_id(text: &str) -> Result<i64, &'static str> {

@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 
 use super::arguments::{
     Blocked, CliCommand, Consumers, DeadLetters, Ids, Options, Outbox, Partitions, Stored, Waiting,
+    in_period,
 };
 use super::output::{Output, confirm, print_error, write};
 use crate::admin::{Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment};
@@ -133,6 +134,7 @@ struct Run<'a, Db: InboxDatabase> {
 impl<Db: InboxDatabase> Run<'_, Db> {
     async fn command(mut self, command: CliCommand) -> CommandResult {
         let (admin, output) = (&self.admin, &mut *self.output);
+        let now = admin.now().await?;
         let action = match command {
             CliCommand::Status => return self.status().await,
             CliCommand::Find { selection, limit } => {
@@ -152,7 +154,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 after,
                 limit,
             }) => {
-                let mut filter = filter.build();
+                let mut filter = filter.build(now);
                 if let Some(after) = after {
                     filter = filter.after(after);
                 }
@@ -177,7 +179,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 return Ok(true);
             }
             CliCommand::DeadLetters(DeadLetters::Causes { filter, limit }) => {
-                let filter = filter.build().limit(limit.limit);
+                let filter = filter.build(now).limit(limit.limit);
                 let causes = admin.dead_letters().causes(&filter).await?;
                 output.list("causes", &tables::causes(&causes));
                 if !causes.is_empty() {
@@ -195,7 +197,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 return Ok(true);
             }
             CliCommand::Waiting(Waiting::List { filter, limit }) => {
-                let filter = filter.build().limit(limit.limit);
+                let filter = filter.build(now).limit(limit.limit);
                 let waiting = admin.messages().waiting(&filter).await?;
                 output.list("waiting", &tables::waiting(&waiting));
                 if !waiting.is_empty() {
@@ -204,7 +206,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 return Ok(true);
             }
             CliCommand::Blocked(Blocked::List { filter, limit }) => {
-                let filter = filter.build().limit(limit.limit);
+                let filter = filter.build(now).limit(limit.limit);
                 let blocked = admin.messages().blocked(&filter).await?.entries;
                 output.list("blocked", &tables::blocked(&blocked));
                 if !blocked.is_empty() {
@@ -213,13 +215,19 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 return Ok(true);
             }
             CliCommand::Stored(Stored::List { filter, limit }) => {
-                let filter = filter.build().limit(limit.limit);
+                let filter = filter.build(now).limit(limit.limit);
                 let processed = admin.messages().processed(&filter).await?;
                 output.list("stored", &tables::stored(&processed));
                 return Ok(true);
             }
-            CliCommand::Outbox(Outbox::List { state: only, limit }) => {
-                let (filter, mut unsent) = (Filter::new().limit(limit.limit), Vec::new());
+            CliCommand::Outbox(Outbox::List {
+                state: only,
+                since,
+                until,
+                limit,
+            }) => {
+                let filter = in_period(Filter::new(), since, until, now).limit(limit.limit);
+                let mut unsent = Vec::new();
                 for (name, state) in tables::OUTBOX_STATES {
                     if only.as_ref().is_none_or(|only| only == name) {
                         let page = admin.outbox().list(state, &filter).await?;
@@ -243,12 +251,12 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Size => return self.size().await,
             CliCommand::DeadLetters(DeadLetters::Replay { target, force }) => match target.all {
                 false if force => {
-                    let known_until = Some(admin.now().await?);
+                    let known_until = Some(now);
                     Action::rows(RowAction::ForceReplay { known_until }, target.ids)
                 }
                 false => Action::rows(RowAction::Replay, target.ids),
-                true if force => Action::ForceReplayAll(target.filter.build()),
-                true => Action::ReplayAll(target.filter.build()),
+                true if force => Action::ForceReplayAll(target.filter.build(now)),
+                true => Action::ReplayAll(target.filter.build(now)),
             },
             CliCommand::DeadLetters(DeadLetters::Discard {
                 target,
@@ -258,14 +266,14 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 false if forget => Action::rows(RowAction::Forget, target.ids),
                 false => Action::rows(RowAction::Discard, target.ids),
                 true if discarded => {
-                    Action::ForgetAll(target.filter.build().state(DeadLetterState::Discarded))
+                    Action::ForgetAll(target.filter.build(now).state(DeadLetterState::Discarded))
                 }
-                true if forget => Action::ForgetAll(target.filter.build()),
-                true => Action::DiscardAll(target.filter.build()),
+                true if forget => Action::ForgetAll(target.filter.build(now)),
+                true => Action::DiscardAll(target.filter.build(now)),
             },
             CliCommand::Waiting(Waiting::Retry { target, filter }) => match target.all {
-                true => Action::RetryAllNow(filter.build()),
-                false => Action::rows(RowAction::RetryNow(filter.build().into()), target.ids),
+                true => Action::RetryAllNow(filter.build(now)),
+                false => Action::rows(RowAction::RetryNow(filter.build(now).into()), target.ids),
             },
             CliCommand::Waiting(Waiting::DeadLetter(Ids { ids })) => {
                 Action::rows(RowAction::DeadLetter, ids)
@@ -294,7 +302,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 replay_id,
                 reason,
             }) => Action::ReplayProcessed {
-                filter: filter.build(),
+                filter: filter.build(now),
                 id: replay_id,
                 reason,
             },
@@ -305,7 +313,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Outbox(Outbox::Redirect { from, to }) => {
                 Action::RedirectOutbox { from, to }
             }
-            CliCommand::Outbox(Outbox::Resend(filter)) => Action::Resend(filter.build()),
+            CliCommand::Outbox(Outbox::Resend(filter)) => Action::Resend(filter.build(now)),
             CliCommand::Outbox(Outbox::CancelResend { destination }) => {
                 Action::CancelResend(destination)
             }
@@ -354,7 +362,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Partitions(Partitions::AcceptLoss {
                 consumer,
                 created_before,
-            }) => Action::AcceptLostPartitions(consumer, created_before),
+            }) => {
+                Action::AcceptLostPartitions(consumer, created_before.map(|time| time.resolve(now)))
+            }
             CliCommand::Purge { consumer } => {
                 let mut filter = Filter::new();
                 if let Some(consumer) = consumer {

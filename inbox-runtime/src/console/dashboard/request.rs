@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::http::StatusCode;
 
 use crate::admin::{AdminError, DeadLetterState, Filter, Status, UnknownReason};
-use crate::console::format::parse_time;
+use crate::console::moment::Moment;
 
 /// Query parameters, overridden by those of a form. Empty values are dropped.
 #[derive(Clone, Default)]
@@ -67,6 +67,7 @@ impl Params {
     }
 
     pub(super) fn filter(&self) -> Result<Filter, PageError> {
+        let now = self.time("as_of")?.unwrap_or_else(SystemTime::now);
         let mut filter = Filter::new();
         for (name, value) in &self.0 {
             let invalid = |why| PageError(StatusCode::BAD_REQUEST, format!("`{name}`: {why}"));
@@ -79,8 +80,8 @@ impl Params {
                     PageError(StatusCode::BAD_REQUEST, error.to_string())
                 })?),
                 "cause" => filter.cause(value),
-                "since" => filter.since(parse_time(value).map_err(invalid)?),
-                "until" => filter.until(parse_time(value).map_err(invalid)?),
+                "since" => filter.since(value.parse::<Moment>().map_err(invalid)?.resolve(now)),
+                "until" => filter.until(value.parse::<Moment>().map_err(invalid)?.resolve(now)),
                 "type" => filter.message_type(value),
                 "message_id" => filter.message_ids([value]),
                 "replayed" => filter.state(DeadLetterState::Replayed),

@@ -30,7 +30,7 @@ pub(super) async fn change<Db: InboxDatabase>(
     let now = admin.now().await?;
     let as_of = form.time("as_of")?.unwrap_or(now);
     let (mut action, mut back) = (
-        action(form)?.limit_to(as_of),
+        action(&form.with("as_of", microseconds(as_of)))?.limit_to(as_of),
         request.params.without("done"),
     );
     if form.get("sure") == Some("all-consumers") {

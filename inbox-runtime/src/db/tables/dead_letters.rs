@@ -290,15 +290,10 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             DeadLetterState::All => "discarded_at IS NULL",
             DeadLetterState::Discarded => "discarded_at IS NOT NULL",
         });
-        let failed = Db::epoch_microseconds("last_failed_at");
-        for (operator, time) in [
-            (">=", filter.since),
-            ("<", filter.until),
-            ("<=", filter.as_of),
-        ] {
-            if let Some(time) = time {
-                conditions += &format!(" AND {failed} {operator} {}", microseconds(time));
-            }
+        conditions += &filter.period::<Db>("last_failed_at");
+        if let Some(time) = filter.as_of {
+            let failed = Db::epoch_microseconds("last_failed_at");
+            conditions += &format!(" AND {failed} <= {}", microseconds(time));
         }
         filter.query("tenant", |matches| {
             select(&format!("{} WHERE {conditions}{matches}", self.table))

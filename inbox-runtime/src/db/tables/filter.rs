@@ -246,7 +246,7 @@ impl Filter {
 
     /// Selects the stored messages that were received, or the dead letters that last failed, at or after `time`.
     ///
-    /// Outbox messages are selected by when they were sent. Times are compared with the database's clock.
+    /// Outbox messages are selected by when they were sent or, if unsent, written. Times use the database's clock.
     ///
     /// # Examples
     ///
@@ -264,7 +264,7 @@ impl Filter {
 
     /// Selects the stored messages that were received, or the dead letters that last failed, before `time`.
     ///
-    /// Outbox messages are selected by when they were sent. Times are compared with the database's clock.
+    /// Outbox messages are selected by when they were sent or, if unsent, written. Times use the database's clock.
     ///
     /// # Examples
     ///
@@ -376,6 +376,17 @@ impl Filter {
 
     pub(crate) fn page_size(&self) -> u32 {
         self.limit.unwrap_or(50).clamp(1, 1000)
+    }
+
+    /// Returns the conditions that `column` is between `since` and `until`, each preceded by ` AND `.
+    pub(in crate::db) fn period<Db: Dialect>(&self, column: &str) -> String {
+        let (column, mut conditions) = (Db::epoch_microseconds(column), String::new());
+        for (operator, time) in [(">=", self.since), ("<", self.until)] {
+            if let Some(time) = time {
+                conditions += &format!(" AND {column} {operator} {}", microseconds(time));
+            }
+        }
+        conditions
     }
 
     /// Builds a query with the conditions on text columns. `sql` gets them as text, each preceded by ` AND `.

@@ -77,7 +77,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             "SELECT id, message_id, destination, blocked_key, {}, attempts, failure, tenant FROM {} WHERE {} LIMIT $2",
             as_micros::<Db>("created_at"),
             self.table,
-            state.oldest_first("AND id > $1"),
+            state.oldest_first(&format!("AND id > $1{}", filter.period::<Db>("created_at"))),
         ));
         let rows = select.integer(after).integer(limit).uncached();
         rows.all(self.conn)

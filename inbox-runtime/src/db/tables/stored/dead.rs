@@ -7,6 +7,7 @@ use inbox_core::__private::{StoredId, stored_id};
 use super::lease::Lease;
 use super::message::StoredKey;
 use super::rows::StoredRows;
+use super::scan::RECEIVED;
 use crate::db::database::Storing;
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
@@ -61,10 +62,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// Returns one page of blocked ordering keys, and the first of the next page if there is one.
     pub(crate) async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
+        let period = filter.period::<Db>(RECEIVED);
         let select = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
             format!(
                 "SELECT id, consumer_name, message_id, ordering_key FROM {} \
-                 WHERE status = 'stopped'{matches} AND id > {after} ORDER BY id LIMIT {limit}",
+                 WHERE status = 'stopped'{matches}{period} AND id > {after} ORDER BY id LIMIT {limit}",
                 self.table
             )
         });

@@ -17,7 +17,7 @@ const WINDOW: i64 = 10_000;
 const KEY: &str = "id, consumer_name, message_id, ordering_key";
 
 /// The time of receipt. A row that started as a parked message or a dead letter has no `received_at`.
-const RECEIVED: &str = "COALESCE(received_at, stored_at)";
+pub(super) const RECEIVED: &str = "COALESCE(received_at, stored_at)";
 
 /// A cursor over the matching messages, in the order of receipt.
 #[derive(Debug, Clone)]
@@ -50,17 +50,11 @@ impl<'a> Scan<'a> {
         let (filter, after, through) = (self.filter, self.after, self.through);
         let mut conditions =
             format!("status = 'done' AND {HAS_PAYLOAD} AND id > {after} AND id <= {through}");
-        let received = Db::epoch_microseconds(RECEIVED);
+        conditions += &filter.period::<Db>(RECEIVED);
         // `next_attempt_at` is set together with the status, whereas `done_at` can be set later.
         let ended = Db::epoch_microseconds("next_attempt_at");
-        for (column, operator, time) in [
-            (&received, ">=", filter.since),
-            (&received, "<", filter.until),
-            (&ended, "<=", self.ended_by),
-        ] {
-            if let Some(time) = time {
-                conditions += &format!(" AND {column} {operator} {}", microseconds(time));
-            }
+        if let Some(time) = self.ended_by {
+            conditions += &format!(" AND {ended} <= {}", microseconds(time));
         }
         filter.query(Db::TENANT_OF_ID, |matches| {
             format!("SELECT {columns} FROM {table} WHERE {conditions}{matches} {rest}")

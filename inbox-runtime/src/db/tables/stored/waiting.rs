@@ -6,6 +6,7 @@ use bytes::Bytes;
 use inbox_core::Envelope;
 
 use super::rows::{BATCH_SIZE, StoredRows};
+use super::scan::RECEIVED;
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::claim::KEY_COLUMNS;
@@ -122,9 +123,10 @@ pub struct StoredMessage {
 
 /// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.
 fn query<Db: Dialect>(filter: &Filter, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
+    let period = filter.period::<Db>(RECEIVED);
     filter.query(Db::TENANT_OF_ID, |matches| match filter.id {
-        Some(id) => sql(&format!("{matches} AND id = {id}")),
-        None => sql(matches),
+        Some(id) => sql(&format!("{matches}{period} AND id = {id}")),
+        None => sql(&format!("{matches}{period}")),
     })
 }
 
