@@ -153,6 +153,16 @@ pub(super) fn span(time: Duration) -> String {
     })
 }
 
+/// Formats a handler time like `0.4 ms`, `35 ms` or `2.1 s`.
+pub(super) fn latency(time: Duration) -> String {
+    match time.as_millis() {
+        ..10 => format!("{:.1} ms", time.as_secs_f64() * 1e3),
+        millis @ 10..1000 => format!("{millis} ms"),
+        1000..10_000 => format!("{:.1} s", time.as_secs_f64()),
+        _ => span(time),
+    }
+}
+
 /// Formats an alert as one line, with its age if that is known.
 pub(super) fn alert(alert: &Alert) -> String {
     let text = line(&alert.to_string());

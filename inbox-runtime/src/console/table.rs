@@ -58,7 +58,12 @@ impl Table {
         let is_numeric = |row: &Vec<Cell>| {
             matches!(
                 row[column],
-                Cell::Number(_) | Cell::Count(_) | Cell::Rate(_) | Cell::Bytes(_) | Cell::Span(_)
+                Cell::Number(_)
+                    | Cell::Count(_)
+                    | Cell::Rate(_)
+                    | Cell::Bytes(_)
+                    | Cell::Span(_)
+                    | Cell::Figure(_)
             )
         };
         self.rows.iter().any(is_numeric)
@@ -75,6 +80,8 @@ pub(super) enum Cell {
     Number(u64),
     /// A count that is capped at 100,000.
     Count(u64),
+    /// A number that is already formatted, or a word in its place.
+    Figure(String),
     Rate(f64),
     Bytes(u64),
     Span(Duration),
@@ -99,7 +106,7 @@ impl Cell {
         match self {
             Self::Empty => "-".to_owned(),
             Self::Id(id) => id.to_string(),
-            Self::Text(text) => format::line(text),
+            Self::Text(text) | Self::Figure(text) => format::line(text),
             Self::State(word, _) => (*word).to_owned(),
             Self::Count(count @ crate::admin::OutboxSize::MAX_COUNT..) => {
                 format!("{}+", format::number(*count))
@@ -129,7 +136,7 @@ impl Cell {
         match self {
             Self::Empty => ().into(),
             Self::Id(id) => (*id).into(),
-            Self::Text(text) => text.as_str().into(),
+            Self::Text(text) | Self::Figure(text) => text.as_str().into(),
             Self::State(word, _) => (*word).into(),
             Self::Number(number) | Self::Count(number) | Self::Bytes(number) => (*number).into(),
             Self::Rate(rate) => (*rate).into(),

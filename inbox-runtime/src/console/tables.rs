@@ -1,16 +1,16 @@
-//! The tables that the CLI and the dashboard share. Column names are also JSON keys, so they must stay stable.
+//! The tables that the CLI and the dashboard share.
 
 use std::time::Duration;
 
 use inbox_core::Envelope;
 
 use super::format;
-use super::table::Cell::{self, Bytes, Count, Empty, Id, Number, Rate, Span, State, Time};
+use super::table::Cell::{self, Bytes, Count, Empty, Figure, Id, Number, Rate, Span, State, Time};
 use super::table::Table;
 use crate::admin::{
-    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, OutboxEntry,
-    OutboxState, Partition, ProcessState, Status, StoredEntry, StoredMessage, TableStats,
-    Unfinished, WaitingEntry, WaitingState,
+    AuditEntry, BlockedKey, CatchUp, ConsumerState, ConsumerStatus, DeadLetterCause,
+    DeadLetterEntry, DeadLetterReason, OutboxEntry, OutboxState, Partition, ProcessState, Status,
+    StoredEntry, StoredMessage, TableStats, Unfinished, WaitingEntry, WaitingState,
 };
 
 /// The minimum age of a table's oldest row for a growth estimate.
@@ -48,19 +48,91 @@ pub(super) fn consumers(status: &Status) -> Table {
         let hour = consumer.last_hour();
         [
             ("consumer", Cell::text(consumer_name(name))),
-            ("processes", Number(consumer.processes)),
-            ("per second", Rate(consumer.per_second)),
-            ("processed", Number(hour.processed)),
-            ("duplicates", Number(hour.duplicates)),
-            ("failures", Number(hour.failures)),
-            ("dead letters", Number(hour.dead_letters)),
+            (
+                "state",
+                if name.is_empty() {
+                    Empty
+                } else {
+                    consumer_state(consumer.state)
+                },
+            ),
+            (
+                "backlog",
+                backlog(consumer.backlog, consumer.is_backlog_partial),
+            ),
+            ("msg/s", Rate(consumer.per_second)),
+            ("median", handler_time(consumer.median)),
+            ("p99", handler_time(consumer.p99)),
+            ("busy", busy(consumer)),
+            ("catch-up", catch_up(consumer.catch_up)),
+            (
+                "errors/h",
+                match hour.failures + hour.dead_letters {
+                    0 => Empty,
+                    count => Number(count),
+                },
+            ),
         ]
     });
-    Table::new(
-        "Consumers (last hour)",
-        "No inbox has reported in the last hour.",
-        rows,
-    )
+    Table::new("Consumers", "No inbox has reported in the last hour.", rows)
+        .without_empty("errors/h")
+}
+
+pub(super) const fn consumer_state(state: ConsumerState) -> Cell {
+    match state {
+        ConsumerState::Running => State("running", true),
+        ConsumerState::Behind => State("behind", false),
+        ConsumerState::Paused => State("paused", false),
+        ConsumerState::BreakerOpen => State("breaker open", false),
+        ConsumerState::NotRunning => State("not running", false),
+    }
+}
+
+pub(super) fn backlog(count: Option<u64>, is_partial: bool) -> Cell {
+    match count {
+        Some(count) if is_partial => Figure(format!("{}+", format::number(count))),
+        Some(count) => Number(count),
+        None => Figure("unknown".to_owned()),
+    }
+}
+
+pub(super) fn handler_time(time: Option<Duration>) -> Cell {
+    time.map_or(Empty, |time| Figure(format::latency(time)))
+}
+
+pub(super) fn busy(consumer: &ConsumerStatus) -> Cell {
+    consumer
+        .utilization
+        .map_or(Empty, |share| Figure(format!("{:.0}%", share * 100.0)))
+}
+
+pub(super) fn catch_up(estimate: CatchUp) -> Cell {
+    match estimate {
+        CatchUp::CaughtUp => Cell::text("caught up"),
+        CatchUp::Unknown => Cell::text("unknown"),
+        CatchUp::In(time) => Cell::text(format!("in {}", format::span(time))),
+        CatchUp::NotCatchingUp => State("not catching up", false),
+    }
+}
+
+pub(super) fn sources(status: &Status) -> Table {
+    let rows = status.sources.iter().map(|(name, source)| {
+        let state = match (source.connected, source.processes) {
+            (_, 0) => State("not running", false),
+            (0, _) => State("down", false),
+            (connected, all) if connected < all => State("partly down", false),
+            _ => State("up", true),
+        };
+        [
+            ("source", Cell::text(name)),
+            ("state", state),
+            ("backlog", backlog(source.backlog, false)),
+            ("msg/s", Rate(source.per_second)),
+            ("consumers", Cell::text(source.consumers.join(", "))),
+            ("queue", source.queue.as_ref().into()),
+        ]
+    });
+    Table::new("Sources", "No sources.", rows).without_empty("queue")
 }
 
 pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Table {
