@@ -62,3 +62,32 @@ pub(crate) fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
         names.join(", ")
     }
 }
+
+/// Formats a number like `1,234,567`.
+pub(crate) fn number(number: u64) -> String {
+    match number {
+        ..1000 => number.to_string(),
+        _ => format!("{},{:03}", self::number(number / 1000), number % 1000),
+    }
+}
+
+/// Formats a duration like `5 min`, in the largest unit that gives a value of at least two.
+pub(crate) fn span(time: Duration) -> String {
+    let seconds = time.as_secs();
+    let unit = [(86_400, "days"), (3600, "h"), (60, "min")]
+        .into_iter()
+        .find(|(size, _)| seconds >= 2 * size);
+    unit.map_or(format!("{seconds} s"), |(size, name)| {
+        format!("{} {name}", seconds / size)
+    })
+}
+
+/// Formats a handler time like `0.4 ms`, `35 ms` or `2.1 s`.
+pub(crate) fn latency(time: Duration) -> String {
+    match time.as_millis() {
+        ..10 => format!("{:.1} ms", time.as_secs_f64() * 1e3),
+        millis @ 10..1000 => format!("{millis} ms"),
+        1000..10_000 => format!("{:.1} s", time.as_secs_f64()),
+        _ => span(time),
+    }
+}

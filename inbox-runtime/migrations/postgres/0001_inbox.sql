@@ -224,7 +224,10 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (consumer_name, written_at) W
 
 -- JSON documents for operators. `kind` is one of:
 --
---   process    the counters and health of one process for one minute
+--   process    the latest counters and health of one process
+--   history    the activity of all processes during 10 seconds, a minute or a quarter of an hour
+--   checkpoint the newest part of the history, and the counters that it includes; the next merge is due at expires_at
+--   trends     each consumer's recent backlog, and since when it has been behind
 --   tables     the latest table statistics; the next are due at expires_at
 --   gap        the latest messages that a source missed in one stream or partition; never expires
 --   cleared    the last such gap that an operator cleared; never expires

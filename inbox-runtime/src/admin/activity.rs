@@ -1,10 +1,16 @@
 //! The current state, backlog and speed of each consumer and source.
 
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
-use crate::maintenance::estimate::CatchUp;
-use crate::maintenance::reports::MessageCounts;
-use crate::observe::LastError;
+use super::behind::behind_alert;
+use super::{Admin, AdminError};
+use crate::db::{InboxDatabase, StatisticsRows, Timestamped};
+use crate::maintenance::estimate::{CatchUp, Trends};
+use crate::maintenance::fleet::{Fleet, Queue};
+use crate::maintenance::history::{Bucket, Resolution};
+use crate::maintenance::reports::{MessageCounts, ProcessReport, elapsed};
+use crate::observe::{Alert, AlertKind, LastError};
 use crate::settings::Subscription;
 
 /// The activity of one consumer across all processes.
@@ -100,9 +106,10 @@ pub enum ConsumerState {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct SourceStatus {
-    /// The broker's count of waiting messages, or `None` if the broker does not tell or the last count is stale.
+    /// The messages that wait at the broker or are unacknowledged, or `None` if the broker does not tell or the last
+    /// count is stale. Zero for a source without a queue, such as a webhook.
     pub backlog: Option<u64>,
-    /// The deliveries per second, including duplicates and ignored messages.
+    /// The deliveries that are settled per second, including duplicates and ignored messages.
     pub per_second: f64,
     /// A description of the queue and its broker, if the source has one.
     pub queue: Option<String>,
@@ -112,4 +119,128 @@ pub struct SourceStatus {
     pub connected: u64,
     /// The names of the source's consumers.
     pub consumers: Vec<String>,
+}
+
+/// The parts of a status that come from combining the processes' figures.
+#[derive(Default)]
+pub(super) struct Activity {
+    pub(super) consumers: BTreeMap<String, ConsumerStatus>,
+    pub(super) sources: BTreeMap<String, SourceStatus>,
+    pub(super) alerts: Vec<Alert>,
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    /// `reports` must be sorted newest first.
+    pub(super) async fn activity(
+        &self,
+        reports: &[Timestamped<ProcessReport>],
+        now: SystemTime,
+    ) -> Result<Activity, AdminError> {
+        let counting = self.read(|conn, statements| {
+            Box::pin(async move { StatisticsRows::<Db>::new(conn, *statements).due().await })
+        });
+        let due = counting.await?;
+        let mut paused = self.consumer_rows().await?;
+        paused.retain(|it| it.paused_at.is_some());
+        let mut trends: Trends = self.latest_report().await?;
+        let hour = self.buckets(Resolution::Minute, reports, now).await?;
+
+        let mut fleet = Fleet::new(reports, &due, now);
+        for record in &paused {
+            fleet.consumers.entry(&record.name).or_default();
+        }
+        let mut activity = Activity::default();
+        for (&name, consumer) in &fleet.consumers {
+            let is_paused = paused.iter().any(|it| it.name == name);
+            let (load, mut trend) = (
+                consumer.load(is_paused),
+                trends.remove(name).unwrap_or_default(),
+            );
+            trend.observe(now, load);
+            let state = if is_paused {
+                ConsumerState::Paused
+            } else if consumer.running.is_empty() {
+                ConsumerState::NotRunning
+            } else if consumer.has_alert(name, AlertKind::BreakerOpen) {
+                ConsumerState::BreakerOpen
+            } else if trend.behind_since().is_some() {
+                ConsumerState::Behind
+            } else {
+                ConsumerState::Running
+            };
+            let own = reports
+                .iter()
+                .filter_map(|it| it.report.consumers.get(name));
+            let times = consumer.handler_times();
+            let status = ConsumerStatus {
+                state,
+                processes: consumer.running.len() as u64,
+                backlog: load.backlog(),
+                is_backlog_partial: load.is_partial(),
+                due: consumer.due,
+                per_second: consumer.sum(|it| it.processed_per_second),
+                median: times.percentile(50),
+                p99: times.percentile(99),
+                utilization: consumer.utilization(),
+                catch_up: trend.catch_up(),
+                last_error: own.filter_map(|it| it.last_error.clone()).max(),
+                subscriptions: subscriptions(name, reports, now),
+                sources: consumer.sources.keys().cloned().collect(),
+                minutes: minutes(name, &hour, now),
+            };
+            if !name.is_empty() || status.last_hour().dead_letters > 0 {
+                activity.consumers.insert(name.to_owned(), status);
+                activity
+                    .alerts
+                    .extend(behind_alert(name, &fleet, &trend, &hour));
+            }
+        }
+        for (name, queue) in &fleet.queues {
+            activity
+                .sources
+                .insert(name.clone(), source_status(queue, now));
+        }
+        Ok(activity)
+    }
+}
+
+fn source_status(queue: &Queue<'_>, now: SystemTime) -> SourceStatus {
+    let backlog = queue.backlog(now);
+    SourceStatus {
+        backlog: backlog.count,
+        per_second: backlog.per_second,
+        queue: queue.description().cloned(),
+        processes: queue.running().count() as u64,
+        connected: queue.running().filter(|it| it.is_up()).count() as u64,
+        consumers: queue.consumers().into_iter().map(str::to_owned).collect(),
+    }
+}
+
+/// Returns a consumer's subscriptions in the running processes, and in the process that reported it last.
+fn subscriptions(
+    consumer: &str,
+    reports: &[Timestamped<ProcessReport>],
+    now: SystemTime,
+) -> Vec<Subscription> {
+    let mut all = BTreeSet::new();
+    for row in reports {
+        if all.is_empty() || row.is_running(now) {
+            let reported = row.report.subscriptions.iter().map(|(it, _)| it);
+            all.extend(reported.filter(|it| it.consumer == consumer));
+        }
+    }
+    all.into_iter().cloned().collect()
+}
+
+fn minutes(consumer: &str, hour: &[Bucket], now: SystemTime) -> Vec<MessageCounts> {
+    let mut minutes = vec![MessageCounts::default(); 60];
+    for bucket in hour {
+        let ago = elapsed(bucket.start, now).as_secs() / 60;
+        if let Some(point) = bucket.consumers.get(consumer)
+            && let Some(minute) = minutes.iter_mut().nth_back(ago as usize)
+        {
+            minute.add(point.totals.counts);
+        }
+    }
+    minutes
 }

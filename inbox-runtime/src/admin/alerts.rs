@@ -230,11 +230,14 @@ const fn is_in_tables(kind: AlertKind) -> bool {
 pub(super) fn not_running(status: &Status, reports: &[Timestamped<ProcessReport>]) -> Vec<Alert> {
     let mut alerts = Vec::new();
     for (name, consumer) in &status.consumers {
-        if !name.is_empty() && consumer.processes == 0 {
-            let last = reports
-                .iter()
-                .find(|it| it.report.consumers.contains_key(name));
-            let since = last.map(|it| it.written_at);
+        let mut own = reports
+            .iter()
+            .filter(|it| it.report.consumers.contains_key(name));
+        if !name.is_empty()
+            && consumer.processes == 0
+            && let Some(last) = own.next()
+        {
+            let since = Some(last.written_at);
             let detail = format!(
                 "no process is running the consumer `{name}`, or it has not reported yet; if it was retired, this \
                  alert clears after an hour"

@@ -3,14 +3,15 @@
 use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError};
-use crate::db::InboxDatabase;
-use crate::maintenance::reports::MessageCounts;
+use crate::db::{InboxDatabase, ReportRows, Timestamped};
+use crate::maintenance::history::{Bucket, Checkpoint, Resolution};
+use crate::maintenance::reports::{MessageCounts, ProcessReport, elapsed};
 
-/// The time that a [`History`] covers.
+/// The time that a [`History`] covers. A history that has only just begun has finer points.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Period {
-    /// The last hour, by minute. A history that began in the last few minutes has finer points.
+    /// The last hour, by minute.
     #[default]
     Hour,
     /// The last 24 hours, by quarter of an hour.
@@ -69,22 +70,69 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Ok(()) }
     /// ```
     pub async fn history(&self, consumer: &str, period: Period) -> Result<History, AdminError> {
-        let (Period::Hour | Period::Day) = period;
-        let (now, step) = (self.now().await?, Duration::from_mins(1));
-        let status = self.status().await?.consumers.remove(consumer);
-        let minutes = status.unwrap_or_default().minutes.into_iter();
-        let points = minutes
-            .zip((0..60_u32).rev())
-            .map(|(counts, ago)| HistoryPoint {
-                time: now - step * ago,
-                duration: step,
-                counts,
-                median: None,
-                p99: None,
-                backlog: None,
-                starts: 0,
-            });
-        let points = points.collect();
-        Ok(History { step, points })
+        let (now, reports) = (self.now().await?, self.reports(u32::MAX).await?);
+        let resolutions: &[_] = match period {
+            Period::Hour => &[Resolution::Minute, Resolution::Seconds],
+            Period::Day => &[Resolution::Quarter, Resolution::Minute, Resolution::Seconds],
+        };
+        let mut history = History::default();
+        for &resolution in resolutions {
+            // Use the finest resolution that reaches back to the first point.
+            let first = history.points.first();
+            if first.is_some_and(|it| elapsed(it.time, now) >= resolution.retention()) {
+                break;
+            }
+            let buckets = self.buckets(resolution, &reports, now).await?;
+            history = History {
+                step: resolution.step(),
+                points: buckets
+                    .iter()
+                    .filter_map(|it| point(it, consumer))
+                    .collect(),
+            };
+        }
+        Ok(history)
     }
+
+    /// Returns the buckets of one resolution, oldest first. They include the `reports` that no process has merged yet.
+    pub(super) async fn buckets(
+        &self,
+        resolution: Resolution,
+        reports: &[Timestamped<ProcessReport>],
+        now: SystemTime,
+    ) -> Result<Vec<Bucket>, AdminError> {
+        let mut checkpoint: Checkpoint = self.latest_report().await?;
+        let expired = now - resolution.retention();
+        // Later rows were written after this checkpoint, and would repeat what is merged below.
+        let open = checkpoint
+            .open
+            .get(&resolution)
+            .map_or(expired, |it| it.start);
+        let stored = self.read(|conn, statements| {
+            Box::pin(async move {
+                let [after, before] = [expired, open].map(|time| resolution.row_name(time));
+                ReportRows::<Db>::new(conn, *statements)
+                    .between::<Bucket>(&after, &before)
+                    .await
+            })
+        });
+        let mut buckets = Vec::from_iter(stored.await?.into_iter().map(|it| it.report));
+        buckets.extend(checkpoint.merge(reports));
+        buckets.extend(checkpoint.open.into_values());
+        buckets.retain(|it| it.resolution == resolution && it.start > expired);
+        Ok(buckets)
+    }
+}
+
+fn point(bucket: &Bucket, consumer: &str) -> Option<HistoryPoint> {
+    let point = bucket.consumers.get(consumer)?;
+    Some(HistoryPoint {
+        time: bucket.start,
+        duration: point.duration.max(Duration::from_secs(1)),
+        counts: point.totals.counts,
+        median: point.totals.handler_times.percentile(50),
+        p99: point.totals.handler_times.percentile(99),
+        backlog: point.backlog,
+        starts: point.starts,
+    })
 }

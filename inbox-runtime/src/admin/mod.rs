@@ -5,6 +5,7 @@
 
 mod activity;
 mod alerts;
+mod behind;
 mod consumers;
 mod dead_letters;
 mod erase;

@@ -1,18 +1,15 @@
 //! The status of all processes, built from their reports.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime};
 
 use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
-use super::{Admin, AdminError, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
+use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
-use crate::maintenance::reports::{MessageCounts, ProcessReport, TablesReport};
+use crate::maintenance::reports::{ProcessReport, TablesReport, elapsed};
 use crate::observe::Alert;
 use crate::settings::Subscription;
-
-/// The length of a consumer's history.
-const MINUTES: usize = 60;
 
 /// How long a process is listed after its last report, and how long table statistics are reused.
 const MAX_AGE: Duration = Duration::from_mins(10);
@@ -43,7 +40,8 @@ pub struct Status {
     pub unused_subscriptions: Vec<Subscription>,
     /// The current number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
-    /// The consumers that reported in the last hour. Messages without a handler are counted under an empty name.
+    /// The consumers that reported in the last hour, are paused, or have due messages. Messages without a handler are
+    /// counted under an empty name.
     pub consumers: BTreeMap<String, ConsumerStatus>,
     /// The sources of those consumers, by name. A queue appears once, even if processes have different names for it.
     /// Different queues with the same name are numbered, as in `orders (2)`.
@@ -143,15 +141,17 @@ impl<Db: InboxDatabase> Admin<Db> {
             Err(_) if node_alert.is_some() => (Vec::new(), now),
             stats => stats?,
         };
-        let reports = self.reports(u32::MAX).await?;
+        let mut reports = self.reports(u32::MAX).await?;
+        reports.retain(|it| elapsed(it.written_at, now) < ProcessReport::LIFETIME);
         let running = running_reports(&reports, now);
+        let activity = Box::pin(self.activity(&reports, now)).await?;
         let mut status = Status {
             installation: self.installation_of(&running).await?,
             alerts: Vec::new(),
             unused_subscriptions: Vec::new(),
             unfinished: counting.await?,
-            consumers: BTreeMap::new(),
-            sources: BTreeMap::new(),
+            consumers: activity.consumers,
+            sources: activity.sources,
             processes: Vec::new(),
             tables,
         };
@@ -160,6 +160,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             Vec::from_iter(node_alert),
             self.gap_alerts().await?,
             not_running(&status, &reports),
+            activity.alerts,
             partly_deployed(&running),
             self.unfinished_alerts(&status.unfinished, &running, now)
                 .await?,
@@ -253,8 +254,15 @@ impl<Db: InboxDatabase> Admin<Db> {
         Ok((stats, now))
     }
 
+    pub(super) async fn latest_report<R: Report + Default + Send>(&self) -> Result<R, AdminError> {
+        self.read(|conn, statements| {
+            Box::pin(async move { ReportRows::<Db>::new(conn, *statements).latest().await })
+        })
+        .await
+    }
+
     /// Returns the latest reports of one kind, newest first.
-    async fn reports<R: Report + Send>(
+    pub(super) async fn reports<R: Report + Send>(
         &self,
         limit: u32,
     ) -> Result<Vec<Timestamped<R>>, AdminError> {
@@ -277,66 +285,27 @@ fn table_stats(report: &TablesReport) -> Vec<TableStats> {
     stats.collect()
 }
 
-fn state_of(latest: &ProcessReport, age: Duration) -> ProcessState {
-    match latest.next_in {
-        None => ProcessState::Stopped,
-        Some(next) if age > next.saturating_mul(3).max(Duration::from_secs(30)) => {
-            ProcessState::Silent
-        }
-        Some(_) => ProcessState::Running,
-    }
-}
-
-/// Returns the latest report of each running process. `reports` must be sorted newest first.
 fn running_reports(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> Vec<&ProcessReport> {
-    let mut seen = BTreeSet::new();
-    let running = reports
-        .iter()
-        .filter_map(|Timestamped { report, written_at }| {
-            let age = now.duration_since(*written_at).unwrap_or_default();
-            let is_latest = seen.insert(&report.process);
-            (is_latest && state_of(report, age) == ProcessState::Running).then_some(report)
-        });
-    running.collect()
+    let running = reports.iter().filter(|it| it.is_running(now));
+    running.map(|it| &it.report).collect()
 }
 
 impl Status {
-    /// Adds up `reports`, which must be sorted newest first.
+    /// Lists the processes and their unused subscriptions.
     fn add_reports(&mut self, reports: &[Timestamped<ProcessReport>], now: SystemTime) {
-        let this_minute = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
-        let (mut states, mut is_used) = (BTreeMap::new(), BTreeMap::new());
-        for Timestamped { report, written_at } in reports {
-            let ago = usize::try_from(this_minute.saturating_sub(report.minute));
-            let Some(minute) = ago.ok().and_then(|ago| (MINUTES - 1).checked_sub(ago)) else {
-                continue;
+        let mut is_used = BTreeMap::new();
+        for row @ Timestamped { report, written_at } in reports {
+            let state = match report.next_in {
+                None => ProcessState::Stopped,
+                Some(_) if row.is_running(now) => ProcessState::Running,
+                Some(_) => ProcessState::Silent,
             };
-            let age = now.duration_since(*written_at).unwrap_or_default();
-            let is_latest = !states.contains_key(&report.process);
-            let state = *states
-                .entry(report.process.clone())
-                .or_insert(state_of(report, age));
-            let is_running = state == ProcessState::Running;
-            for (name, counts) in &report.consumers {
-                let consumer = self
-                    .consumers
-                    .entry(name.clone())
-                    .or_insert(ConsumerStatus {
-                        minutes: vec![MessageCounts::default(); MINUTES],
-                        ..ConsumerStatus::default()
-                    });
-                consumer.minutes[minute].add(*counts);
-                if is_latest && is_running {
-                    consumer.processes += 1;
-                    consumer.state = ConsumerState::Running;
-                    consumer.per_second += report.rates.get(name).unwrap_or(&0.0);
-                }
-            }
-            if is_latest && is_running {
+            if state == ProcessState::Running {
                 for (subscription, deliveries) in &report.subscriptions {
                     *is_used.entry(subscription).or_insert(false) |= *deliveries > 0;
                 }
             }
-            if is_latest && (is_running || age < MAX_AGE) {
+            if elapsed(*written_at, now) < MAX_AGE {
                 self.processes.push(ProcessStatus {
                     name: report.process.clone(),
                     state,
@@ -361,7 +330,5 @@ impl Status {
         self.unused_subscriptions = is_used.into_keys().cloned().collect();
         self.processes
             .sort_by_key(|process| (process.state != ProcessState::Running, process.name.clone()));
-        self.consumers
-            .retain(|name, consumer| !name.is_empty() || consumer.last_hour().dead_letters > 0);
     }
 }

@@ -76,6 +76,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
                 health: ConditionTracker::of_source(&alerts, &route.source),
                 meters: SourceMeters::new(&route.source, route.system),
                 backlog: BacklogTracker::default(),
+                received: 0.into(),
             }),
             source,
             route: route.clone(),

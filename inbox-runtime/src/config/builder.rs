@@ -816,6 +816,27 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
+    /// Sets how much work may wait for a consumer before it is [behind](crate::monitor::AlertKind::Behind).
+    ///
+    /// The alert appears when the backlog divided by the throughput stays above this time for twelve [report
+    /// intervals](Self::report_interval). It does not affect this process's [health](crate::Monitor::health). If a
+    /// consumer's processes disagree, the lowest threshold applies.
+    ///
+    /// Defaults to 5 minutes, and must be between 100 milliseconds and 7 days.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.behind_threshold(Duration::from_secs(30));
+    /// # }
+    /// ```
+    pub fn behind_threshold(mut self, threshold: Duration) -> Self {
+        self.config.settings.behind_threshold = threshold;
+        self
+    }
+
     /// Starts shared transactions at their full size, which makes this crate's own tests deterministic.
     #[doc(hidden)]
     #[cfg(feature = "testing")]

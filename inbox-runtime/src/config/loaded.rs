@@ -38,6 +38,7 @@ pub struct InboxSettings {
     prefetch: Option<usize>,
     poll_interval: Option<Time>,
     report_interval: Option<Time>,
+    behind_threshold: Option<Time>,
     claim_timeout: Option<Time>,
     commit_timeout: Option<Time>,
     shutdown_timeout: Option<Time>,
@@ -116,6 +117,7 @@ impl InboxSettings {
         set(&mut config.prefetch, self.prefetch);
         set_time(&mut settings.poll_interval, self.poll_interval);
         set_time(&mut settings.report_interval, self.report_interval);
+        set_time(&mut settings.behind_threshold, self.behind_threshold);
         set_time(&mut settings.claim_timeout, self.claim_timeout);
         set_time(&mut settings.commit_timeout, self.commit_timeout);
         set_time(&mut settings.shutdown_timeout, self.shutdown_timeout);

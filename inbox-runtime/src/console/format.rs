@@ -1,11 +1,12 @@
 //! Formats values for display. Text from a message is escaped, so it cannot control a terminal or hide other text.
 
 use std::fmt::Write as _;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use inbox_core::Envelope;
 
 use crate::observe::Alert;
+pub(super) use crate::wording::{latency, number, span};
 
 /// Longer payloads are truncated for display.
 const MAX_PAYLOAD_BYTES: usize = 256 << 10;
@@ -120,14 +121,6 @@ fn dump(bytes: &[u8]) -> String {
     Vec::from_iter(bytes.chunks(16).enumerate().map(row)).join("\n")
 }
 
-/// Formats a number like `1,234,567`.
-pub(super) fn number(number: u64) -> String {
-    match number {
-        ..1000 => number.to_string(),
-        _ => format!("{},{:03}", self::number(number / 1000), number % 1000),
-    }
-}
-
 pub(super) const fn plural(count: u64) -> &'static str {
     if count == 1 { "" } else { "s" }
 }
@@ -140,27 +133,6 @@ pub(super) fn bytes(bytes: u64) -> String {
     unit.map_or(format!("{bytes} B"), |(size, name)| {
         format!("{:.1} {name}", bytes as f64 / size)
     })
-}
-
-/// Formats a duration like `5 min`, in the largest unit that gives a value of at least two.
-pub(super) fn span(time: Duration) -> String {
-    let seconds = time.as_secs();
-    let unit = [(86_400, "days"), (3600, "h"), (60, "min")]
-        .into_iter()
-        .find(|(size, _)| seconds >= 2 * size);
-    unit.map_or(format!("{seconds} s"), |(size, name)| {
-        format!("{} {name}", seconds / size)
-    })
-}
-
-/// Formats a handler time like `0.4 ms`, `35 ms` or `2.1 s`.
-pub(super) fn latency(time: Duration) -> String {
-    match time.as_millis() {
-        ..10 => format!("{:.1} ms", time.as_secs_f64() * 1e3),
-        millis @ 10..1000 => format!("{millis} ms"),
-        1000..10_000 => format!("{:.1} s", time.as_secs_f64()),
-        _ => span(time),
-    }
 }
 
 /// Formats an alert as one line, with its age if that is known.

@@ -143,6 +143,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
             *tries = 0;
             self.tracker.meters.consumed.increment(1);
+            self.tracker.received.fetch_add(1, Relaxed);
             // Checked here, because the only worker may be busy with the copy.
             if request::is_in_progress(dispatcher, &route, &delivery.envelope) {
                 let refusing = request::refuse_in_progress(&*assignment.settle, delivery.token);

@@ -1,6 +1,30 @@
-//! Estimates whether a consumer keeps up.
+//! Estimates whether a consumer keeps up. Nothing here reads a clock or the database.
+//!
+//! A consumer is *behind* while its backlog divided by its throughput stays above a limit. The time to *catch up* uses
+//! the net change of the backlog instead, because new messages keep arriving.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use super::reports::elapsed;
+use crate::db::{OutboxSize, Report};
+
+#[cfg(test)]
+mod tests;
+
+/// A backlog of up to this much work is normal: prefetched messages, or offsets that are not committed yet.
+const NORMAL_WAIT: Duration = Duration::from_secs(10);
+
+/// The messages per second that are assumed if none finished recently. This keeps one long job from being a backlog.
+const MIN_RATE: f64 = 1.0 / 60.0;
+
+/// The most that an idle source can count without having work: transaction markers, or retries that wait in memory.
+const MAX_IDLE_COUNT: u64 = 1_000;
+
+/// How long an alert's start is remembered while the backlog is unknown, as during a deploy.
+const MAX_INTERRUPTION: Duration = Duration::from_mins(10);
 
 /// The estimated time until a consumer's backlog is gone, at the rate at which it has recently been shrinking.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,4 +39,171 @@ pub enum CatchUp {
     In(Duration),
     /// The backlog is not shrinking.
     NotCatchingUp,
+}
+
+/// A place where a consumer's messages wait: a source, or the database.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Backlog {
+    pub(crate) count: Option<u64>,
+    /// The rate at which messages leave, whatever their consumer and outcome.
+    pub(crate) per_second: f64,
+    /// Whether the processes are ready for more messages than they receive.
+    pub(crate) is_idle: bool,
+}
+
+impl Backlog {
+    /// Returns how long the known messages take at the current rate.
+    pub(crate) fn wait(&self) -> Duration {
+        match self.count {
+            Some(count) if !self.is_idle || count > MAX_IDLE_COUNT => {
+                seconds(count as f64 / self.per_second.max(MIN_RATE))
+            }
+            _ => Duration::ZERO,
+        }
+    }
+}
+
+/// A process's settings for the estimates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) behind_threshold: Duration,
+    /// The time over which rates are averaged. The alert waits as long, because until then the rate of a burst includes
+    /// the idle time before it.
+    pub(crate) window: Duration,
+}
+
+/// All of a consumer's backlogs at one moment.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Load {
+    known: u64,
+    /// The number of sources without a count.
+    unknown: usize,
+    is_capped: bool,
+    /// The longest wait. Backlogs drain at the same time, so their waits do not add up.
+    wait: Duration,
+    /// `None` if the consumer is paused or not running. Those states have their own alerts.
+    limits: Option<Limits>,
+}
+
+impl Load {
+    pub(super) fn new(sources: &[Backlog], due: Backlog, limits: Option<Limits>) -> Self {
+        let all = || sources.iter().chain([&due]);
+        Self {
+            known: all().filter_map(|it| it.count).fold(0, u64::saturating_add),
+            unknown: all().filter(|it| it.count.is_none()).count(),
+            is_capped: due.count >= Some(OutboxSize::MAX_COUNT),
+            wait: all().map(Backlog::wait).max().unwrap_or_default(),
+            limits,
+        }
+    }
+
+    pub(crate) fn backlog(&self) -> Option<u64> {
+        (self.known > 0 || self.unknown == 0).then_some(self.known)
+    }
+
+    pub(crate) const fn is_partial(&self) -> bool {
+        self.unknown > 0 || self.is_capped
+    }
+
+    fn is_excessive(&self) -> bool {
+        self.limits
+            .is_some_and(|it| self.wait > it.behind_threshold)
+    }
+
+    fn is_normal(&self) -> bool {
+        self.wait <= NORMAL_WAIT && !self.is_excessive()
+    }
+}
+
+/// Each consumer's trend. It is stored in the database, so that it outlives the processes.
+pub(crate) type Trends = BTreeMap<String, Trend>;
+
+impl Report for Trends {
+    const KIND: &'static str = "trends";
+}
+
+/// A consumer's latest load, and how it has developed.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Trend {
+    load: Load,
+    /// The backlog during the last window, oldest first.
+    samples: Vec<(SystemTime, u64)>,
+    /// The first and the latest time at which the load was excessive.
+    excess: Option<(SystemTime, SystemTime)>,
+    /// Whether the excess has lasted for a window.
+    is_sustained: bool,
+}
+
+impl Trend {
+    pub(crate) fn observe(&mut self, now: SystemTime, load: Load) {
+        let window = load.limits.unwrap_or_default().window;
+        // A count that appears or disappears is not a change of the backlog, and a burst is not a steady inflow.
+        if load.unknown != self.load.unknown || self.load.is_capped || self.load.is_normal() {
+            self.samples.clear();
+        }
+        self.samples.retain(|(at, _)| *at < now);
+        let outside = self
+            .samples
+            .partition_point(|(at, _)| elapsed(*at, now) >= window);
+        self.samples.drain(..outside.saturating_sub(1));
+        self.samples.push((now, load.known));
+        self.load = load;
+        self.track_excess(now, window);
+    }
+
+    fn track_excess(&mut self, now: SystemTime, window: Duration) {
+        let load = self.load;
+        let memory = match (load.is_excessive(), self.is_sustained) {
+            (false, false) => Duration::ZERO,
+            // A short dip hides the alert, but does not change when the problem began.
+            (false, true) if load.limits.is_some() && !load.is_partial() => window,
+            _ => MAX_INTERRUPTION,
+        };
+        if self
+            .excess
+            .is_some_and(|(_, latest)| elapsed(latest, now) >= memory)
+        {
+            (self.excess, self.is_sustained) = (None, false);
+        }
+        if load.is_excessive() {
+            let since = self.excess.map_or(now, |(since, _)| since.min(now));
+            self.excess = Some((since, now));
+            self.is_sustained |= elapsed(since, now) >= window;
+        }
+    }
+
+    /// Returns when the consumer fell behind, or `None` if it is not behind.
+    pub(crate) fn behind_since(&self) -> Option<SystemTime> {
+        let (since, _) = self.excess?;
+        (self.is_sustained && self.load.is_excessive()).then_some(since)
+    }
+
+    pub(crate) fn catch_up(&self) -> CatchUp {
+        let load = self.load;
+        let window = match load.limits {
+            None if !load.wait.is_zero() => return CatchUp::NotCatchingUp,
+            Some(limits) if !load.is_normal() && !load.is_capped => limits.window,
+            _ if load.is_partial() => return CatchUp::Unknown,
+            _ => return CatchUp::CaughtUp,
+        };
+        let [(start, before), .., (end, now)] = self.samples[..] else {
+            return CatchUp::Unknown;
+        };
+        let observed = elapsed(start, end);
+        match before.saturating_sub(now) {
+            // Samples that are close together may come from the same report.
+            _ if observed < window / 4 => CatchUp::Unknown,
+            0 => CatchUp::NotCatchingUp,
+            _ if load.is_partial() => CatchUp::Unknown,
+            drained => CatchUp::In(seconds(
+                observed.as_secs_f64() * now as f64 / drained as f64,
+            )),
+        }
+    }
+}
+
+fn seconds(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }

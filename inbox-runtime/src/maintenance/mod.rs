@@ -3,6 +3,8 @@
 mod broker_name;
 mod consumers;
 pub(crate) mod estimate;
+pub(crate) mod fleet;
+pub(crate) mod history;
 mod id_rules;
 mod inspect;
 mod local;
@@ -14,6 +16,7 @@ pub(crate) mod purge;
 mod relay;
 pub(crate) mod reporter;
 pub(crate) mod reports;
+mod snapshot;
 
 pub(crate) use broker_name::{BrokerName, is_same_queue};
 pub(crate) use consumers::{ConsumerRecords, NotRegistered};

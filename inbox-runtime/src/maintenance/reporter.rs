@@ -1,17 +1,22 @@
-//! The task that reports this process's status to operators, and takes turns at measuring the tables.
+//! The task that reports this process's status to operators, and takes turns at merging the reports and measuring
+//! the tables.
 //!
 //! Processing does not depend on it. If it fails or is dropped, only statistics are missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::__private::ErrorClass;
 use tokio_util::sync::CancellationToken;
 
-use super::reports::{MessageCounts, ProcessReport, TablesReport};
+use super::estimate::{Limits, Trends};
+use super::fleet::Fleet;
+use super::history::{Bucket, Checkpoint};
+use super::reports::{ProcessReport, TablesReport};
+use super::snapshot::Snapshot;
 use crate::connection::{Checkout, with_timeout};
 use crate::context::Context;
 use crate::db::{
@@ -20,8 +25,8 @@ use crate::db::{
 use crate::observe::{AlertKind, Condition, Counts, Subject, record_table_stats};
 use crate::process::Registered;
 
-/// How long each minute's report is kept.
-const HISTORY: Duration = Duration::from_mins(62);
+/// The number of reports over which rates are averaged.
+const REPORTS_PER_WINDOW: u32 = 12;
 
 /// The number of reports between table measurements. It is stretched so that measuring takes at most 1% of the time.
 const REPORTS_PER_MEASUREMENT: u32 = 6;
@@ -38,10 +43,12 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     handlers: Vec<Arc<Registered<Db>>>,
-    /// The last report that was written. `counts` holds the totals at that time.
+    /// The parts of the report that never change.
     report: ProcessReport,
-    counts: BTreeMap<String, Counts>,
-    reported_at: Instant,
+    created_at: Instant,
+    /// The counters at the start of the window, and at each report since.
+    window_start: Snapshot,
+    snapshots: VecDeque<Snapshot>,
 }
 
 impl<Db: InboxDatabase> Reporter<Db> {
@@ -58,19 +65,25 @@ impl<Db: InboxDatabase> Reporter<Db> {
             .flat_map(|one| &one.subscriptions)
             .map(|one| one.subscription.clone())
             .collect();
+        let limits = Limits {
+            behind_threshold: cx.settings.behind_threshold,
+            window: interval * REPORTS_PER_WINDOW,
+        };
         Self {
             cx,
             interval,
             handlers,
             report: ProcessReport {
                 process: process_name(),
+                limits,
                 inline,
                 leases,
                 queues,
                 ..ProcessReport::default()
             },
-            counts: BTreeMap::new(),
-            reported_at: Instant::now(),
+            created_at: Instant::now(),
+            window_start: Snapshot::default(),
+            snapshots: VecDeque::new(),
         }
     }
 
@@ -91,10 +104,22 @@ impl<Db: InboxDatabase> Reporter<Db> {
             }
         };
         handlers_ended.run_until_cancelled(reporting).await;
-        // A process that never reported does not need to report its shutdown.
-        if self.report.next_in.is_some() {
-            let _ = tokio::time::timeout(FINAL_REPORT_TIMEOUT, self.write_counts(None)).await;
+        let _ = tokio::time::timeout(FINAL_REPORT_TIMEOUT, Box::pin(self.report_shutdown())).await;
+    }
+
+    async fn report_shutdown(&mut self) -> sqlx::Result<()> {
+        if !self.snapshots.is_empty() {
+            return self.write_counts(None).await;
         }
+        let monitor = &self.cx.monitor;
+        let can_write = monitor.health().database == Condition::Up
+            && !self.cx.session_config.has_stalled_commit();
+        if can_write && monitor.total() != Counts::default() {
+            self.write_counts(None).await?;
+            // If all processes are this short-lived, no other one merges and removes their reports.
+            self.merge_reports().await?;
+        }
+        Ok(())
     }
 
     async fn report(&mut self, measures: bool) -> sqlx::Result<()> {
@@ -106,7 +131,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         if measures {
             self.update_table_stats().await?;
         }
-        Ok(())
+        Box::pin(self.merge_reports()).await
     }
 
     async fn write_counts(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
@@ -114,46 +139,29 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let (_turn, mut conn) = cx
             .write_permit_with(Checkout::new(&cx.pool, statements))
             .await?;
-        let now = Db::now(conn.get()).await?.duration_since(UNIX_EPOCH);
-        let counts = BTreeMap::from_iter(cx.monitor.by_consumer());
-        let report = self.next_report(now.unwrap_or_default().as_secs() / 60, &counts, next_in);
+        let snapshot = Snapshot::new(&cx.monitor, self.created_at.elapsed());
+        let report = self.next_report(&snapshot, next_in);
+        self.snapshots.push_back(snapshot);
+        if self.snapshots.len() >= REPORTS_PER_WINDOW as usize {
+            self.window_start = self.snapshots.pop_front().unwrap_or_default();
+        }
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        rows.put(
-            &format!("{} {}", report.minute, report.process),
-            &report,
-            HISTORY,
-        )
-        .await?;
-        conn.finish().await?;
-        (self.report, self.counts) = (report, counts);
-        self.reported_at = Instant::now();
-        Ok(())
+        rows.put(&report.process, &report, ProcessReport::LIFETIME)
+            .await?;
+        conn.finish().await
     }
 
-    fn next_report(
-        &self,
-        minute: u64,
-        counts: &BTreeMap<String, Counts>,
-        next_in: Option<Duration>,
-    ) -> ProcessReport {
-        let (health, mut report) = (self.cx.monitor.health(), self.report.clone());
-        if report.minute != minute {
-            report.consumers.clear();
-        }
-        for (name, now) in counts {
-            let new =
-                MessageCounts::between(&self.counts.get(name).copied().unwrap_or_default(), now);
-            report.consumers.entry(name.clone()).or_default().add(new);
-            let rate = new.processed as f64 / self.reported_at.elapsed().as_secs_f64().max(0.001);
-            report.rates.insert(name.clone(), rate);
-        }
+    fn next_report(&self, snapshot: &Snapshot, next_in: Option<Duration>) -> ProcessReport {
+        let (health, report) = (self.cx.monitor.health(), self.report.clone());
         let sources = health.sources.iter();
         let counters = self.handlers.iter().flat_map(|one| &one.subscriptions);
         ProcessReport {
             subscriptions: counters
                 .map(|one| (one.subscription.clone(), one.deliveries.load(Relaxed)))
                 .collect(),
-            minute,
+            uptime: snapshot.uptime,
+            consumers: snapshot.consumers_since(&self.window_start),
+            backlogs: snapshot.sources_since(&self.window_start),
             next_in,
             sources: sources
                 .map(|(name, condition)| (name.clone(), *condition == Condition::Up))
@@ -163,6 +171,61 @@ impl<Db: InboxDatabase> Reporter<Db> {
             alerts: health.alerts,
             ..report
         }
+    }
+
+    /// Updates the history and the trends, unless another process has done so within the interval.
+    async fn merge_reports(&self) -> sqlx::Result<()> {
+        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
+        let (turn, mut conn) = cx
+            .write_permit_with(Checkout::new(&cx.pool, statements))
+            .await?;
+        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
+        if !rows
+            .take_turn::<Checkpoint>("", self.report.limits.window)
+            .await?
+        {
+            return conn.finish().await;
+        }
+        drop(turn);
+        let begun = Instant::now();
+        let stored = rows.all::<Checkpoint>(1).await?.pop();
+        let (version, checkpoint) = stored.map(|it| (it.written_at, it.report)).unzip();
+        let mut checkpoint = checkpoint.unwrap_or_default();
+        let mut earlier: Trends = rows.latest().await?;
+        let reports = rows.all(u32::MAX).await?;
+        let now = Db::now(conn.get()).await?;
+        let due = StatisticsRows::<Db>::new(conn.get(), statements)
+            .due()
+            .await?;
+
+        let (ended, mut trends) = (checkpoint.merge(&reports), Trends::new());
+        for (name, consumer) in Fleet::new(&reports, &due, now).consumers {
+            let load = consumer.load(consumer.has_alert(name, AlertKind::Paused));
+            checkpoint.record_backlog(name, load.backlog());
+            let mut trend = earlier.remove(name).unwrap_or_default();
+            trend.observe(now, load);
+            trends.insert(name.to_owned(), trend);
+        }
+
+        // The next turn is due just before this process's next report, or later if counting is expensive.
+        let next_in =
+            (begun.elapsed() * 20).clamp(self.interval * 9 / 10, self.report.limits.window / 2);
+        let _turn = cx.write_permit().await;
+        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
+        // If the checkpoint is not written after these, the next turn writes them again.
+        for bucket in &ended {
+            let name = bucket.resolution.row_name(bucket.start);
+            rows.put(&name, bucket, bucket.resolution.retention())
+                .await?;
+        }
+        rows.put("", &trends, next_in).await?;
+        rows.put_if_unchanged("", &checkpoint, next_in, version)
+            .await?;
+        if !ended.is_empty() {
+            rows.remove_expired(&[ProcessReport::KIND, Bucket::KIND])
+                .await?;
+        }
+        conn.finish().await
     }
 
     /// Applies the gaps that other processes have found, and that operators have cleared, to this process's health.
@@ -199,7 +262,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
             let _turn = cx.write_permit().await;
             let mut rows = ReportRows::<Db>::new(conn.get(), statements);
             rows.put("", &*new, time).await?;
-            rows.remove_expired(&[ProcessReport::KIND]).await?;
         }
         if let Some(TablesReport { unfinished, tables }) = &stats {
             let lags = tables

@@ -1,21 +1,22 @@
 //! The documents in `inbox_reports`. Other versions read them too, so fields are only added.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::db::{Report, Subscriptions, TableSize, Unfinished};
-use crate::observe::{Alert, Counts};
+use super::estimate::Limits;
+use crate::db::{Report, Subscriptions, TableSize, Timestamped, Unfinished};
+use crate::observe::{Alert, Counts, Histogram, LastError};
 use crate::settings::Subscription;
 
-/// One process's report for one minute.
+/// One process's latest report.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessReport {
     pub(crate) process: String,
-    /// Minutes since the Unix epoch, by the database's clock.
-    pub(crate) minute: u64,
+    pub(crate) uptime: Duration,
+    pub(crate) limits: Limits,
     /// The time until the next report, or `None` if the process has stopped.
     pub(crate) next_in: Option<Duration>,
     /// Whether each source is up.
@@ -23,10 +24,9 @@ pub(crate) struct ProcessReport {
     pub(crate) namespace: Option<String>,
     pub(crate) has_relay: bool,
     pub(crate) alerts: Vec<Alert>,
-    /// The counts for this minute. Messages without a handler are listed under an empty name.
-    pub(crate) consumers: BTreeMap<String, MessageCounts>,
-    /// Each consumer's processed messages per second since the previous report.
-    pub(crate) rates: BTreeMap<String, f64>,
+    /// Messages without a handler are listed under an empty name.
+    pub(crate) consumers: BTreeMap<String, ConsumerReport>,
+    pub(crate) backlogs: BTreeMap<String, SourceReport>,
     /// The number of deliveries for each subscription since the process started.
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
     /// The subscriptions of inline handlers.
@@ -38,6 +38,9 @@ pub(crate) struct ProcessReport {
 }
 
 impl ProcessReport {
+    /// How long a report is kept.
+    pub(crate) const LIFETIME: Duration = Duration::from_hours(1);
+
     /// Returns the consumer and type of each subscription to a source that the process receives from.
     pub(crate) fn subscriptions_to(&self, source: &str) -> BTreeSet<(&str, Option<&str>)> {
         let all = self.subscriptions.iter().map(|(it, _)| it);
@@ -49,6 +52,72 @@ impl ProcessReport {
 
 impl Report for ProcessReport {
     const KIND: &'static str = "process";
+}
+
+impl Timestamped<ProcessReport> {
+    /// Returns `true` if the process has neither stopped nor missed its reports.
+    pub(crate) fn is_running(&self, now: SystemTime) -> bool {
+        let max_age = |next: Duration| next.saturating_mul(3).max(Duration::from_secs(30));
+        self.report
+            .next_in
+            .is_some_and(|next| elapsed(self.written_at, now) <= max_age(next))
+    }
+}
+
+/// Returns the time between two readings of the database's clock, or zero if it went back.
+pub(crate) fn elapsed(from: SystemTime, to: SystemTime) -> Duration {
+    to.duration_since(from).unwrap_or_default()
+}
+
+/// One consumer in one process. The rates, times and utilization cover the last [window](Limits::window).
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConsumerReport {
+    /// The totals since the process started.
+    pub(crate) totals: Totals,
+    pub(crate) processed_per_second: f64,
+    /// Also counts duplicates and dead letters.
+    pub(crate) finished_per_second: f64,
+    pub(crate) handler_times: Histogram,
+    pub(crate) utilization: f64,
+    pub(crate) last_error: Option<LastError>,
+}
+
+/// One source in one process.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SourceReport {
+    pub(crate) has_queue: bool,
+    /// The broker's count for the whole queue.
+    pub(crate) at_broker: Option<u64>,
+    pub(crate) count_age: Duration,
+    /// The unsettled deliveries that `at_broker` does not include.
+    pub(crate) prefetched: u64,
+    pub(crate) unsettled: u64,
+    /// The deliveries that were settled per second during the last [window](Limits::window).
+    pub(crate) per_second: f64,
+}
+
+/// The figures that add up across processes and over time.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Totals {
+    pub(crate) counts: MessageCounts,
+    pub(crate) handler_times: Histogram,
+}
+
+impl Totals {
+    pub(super) fn since(&self, earlier: &Self) -> Self {
+        Self {
+            counts: self.counts.since(earlier.counts),
+            handler_times: self.handler_times.since(&earlier.handler_times),
+        }
+    }
+
+    pub(super) fn add(&mut self, more: &Self) {
+        self.counts.add(more.counts);
+        self.handler_times.add(&more.handler_times);
+    }
 }
 
 /// The outcomes of a consumer's messages over a period of time.
@@ -79,12 +148,21 @@ pub struct MessageCounts {
 }
 
 impl MessageCounts {
-    pub(super) const fn between(before: &Counts, now: &Counts) -> Self {
+    pub(super) const fn of(counts: &Counts) -> Self {
         Self {
-            processed: now.processed - before.processed,
-            duplicates: now.duplicates - before.duplicates,
-            failures: now.failures - before.failures,
-            dead_letters: now.dead_letters - before.dead_letters,
+            processed: counts.processed,
+            duplicates: counts.duplicates,
+            failures: counts.failures,
+            dead_letters: counts.dead_letters,
+        }
+    }
+
+    pub(super) const fn since(self, earlier: Self) -> Self {
+        Self {
+            processed: self.processed.saturating_sub(earlier.processed),
+            duplicates: self.duplicates.saturating_sub(earlier.duplicates),
+            failures: self.failures.saturating_sub(earlier.failures),
+            dead_letters: self.dead_letters.saturating_sub(earlier.dead_letters),
         }
     }
 

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -22,6 +24,7 @@ pub(crate) struct SourceTracker {
     pub(crate) health: ConditionTracker,
     pub(crate) meters: SourceMeters,
     pub(crate) backlog: BacklogTracker,
+    pub(crate) received: AtomicU64,
 }
 
 /// A handle to the counters and health of an [`Inbox`](crate::Inbox), for metrics and readiness probes.
@@ -170,6 +173,14 @@ impl Monitor {
         sources
             .filter(|(_, source)| source.backlog.has_queue())
             .map(|(name, source)| (name.as_str(), source.backlog.count()))
+    }
+
+    /// Returns the name of each source, the number of its deliveries, and how many of those are unsettled.
+    pub(crate) fn deliveries(&self) -> impl Iterator<Item = (&str, u64, u64)> {
+        self.0.sources.iter().map(|(name, source)| {
+            let unsettled = source.meters.unsettled() as u64;
+            (name.as_str(), source.received.load(Relaxed), unsettled)
+        })
     }
 
     pub(crate) fn database(&self) -> &ConditionTracker {

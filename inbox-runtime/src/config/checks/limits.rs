@@ -71,6 +71,12 @@ fn check_times(settings: &Settings, problems: &mut Vec<String>) {
         ("commit_timeout", settings.commit_timeout, ms(10), hour),
         ("shutdown_timeout", settings.shutdown_timeout, ms(0), day),
         ("poll_interval", settings.poll_interval, ms(10), hour),
+        (
+            "behind_threshold",
+            settings.behind_threshold,
+            ms(100),
+            7 * day,
+        ),
         ("lease", settings.lease, ms(1000), 7 * day),
     ] {
         problems.extend(out_of_range(name, value, min, max));

@@ -48,6 +48,7 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
             .prefetch(64)
             .poll_interval(seconds(1) / 2)
             .report_interval(seconds(15))
+            .behind_threshold(seconds(90))
             .claim_timeout(seconds(3))
             .commit_timeout(seconds(20))
             .shutdown_timeout(seconds(50))

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::db::driver::dialect::{Dialect, as_micros};
 use crate::db::driver::query::{Query, changed};
+use crate::db::driver::time::microseconds;
 
 /// A kind of report. Other versions read it too, so only add fields, and give each a default.
 pub(crate) trait Report: Serialize + DeserializeOwned {
@@ -40,9 +41,34 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
         report: &R,
         lifetime: Duration,
     ) -> sqlx::Result<()> {
+        self.put_if_unchanged(name, report, lifetime, None).await
+    }
+
+    /// Like [`put`](Self::put), but does nothing if the row has changed since it was read with this `written_at`.
+    pub(crate) async fn put_if_unchanged<R: Report + Sync>(
+        &mut self,
+        name: &str,
+        report: &R,
+        lifetime: Duration,
+        written_at: Option<SystemTime>,
+    ) -> sqlx::Result<()> {
         let json =
             serde_json::to_string(report).map_err(|error| sqlx::Error::Encode(error.into()))?;
-        self.upsert(R::KIND, name, &json, lifetime, "TRUE").await
+        let Some(written_at) = written_at else {
+            return self.upsert(R::KIND, name, &json, lifetime, "TRUE").await;
+        };
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET report = $3, written_at = {}, expires_at = {} WHERE kind = $1 AND name = $2 AND {} = $5",
+            self.table,
+            Db::CURRENT_TIME,
+            Db::now_plus("$4"),
+            Db::epoch_microseconds("written_at"),
+        ));
+        let update = update.id(R::KIND).id(name).text(&*json);
+        let update = update
+            .integer(lifetime.as_micros())
+            .integer(microseconds(written_at));
+        update.execute(self.conn).await.map(drop)
     }
 
     /// Returns `true` to exactly one caller when a report is missing or expired. That caller must renew it.
@@ -51,16 +77,25 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
         name: &str,
         time: Duration,
     ) -> sqlx::Result<bool> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        // A `written_at` far in the future means that the clock was set back.
+        let is_due = format!(
+            "(expires_at <= {now} OR written_at > {})",
+            Db::now_plus("60000000")
+        );
+        // Most callers stop here, without locking the row.
+        let select = Query::<Db>::new(format!(
+            "SELECT 1 FROM {table} WHERE kind = $1 AND name = $2 AND NOT {is_due}"
+        ));
+        let select = select.id(R::KIND).id(name);
+        if select.optional(self.conn).await?.is_some() {
+            return Ok(false);
+        }
         self.upsert(R::KIND, name, "null", Duration::ZERO, "FALSE")
             .await?;
-        // A `written_at` far in the future means that the clock was set back.
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET written_at = {now}, expires_at = {} \
-             WHERE kind = $1 AND name = $2 AND (expires_at <= {now} OR written_at > {})",
-            self.table,
+            "UPDATE {table} SET written_at = {now}, expires_at = {} WHERE kind = $1 AND name = $2 AND {is_due}",
             Db::now_plus("$3"),
-            Db::now_plus("60000000"),
-            now = Db::CURRENT_TIME,
         ));
         let update = update.id(R::KIND).id(name).integer(time.as_micros());
         Ok(update.execute(self.conn).await? > 0)
@@ -73,8 +108,40 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
             as_micros::<Db>("written_at"),
             self.table,
         ));
+        self.parse(select.id(R::KIND)).await
+    }
+
+    /// Returns the newest report of one kind, or the default if there is none.
+    pub(crate) async fn latest<R: Report + Default>(&mut self) -> sqlx::Result<R> {
+        Ok(self
+            .all(1)
+            .await?
+            .pop()
+            .map(|it| it.report)
+            .unwrap_or_default())
+    }
+
+    /// Returns the reports whose names are strictly between two others, sorted by name.
+    pub(crate) async fn between<R: Report>(
+        &mut self,
+        after: &str,
+        before: &str,
+    ) -> sqlx::Result<Vec<Timestamped<R>>> {
+        let select = Query::<Db>::new(format!(
+            "SELECT {}, report FROM {} WHERE kind = $1 AND name > $2 AND name < $3 ORDER BY name",
+            as_micros::<Db>("written_at"),
+            self.table,
+        ));
+        self.parse(select.id(R::KIND).id(after).id(before)).await
+    }
+
+    async fn parse<R: Report>(
+        &mut self,
+        select: Query<'_, Db>,
+    ) -> sqlx::Result<Vec<Timestamped<R>>> {
+        let rows = select.all(self.conn).await?;
         let mut all = Vec::new();
-        for row in select.id(R::KIND).all(self.conn).await? {
+        for row in rows {
             if let Ok(report) = serde_json::from_slice(&row.bytes("report")?) {
                 let written_at = row.time("written_at_micros")?;
                 all.push(Timestamped { written_at, report });

@@ -145,7 +145,8 @@ pub enum AlertKind {
 
     /// `Admin` found no running process for a consumer that ran in the last hour, or else none at all.
     NotRunning,
-    /// `Admin` found a consumer whose backlog would take too long at its current throughput.
+    /// `Admin` found a consumer whose backlog would take [too long](crate::InboxBuilder::behind_threshold) at its
+    /// current throughput.
     Behind,
     /// `Admin` found a consumer, or one of its message types, that only some of a queue's processes handle.
     PartlyDeployed,

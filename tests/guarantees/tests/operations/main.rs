@@ -8,6 +8,8 @@ mod alerts;
 #[cfg(feature = "servers")]
 mod asynchronous_commit;
 #[cfg(feature = "servers")]
+mod behind;
+#[cfg(feature = "servers")]
 mod citus;
 #[cfg(feature = "servers")]
 mod clocks;

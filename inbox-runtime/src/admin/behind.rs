@@ -1,0 +1,107 @@
+//! The alert for a consumer that is behind, which says by how much and why.
+
+use std::time::SystemTime;
+
+use crate::db::OutboxSize;
+use crate::maintenance::estimate::{CatchUp, Trend};
+use crate::maintenance::fleet::{Consumer, Fleet, Reader};
+use crate::maintenance::history::Bucket;
+use crate::observe::{Alert, AlertKind, Histogram, Subject};
+use crate::wording::{latency, number, span};
+
+pub(super) fn behind_alert(
+    name: &str,
+    fleet: &Fleet<'_>,
+    trend: &Trend,
+    hour: &[Bucket],
+) -> Option<Alert> {
+    let (since, consumer) = (trend.behind_since()?, fleet.consumers.get(name)?);
+    let sources = consumer.sources.iter().map(|(key, it)| (Some(key), *it));
+    let (source, backlog) = sources
+        .chain([(None, consumer.in_database())])
+        .max_by_key(|(_, it)| it.wait())?;
+    let count = number(backlog.count?);
+    let place = match source {
+        Some(source) => format!("wait in the source `{source}`"),
+        None if consumer.due >= OutboxSize::MAX_COUNT => {
+            "or more are due in the database".to_owned()
+        }
+        None => "are due in the database".to_owned(),
+    };
+    let work = match backlog.per_second > 0.0 {
+        true => format!("{} of work", span(backlog.wait())),
+        false => "none finished recently".to_owned(),
+    };
+    let outlook = match trend.catch_up() {
+        CatchUp::In(time) => format!(", catching up in {}", span(time)),
+        CatchUp::NotCatchingUp => ", not catching up".to_owned(),
+        CatchUp::CaughtUp | CatchUp::Unknown => String::new(),
+    };
+    let cause = match source.and_then(|source| bottleneck(fleet, source)) {
+        Some((other, slow)) if other != name => {
+            format!(
+                "it is held up by `{other}`, which {}",
+                describe(other, slow, since, hour)
+            )
+        }
+        _ => format!("it {}", describe(name, consumer, since, hour)),
+    };
+    let detail = format!(
+        "the consumer `{name}` is behind: {count} messages {place} ({work}{outlook}); {cause}"
+    );
+    Some(Alert::new(
+        AlertKind::Behind,
+        Subject::consumer(name),
+        Some(since),
+        detail,
+    ))
+}
+
+/// Returns the inline consumer that sets a source's pace: one that has stopped, or else the busiest.
+fn bottleneck<'f>(fleet: &'f Fleet<'_>, source: &str) -> Option<(&'f str, &'f Consumer<'f>)> {
+    let readers = fleet.queues.get(source)?.running();
+    readers
+        .flat_map(Reader::inline_consumers)
+        .filter_map(|name| Some((name, fleet.consumers.get(name)?)))
+        .max_by_key(|(name, it)| (stoppage(name, it).is_some(), percent_busy(it)))
+}
+
+fn stoppage(name: &str, consumer: &Consumer<'_>) -> Option<&'static str> {
+    [
+        (AlertKind::Paused, "is paused"),
+        (AlertKind::BreakerOpen, "has an open circuit breaker"),
+        (AlertKind::Failing, "is failing"),
+    ]
+    .into_iter()
+    .find_map(|(kind, text)| consumer.has_alert(name, kind).then_some(text))
+}
+
+fn describe(name: &str, consumer: &Consumer<'_>, since: SystemTime, hour: &[Bucket]) -> String {
+    if let Some(text) = stoppage(name, consumer) {
+        return text.to_owned();
+    }
+    let mut earlier = Histogram::default();
+    let buckets = hour.iter().filter(|it| it.start < since);
+    for point in buckets.filter_map(|it| it.consumers.get(name)) {
+        earlier.add(&point.totals.handler_times);
+    }
+    let speed = match [consumer.handler_times(), earlier].map(|it| it.percentile(50)) {
+        [Some(now), Some(before)] if now >= before * 2 => {
+            format!(
+                "takes {} per handler call (up from {})",
+                latency(now),
+                latency(before)
+            )
+        }
+        [Some(now), _] => format!("takes {} per handler call", latency(now)),
+        [None, _] => "has finished no handler call recently".to_owned(),
+    };
+    format!(
+        "{speed} and keeps its workers {}% busy",
+        percent_busy(consumer)
+    )
+}
+
+fn percent_busy(consumer: &Consumer<'_>) -> u8 {
+    (consumer.utilization().unwrap_or_default() * 100.0).round() as u8
+}

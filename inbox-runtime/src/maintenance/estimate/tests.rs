@@ -1,0 +1,122 @@
+use std::time::UNIX_EPOCH;
+
+use super::CatchUp::{CaughtUp, In, NotCatchingUp, Unknown};
+use super::*;
+
+const LIMITS: Option<Limits> = Some(Limits {
+    behind_threshold: Duration::from_mins(5),
+    window: Duration::from_mins(1),
+});
+
+const UNKNOWN: Backlog = Backlog {
+    count: None,
+    per_second: 0.0,
+    is_idle: false,
+};
+
+fn busy(count: u64, per_second: f64) -> Backlog {
+    Backlog {
+        count: Some(count),
+        per_second,
+        is_idle: false,
+    }
+}
+
+fn idle(count: u64) -> Backlog {
+    Backlog {
+        is_idle: true,
+        ..busy(count, 0.0)
+    }
+}
+
+fn inline(source: Backlog) -> Load {
+    stored(source, busy(0, 0.0))
+}
+
+fn stored(source: Backlog, due: Backlog) -> Load {
+    Load::new(&[source], due, LIMITS)
+}
+
+/// Observes a load every five seconds. Returns the second since which it is behind, and the estimate.
+fn after(seconds: u64, load: impl Fn(u64) -> Load) -> (Option<u64>, CatchUp) {
+    let mut trend = Trend::default();
+    for second in (0..=seconds).step_by(5) {
+        trend.observe(UNIX_EPOCH + Duration::from_secs(second), load(second));
+        trend = serde_json::from_value(serde_json::to_value(trend).unwrap()).unwrap();
+    }
+    assert!(trend.samples.len() <= 13);
+    let since = trend
+        .behind_since()
+        .map(|it| elapsed(UNIX_EPOCH, it).as_secs());
+    (since, trend.catch_up())
+}
+
+#[test]
+fn a_steady_backlog_is_judged_by_the_time_that_it_takes() {
+    let (behind, healthy) = ((Some(0), NotCatchingUp), (None, CaughtUp));
+    let (slow, fast, cap) = (busy(20_000, 2.0), busy(2_000, 1e3), OutboxSize::MAX_COUNT);
+    for (case, load, expected) in [
+        ("empty", inline(idle(0)), healthy),
+        ("busy", inline(fast), healthy),
+        ("transaction markers", inline(idle(48)), healthy),
+        ("one long job", inline(busy(1, 0.0)), (None, NotCatchingUp)),
+        ("slow", inline(slow), behind),
+        ("stuck", inline(busy(48, 0.0)), behind),
+        ("not delivered", inline(idle(20_000)), behind),
+        ("slow to store", stored(slow, fast), behind),
+        ("slow to handle", stored(fast, slow), behind),
+        ("unknown", inline(UNKNOWN), (None, Unknown)),
+        ("partly unknown", stored(UNKNOWN, fast), (None, Unknown)),
+        ("enough is known", stored(UNKNOWN, slow), behind),
+        ("capped", stored(fast, busy(cap, 1e3)), (None, Unknown)),
+        (
+            "capped, slow",
+            stored(fast, busy(cap, 2.0)),
+            (Some(0), Unknown),
+        ),
+        ("paused", Load::new(&[], slow, None), (None, NotCatchingUp)),
+    ] {
+        assert_eq!(after(120, |_| load), expected, "{case}");
+    }
+    assert_eq!(inline(UNKNOWN).backlog(), None);
+    assert_eq!(stored(UNKNOWN, fast).backlog(), Some(2_000));
+}
+
+#[test]
+fn catching_up_uses_the_net_drain() {
+    let shrinking = |second| inline(busy(20_000 - second, 10.0));
+    assert_eq!(after(5, shrinking), (None, Unknown));
+    assert_eq!(after(55, shrinking), (None, In(seconds(19_945.0))));
+    assert_eq!(after(60, shrinking), (Some(0), In(seconds(19_940.0))));
+    let growing = |second| inline(busy(20_000 + second, 10.0));
+    assert_eq!(after(60, growing), (Some(0), NotCatchingUp));
+}
+
+#[test]
+fn a_burst_after_idleness_is_not_behind() {
+    // The average rate takes a minute to reach the real one.
+    let burst = |second: u64| match second.checked_sub(100) {
+        None => inline(idle(0)),
+        Some(age) => inline(busy(29_000 - age * 100, age.min(60) as f64 / 0.6)),
+    };
+    assert!((0..300).all(|end| after(end, burst).0.is_none()));
+    assert_eq!(after(120, burst).1, In(seconds(270.0)));
+}
+
+#[test]
+fn the_alert_clears_immediately_and_keeps_its_start_through_an_interruption() {
+    for (case, other, end, since) in [
+        ("a dip", inline(idle(0)), 130, 0),
+        ("a recovery", inline(idle(0)), 300, 300),
+        ("no count", inline(UNKNOWN), 300, 0),
+        ("no process", Load::new(&[UNKNOWN], idle(0), None), 300, 0),
+        ("a long outage", inline(UNKNOWN), 900, 900),
+    ] {
+        let load = |second| match (100..end).contains(&second) {
+            true => other,
+            false => inline(busy(20_000, 2.0)),
+        };
+        assert_eq!(after(100, load).0, None, "{case}");
+        assert_eq!(after(end + 60, load).0, Some(since), "{case}");
+    }
+}

@@ -1,0 +1,246 @@
+//! Combines the latest reports of all processes into one view of each queue and consumer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use super::broker_name::is_same_queue;
+use super::estimate::{Backlog, Load};
+use super::reports::{ConsumerReport, ProcessReport, SourceReport, elapsed};
+use crate::db::Timestamped;
+use crate::observe::{AlertKind, Histogram};
+
+#[cfg(test)]
+mod tests;
+
+/// The utilization below which a consumer's workers count as idle.
+const IDLE: f64 = 0.01;
+
+pub(crate) struct Fleet<'r> {
+    pub(crate) queues: BTreeMap<String, Queue<'r>>,
+    pub(crate) consumers: BTreeMap<&'r str, Consumer<'r>>,
+}
+
+impl<'r> Fleet<'r> {
+    /// `reports` must be sorted newest first.
+    pub(crate) fn new(
+        reports: &'r [Timestamped<ProcessReport>],
+        due: &'r BTreeMap<String, u64>,
+        now: SystemTime,
+    ) -> Self {
+        let mut consumers = BTreeMap::<_, Consumer<'_>>::new();
+        for row in reports {
+            for (name, own) in &row.report.consumers {
+                let consumer = consumers.entry(name.as_str()).or_default();
+                consumer.is_reported = true;
+                consumer
+                    .running
+                    .extend(row.is_running(now).then_some((&row.report, own)));
+            }
+        }
+        for (name, count) in due.iter().filter(|(_, count)| **count > 0) {
+            consumers.entry(name).or_default().due = *count;
+        }
+        let queues = group(readers(reports, now));
+        for (key, queue) in &queues {
+            let backlog = queue.backlog(now);
+            for name in queue.consumers() {
+                consumers
+                    .entry(name)
+                    .or_default()
+                    .sources
+                    .insert(key.clone(), backlog);
+            }
+        }
+        Self { queues, consumers }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Consumer<'r> {
+    /// The report of each process that runs the consumer, and the consumer's part of it.
+    pub(crate) running: Vec<(&'r ProcessReport, &'r ConsumerReport)>,
+    /// The backlog of each of its [queues](Fleet::queues).
+    pub(crate) sources: BTreeMap<String, Backlog>,
+    pub(crate) due: u64,
+    /// Whether any report has the consumer. Otherwise its sources are unknown.
+    is_reported: bool,
+}
+
+impl Consumer<'_> {
+    pub(crate) fn load(&self, is_paused: bool) -> Load {
+        let limits = self.running.iter().map(|(process, _)| process.limits).min();
+        let unknown = (!self.is_reported).then(Backlog::default);
+        let sources = Vec::from_iter(self.sources.values().copied().chain(unknown));
+        Load::new(&sources, self.in_database(), limits.filter(|_| !is_paused))
+    }
+
+    pub(crate) fn in_database(&self) -> Backlog {
+        Backlog {
+            count: Some(self.due),
+            per_second: self.sum(|it| it.finished_per_second),
+            is_idle: false,
+        }
+    }
+
+    pub(crate) fn handler_times(&self) -> Histogram {
+        let mut all = Histogram::default();
+        self.running
+            .iter()
+            .for_each(|(_, own)| all.add(&own.handler_times));
+        all
+    }
+
+    pub(crate) fn utilization(&self) -> Option<f64> {
+        let processes = self.running.len();
+        (processes > 0).then(|| self.sum(|it| it.utilization) / processes as f64)
+    }
+
+    /// Returns `true` if a running process has this alert about the consumer, whose name is `name`.
+    pub(crate) fn has_alert(&self, name: &str, kind: AlertKind) -> bool {
+        let mut alerts = self.running.iter().flat_map(|(process, _)| &process.alerts);
+        alerts.any(|it| it.kind == kind && it.subject.consumer.as_deref() == Some(name))
+    }
+
+    /// Adds up a figure of the running processes. `Iterator::sum` would return a negative zero if there are none.
+    pub(crate) fn sum(&self, figure: impl Fn(&ConsumerReport) -> f64) -> f64 {
+        self.running
+            .iter()
+            .fold(0.0, |sum, (_, own)| sum + figure(own))
+    }
+}
+
+/// The sources that receive from the same place. There is at least one.
+pub(crate) struct Queue<'r>(Vec<Reader<'r>>);
+
+impl<'r> Queue<'r> {
+    pub(crate) fn description(&self) -> Option<&'r String> {
+        self.0.first()?.queue()
+    }
+
+    pub(crate) fn consumers(&self) -> BTreeSet<&'r str> {
+        self.0.iter().flat_map(Reader::consumers).collect()
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Reader<'r>> {
+        self.0.iter().filter(|it| it.is_running)
+    }
+
+    /// Every process counts the whole queue, so the freshest count wins. Only the prefetched messages add up.
+    pub(crate) fn backlog(&self, now: SystemTime) -> Backlog {
+        let counts = self.running().filter_map(|it| {
+            let age = elapsed(it.row.written_at, now).saturating_add(it.own.count_age);
+            Some((age, it.own.at_broker?))
+        });
+        let prefetched = self.running().map(|it| it.own.prefetched);
+        Backlog {
+            count: match self.0.iter().any(|it| it.own.has_queue) {
+                true => counts
+                    .min()
+                    .map(|(_, count)| prefetched.fold(count, u64::saturating_add)),
+                false => Some(0),
+            },
+            per_second: self.running().fold(0.0, |sum, it| sum + it.own.per_second),
+            is_idle: self.running().all(Reader::is_idle),
+        }
+    }
+}
+
+/// One source of one process.
+pub(crate) struct Reader<'r> {
+    name: &'r str,
+    row: &'r Timestamped<ProcessReport>,
+    own: &'r SourceReport,
+    is_running: bool,
+}
+
+impl<'r> Reader<'r> {
+    pub(crate) fn is_up(&self) -> bool {
+        self.row.report.sources.get(self.name) == Some(&true)
+    }
+
+    /// Returns the consumers that a delivery waits for before it is acknowledged.
+    pub(crate) fn inline_consumers(&self) -> impl Iterator<Item = &'r str> {
+        let inline = self.row.report.inline.iter();
+        inline
+            .filter(|it| it.source.as_deref() == Some(self.name))
+            .map(|it| it.consumer.as_str())
+    }
+
+    fn consumers(&self) -> BTreeSet<&'r str> {
+        let subscriptions = self.row.report.subscriptions_to(self.name);
+        subscriptions.into_iter().map(|(name, _)| name).collect()
+    }
+
+    fn queue(&self) -> Option<&'r String> {
+        self.row.report.queues.get(self.name)
+    }
+
+    fn shares_queue_with(&self, other: &Self) -> bool {
+        match (self.queue(), other.queue()) {
+            (Some(own), Some(other)) => is_same_queue(own, other),
+            (None, None) => {
+                self.name == other.name && !self.consumers().is_disjoint(&other.consumers())
+            }
+            _ => false,
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        use AlertKind::{BreakerOpen, Paused, SourceHeld};
+        let report = &self.row.report;
+        let is_inline = |name: &str| self.inline_consumers().any(|it| it == name);
+        let is_stopped = report.alerts.iter().any(|it| {
+            matches!(it.kind, BreakerOpen | Paused | SourceHeld)
+                && (it.subject.source.as_deref() == Some(self.name)
+                    || it.subject.consumer.as_deref().is_some_and(is_inline))
+        });
+        // The busy workers may be another source's, or a slow sibling's.
+        let is_working =
+            self.own.unsettled > 0 && report.consumers.values().any(|it| it.utilization >= IDLE);
+        self.is_up() && !is_stopped && !is_working
+    }
+}
+
+/// Returns the sources of the running processes. A consumer that has none of those keeps its last ones, so that its
+/// backlog is unknown rather than zero.
+fn readers(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> Vec<Reader<'_>> {
+    let mut rows = Vec::from_iter(reports);
+    rows.sort_by_key(|row| !row.is_running(now));
+    let (mut all, mut covered) = (Vec::new(), BTreeSet::new());
+    for row in rows {
+        let is_running = row.is_running(now);
+        let sources = row.report.backlogs.iter();
+        let mut readers = Vec::from_iter(sources.map(|(name, own)| Reader {
+            name,
+            row,
+            own,
+            is_running,
+        }));
+        readers.retain(|it| is_running || !it.consumers().is_subset(&covered));
+        covered.extend(readers.iter().flat_map(Reader::consumers));
+        all.append(&mut readers);
+    }
+    all
+}
+
+fn group(mut readers: Vec<Reader<'_>>) -> BTreeMap<String, Queue<'_>> {
+    // The names must not depend on which process reported last.
+    readers.sort_by_cached_key(|it| (it.name, it.queue(), it.consumers()));
+    let mut queues = BTreeMap::<_, Queue<'_>>::new();
+    for reader in readers {
+        let mut known = queues.values_mut();
+        if let Some(queue) =
+            known.find(|queue| queue.0.iter().any(|it| it.shares_queue_with(&reader)))
+        {
+            queue.0.push(reader);
+            continue;
+        }
+        let (mut key, mut number) = (reader.name.to_owned(), 1);
+        while queues.contains_key(&key) {
+            number += 1;
+            key = format!("{} ({number})", reader.name);
+        }
+        queues.insert(key, Queue(vec![reader]));
+    }
+    queues
+}

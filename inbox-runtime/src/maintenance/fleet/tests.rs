@@ -1,0 +1,77 @@
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::json;
+
+use super::*;
+
+fn at(second: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(second)
+}
+
+/// Returns the report of a busy process that settles 100 deliveries per second, of which its consumer takes one.
+fn report(
+    second: u64,
+    consumer: &str,
+    source: &str,
+    queue: &str,
+    count: u64,
+) -> Timestamped<ProcessReport> {
+    let subscription = json!({"consumer": consumer, "source": source});
+    let report = json!({
+        "next_in": Duration::from_secs(5),
+        "sources": {source: true},
+        "queues": {source: queue},
+        "subscriptions": [[subscription, 1]],
+        "inline": [subscription],
+        "consumers": {consumer: {"finished_per_second": 1, "utilization": 1}},
+        "backlogs": {
+            source: {"has_queue": true, "at_broker": count, "prefetched": 10, "unsettled": 10, "per_second": 100},
+        },
+    });
+    Timestamped {
+        written_at: at(second),
+        report: serde_json::from_value(report).unwrap(),
+    }
+}
+
+#[test]
+fn a_queue_is_counted_once_and_a_stale_count_is_unknown() {
+    let reports = [
+        report(100, "billing", "renamed", "`a` on x:1,2", 980),
+        report(99, "billing", "orders", "`a` on x:2,3", 2_000),
+        report(98, "mail", "orders", "`b` on x:1", 40),
+        report(11, "billing", "removed", "`c` on x:1", 7),
+        report(10, "audit", "events", "`d` on x:1", 7),
+    ];
+    let due = BTreeMap::from([("mail".to_owned(), 5), ("retired".to_owned(), 3)]);
+    let fleet = Fleet::new(&reports, &due, at(100));
+    assert_eq!(
+        Vec::from_iter(fleet.queues.keys()),
+        ["events", "orders", "orders (2)"]
+    );
+    let backlogs = ["billing", "mail", "audit", "retired"]
+        .map(|name| fleet.consumers[name].load(false).backlog());
+    assert_eq!(backlogs, [Some(1_000), Some(55), None, Some(3)]);
+    assert_eq!(
+        fleet.consumers["billing"].sources["orders"].wait(),
+        Duration::from_secs(5)
+    );
+}
+
+#[test]
+fn a_source_is_idle_only_if_it_could_take_more() {
+    let paused = json!([{"kind": "paused", "subject": {"consumer": "billing"}, "detail": ""}]);
+    for (case, unsettled, utilization, alerts, is_idle) in [
+        ("working", 10, 1.0, json!([]), false),
+        ("busy with another source", 0, 1.0, json!([]), true),
+        ("retries wait in memory", 10, 0.0, json!([]), true),
+        ("closed", 0, 0.0, paused, false),
+    ] {
+        let mut reports = [report(0, "billing", "orders", "a", 48)];
+        let report = &mut reports[0].report;
+        report.backlogs.get_mut("orders").unwrap().unsettled = unsettled;
+        report.consumers.get_mut("billing").unwrap().utilization = utilization;
+        report.alerts = serde_json::from_value(alerts).unwrap();
+        assert_eq!(readers(&reports, at(0))[0].is_idle(), is_idle, "{case}");
+    }
+}

@@ -1,0 +1,92 @@
+//! Reads this process's counters, and derives rates from two readings.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::reports::{ConsumerReport, MessageCounts, SourceReport, Totals};
+use crate::observe::{Activity, Monitor};
+
+/// The counters at one moment. The default is the start of the process.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    pub(super) uptime: Duration,
+    consumers: BTreeMap<String, (MessageCounts, Activity)>,
+    /// Each source's settled deliveries, and its report without a rate.
+    sources: BTreeMap<String, (u64, SourceReport)>,
+}
+
+impl Snapshot {
+    pub(super) fn new(monitor: &Monitor, uptime: Duration) -> Self {
+        let (mut activity, backlogs) =
+            (monitor.activity(), BTreeMap::from_iter(monitor.backlogs()));
+        let consumers = monitor.by_consumer().map(|(name, counts)| {
+            let activity = activity.remove(&name).unwrap_or_default();
+            (name, (MessageCounts::of(&counts), activity))
+        });
+        let sources = monitor.deliveries().map(|(name, received, unsettled)| {
+            let count = backlogs.get(name).copied().flatten();
+            let report = SourceReport {
+                has_queue: backlogs.contains_key(name),
+                at_broker: count.map(|it| it.at_broker),
+                count_age: count.map_or(Duration::ZERO, |it| it.age),
+                prefetched: count.map_or(0, |it| it.prefetched),
+                unsettled,
+                per_second: 0.0,
+            };
+            (
+                name.to_owned(),
+                (received.saturating_sub(unsettled), report),
+            )
+        });
+        Self {
+            uptime,
+            consumers: consumers.collect(),
+            sources: sources.collect(),
+        }
+    }
+
+    pub(super) fn consumers_since(&self, earlier: &Self) -> BTreeMap<String, ConsumerReport> {
+        let reports = self.consumers.iter().map(|(name, (counts, activity))| {
+            let (counted, before) = earlier.consumers.get(name).cloned().unwrap_or_default();
+            let new = counts.since(counted);
+            let report = ConsumerReport {
+                totals: Totals {
+                    counts: *counts,
+                    handler_times: activity.handler_times.clone(),
+                },
+                processed_per_second: self.rate(earlier, new.processed),
+                finished_per_second: self
+                    .rate(earlier, new.processed + new.duplicates + new.dead_letters),
+                handler_times: activity.handler_times.since(&before.handler_times),
+                utilization: activity.utilization_since(&before),
+                last_error: activity.last_error.clone(),
+            };
+            (name.clone(), report)
+        });
+        reports.collect()
+    }
+
+    pub(super) fn sources_since(&self, earlier: &Self) -> BTreeMap<String, SourceReport> {
+        let reports = self.sources.iter().map(|(name, (settled, report))| {
+            let before = earlier.sources.get(name).map_or(0, |(settled, _)| *settled);
+            let per_second = self.rate(earlier, settled.saturating_sub(before));
+            (
+                name.clone(),
+                SourceReport {
+                    per_second,
+                    ..*report
+                },
+            )
+        });
+        reports.collect()
+    }
+
+    fn rate(&self, earlier: &Self, count: u64) -> f64 {
+        count as f64
+            / self
+                .uptime
+                .saturating_sub(earlier.uptime)
+                .as_secs_f64()
+                .max(0.001)
+    }
+}
