@@ -75,7 +75,8 @@ fn table_in_form(
             .enumerate()
             .filter(|(number, _)| is_used(*number)),
     );
-    let is_long = |column: &str| matches!(column, "failure" | "value" | "action" | "result");
+    let is_long =
+        |column: &str| matches!(column, "failure" | "queue" | "value" | "action" | "result");
     let lasts = Vec::from_iter((0..table.rows.len()).map(last));
     let has_last = lasts.iter().any(|last| !last.0.is_empty());
     html! {

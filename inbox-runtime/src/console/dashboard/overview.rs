@@ -40,6 +40,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
         h2 { (consumers.title) }
         (table(&consumers, None, |row| chart(&charts[row].minutes)))
         @if !charts.is_empty() { (legend()) }
+        (section_if_any(&tables::sources(status)))
         (section_if_any(&tables::audit_log(&changes)))
     };
     Ok(("Overview".to_owned(), content))
@@ -111,10 +112,11 @@ pub(super) async fn system<Db: InboxDatabase>(
         div.heading {
             h1 { "System" }
             @if let Some(name) = consumer.or(source) {
-                span.note { "Showing the processes with " code { (line(name)) } "." }
+                span.note { "Showing only the processes with " code { (line(name)) } "." }
                 a href="?view=system" { "Show all" }
             }
         }
+        @if source.is_some() { (section_if_any(&tables::sources(&status))) }
         (section(&tables::processes(&status)))
         (section_if_any(&tables::unused_subscriptions(&status)))
         (section_if_any(&tables::table_stats(&status.tables)))
