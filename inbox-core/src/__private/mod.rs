@@ -24,7 +24,7 @@ pub use crate::handler::{
 };
 pub use crate::message::{
     StoredId, broker_side_time, read_document, restore_unsigned, stored_id, take_unsigned,
-    write_document,
+    unreadable_at, write_document,
 };
 pub use crate::outgoing::{Cause, RunningCall, Target};
 pub use crate::publish::application_writes;

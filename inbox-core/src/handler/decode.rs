@@ -14,6 +14,9 @@ use super::outcome::DecodeError;
 /// [body](Incoming::body) as JSON. A byte order mark is ignored. An empty body is decoded as `null`, so use `Option<T>`
 /// to accept tombstones and events without data.
 ///
+/// An error names the field, such as `/items/3/price`, without its value. It cannot point inside a flattened field, or
+/// an enum that is untagged or internally tagged.
+///
 /// For another encoding, use [`RawBytes`] or `Protobuf`, or implement this trait on a type that does not implement
 /// `Deserialize`.
 ///

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::extract::IdempotencyKey;
 use crate::database::Database;
-use crate::message::{MessageId, without_values};
+use crate::message::{MessageId, read_json};
 use crate::tx::Tx;
 
 /// A handle for calling external services and storing their results. A handler takes it instead of a transaction.
@@ -176,14 +176,13 @@ impl<Db: Database> Steps<Db> {
             return fail(problem.to_owned()).await;
         }
         // Even the first attempt decodes the stored result, so that all attempts see the same value.
-        match serde_json::from_slice(&result.json) {
+        match read_json(&result.json) {
             Ok(result) => Ok(result),
             Err(error) => {
                 let problem = format!(
-                    "has a stored result that cannot be read as `{}`: {}; revert the code change, or delete the \
+                    "has a stored result that cannot be read as `{}`: {error}; revert the code change, or delete the \
                      step's row in the steps table to repeat the call with the same key",
                     type_name::<T>(),
-                    without_values(&error)
                 );
                 fail(problem).await
             }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::cloud_event::{self, Data};
 use super::envelope::{Envelope, UnreadablePayload};
+use super::place::Place;
 use super::pointer::{self, Found, Reader};
 use super::{encoding, json};
 
@@ -197,6 +198,23 @@ impl Envelope {
             .iter()
             .map(|&byte| if byte == b'+' { b' ' } else { byte });
         Some(percent_decode(&Vec::from_iter(spaced)).collect())
+    }
+}
+
+/// Returns the reason why the payload cannot be read, if `place` is in the payload.
+///
+/// This tells a damaged message from one that merely lacks the value.
+#[must_use]
+pub fn unreadable_at(envelope: &Envelope, place: &Place) -> Option<UnreadablePayload> {
+    match place {
+        Place::Payload(pointer) | Place::Variant(pointer) => envelope.find(pointer).err(),
+        Place::Parts(parts) => parts.iter().find_map(|part| unreadable_at(envelope, part)),
+        Place::TypeProperty | Place::CloudEventId | Place::CloudEventTime
+            if cloud_event::is_structured(envelope) != Ok(false) =>
+        {
+            envelope.body().err()
+        }
+        _ => None,
     }
 }
 

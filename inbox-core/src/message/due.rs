@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::Pieces;
 
+use super::body::unreadable_at;
 use super::envelope::{Envelope, UnreadablePayload};
 use super::identify::IdProblem;
 use super::place::Place;
@@ -76,7 +77,7 @@ impl Envelope {
             Place::Payload(pointer) => self.time_in_payload(pointer),
             _ => self.read(place).map_err(|problem| match problem {
                 IdProblem::Ambiguous { .. } => Problem::Several,
-                _ => Problem::NoTime,
+                _ => unreadable_at(self, place).map_or(Problem::NoTime, Problem::Unreadable),
             }),
         }
     }

@@ -2,9 +2,10 @@
 
 use std::marker::PhantomData;
 
-use serde::de::{Deserialize, DeserializeSeed, IgnoredAny};
+use serde::de::{DeserializeOwned, DeserializeSeed, IgnoredAny};
 
 use super::envelope::UnreadablePayload;
+use super::field::{self, Decoder};
 
 /// .NET writes this, and RFC 8259, section 8.1, allows a parser to ignore it.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -12,19 +13,24 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The recursion limit of serde_json.
 const MAX_DEPTH: usize = 128;
 
-pub(super) fn read<'a, T: Deserialize<'a>>(document: &'a [u8]) -> Result<T, UnreadablePayload> {
-    read_with(document, PhantomData)
+/// Decodes a document. An error names the field.
+pub(crate) fn read<T: DeserializeOwned>(document: &[u8]) -> Result<T, UnreadablePayload> {
+    let decode: Decoder = |document| parse(document, PhantomData::<T>).err();
+    parse(document, PhantomData).map_err(|error| explain(document, &error, Some(decode)))
 }
 
-pub(super) fn read_with<'a, Seed: DeserializeSeed<'a>>(
+/// The error may quote the document, so pass it to [`explain`].
+pub(super) fn parse<'a, Seed: DeserializeSeed<'a>>(
     document: &'a [u8],
     seed: Seed,
-) -> Result<Seed::Value, UnreadablePayload> {
-    let document = document.strip_prefix(BYTE_ORDER_MARK).unwrap_or(document);
-    let mut reader = serde_json::Deserializer::from_slice(document);
-    seed.deserialize(&mut reader)
-        .and_then(|value| reader.end().map(|()| value))
-        .map_err(|error| explain(document, &error))
+) -> serde_json::Result<Seed::Value> {
+    let mut reader = serde_json::Deserializer::from_slice(without_mark(document));
+    let value = seed.deserialize(&mut reader)?;
+    reader.end().map(|()| value)
+}
+
+fn without_mark(document: &[u8]) -> &[u8] {
+    document.strip_prefix(BYTE_ORDER_MARK).unwrap_or(document)
 }
 
 /// Skips values instead of decoding them, because decoding would reject `1e999` or a lone surrogate in a field that no
@@ -50,9 +56,36 @@ pub(super) fn check(document: &[u8]) -> Result<(), UnreadablePayload> {
     Ok(())
 }
 
+/// Describes an error of [`parse`]. With a decoder, it also names the field.
+pub(super) fn explain(
+    document: &[u8],
+    error: &serde_json::Error,
+    decode: Option<Decoder>,
+) -> UnreadablePayload {
+    // The error's category is no guide: a bad value can precede the damage, and a number for an enum counts as syntax.
+    let checked = parse(document, PhantomData::<IgnoredAny>);
+    let document = without_mark(document);
+    if let Err(error) = checked {
+        return not_json(document, &error);
+    }
+    // Skipping a string does not check its encoding.
+    if error.is_syntax() && std::str::from_utf8(document).is_err() {
+        return not_json(document, error);
+    }
+    let why = without_values(error);
+    // The check limits the depth, and with it the memory for the path.
+    let decode = decode.filter(|_| check(document).is_ok());
+    match decode.map(|decode| field::pointer(document, error, decode)) {
+        Some(pointer) if !pointer.is_empty() => {
+            UnreadablePayload::new(format!("`{pointer}`: {why}"))
+        }
+        _ => why,
+    }
+}
+
 /// Recognizes common formats other than JSON, for which the parser only reports "expected value".
-fn explain(document: &[u8], error: &serde_json::Error) -> UnreadablePayload {
-    UnreadablePayload::new(match document {
+fn not_json(document: &[u8], error: &serde_json::Error) -> UnreadablePayload {
+    let why = match document {
         [0x1f, 0x8b, ..] => {
             "it is compressed with gzip, but its `content-encoding` does not say so"
         }
@@ -62,8 +95,11 @@ fn explain(document: &[u8], error: &serde_json::Error) -> UnreadablePayload {
         _ if error.is_syntax() && std::str::from_utf8(document).is_err() => {
             "it is binary or in another character set, but JSON must be sent as UTF-8"
         }
-        _ => return without_values(error),
-    })
+        // The parser's text depends on where the document was cut, which would split one cause into several.
+        _ if error.is_eof() => &format!("it is incomplete after {} bytes", document.len()),
+        _ => &error.to_string(),
+    };
+    UnreadablePayload::new(format!("invalid JSON: {why}"))
 }
 
 /// Removes payload values from an error, because its text is logged. Keeps the expected type and the position.

@@ -84,7 +84,8 @@ pub(super) fn find_with(
     if !pointer.is_empty() && !pointer.starts_with('/') {
         return Ok(None);
     }
-    json::read_with(document, At(pointer.strip_prefix('/'), read))
+    json::parse(document, At(pointer.strip_prefix('/'), read))
+        .map_err(|error| json::explain(document, &error, None))
 }
 
 /// The rest of a pointer without its leading `/`, relative to the next value to be read.

@@ -371,6 +371,64 @@ fn a_decoding_error_says_what_was_expected_and_not_what_was_found() {
 }
 
 #[test]
+fn a_decoding_error_names_the_field_but_no_key_of_a_map() {
+    use std::collections::BTreeMap;
+
+    #[derive(Debug, PartialEq, Deserialize)]
+    enum Payment {
+        Cash,
+        Card { cents: u8 },
+    }
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(try_from = "i8")]
+    struct Count(u8);
+    impl TryFrom<i8> for Count {
+        type Error = std::num::TryFromIntError;
+
+        fn try_from(count: i8) -> Result<Self, Self::Error> {
+            count.try_into().map(Self)
+        }
+    }
+    #[derive(Debug, Default, PartialEq, Deserialize)]
+    #[serde(default)]
+    struct Order {
+        paid: bool,
+        count: Option<Count>,
+        parts: Vec<Order>,
+        by_name: BTreeMap<String, Payment>,
+        by_card: BTreeMap<u16, bool>,
+    }
+    #[rustfmt::skip]
+    let table = [
+        (r#"{"note":"\"[{","paid":"4111"}"#, "`/paid`: invalid type: string"),
+        ("\u{feff}{\n\"é\": 1,\n\"paid\": [1]\n}", "`/paid`: invalid type: sequence"),
+        (r#"{"parts":[{},{"paid":4111}]}"#, "`/parts/1/paid`: "),
+        (r#"{"parts":[{"count":-1 },{}]}"#, "`/parts/0/count`: "),
+        (r#"{"count":-1,"paid":true}"#, "`/count`: "),
+        (r#"{"by_card":{"4111":0}}"#, "`/by_card/*`: "),
+        (r#"{"by_card":{"x4111":true}}"#, "`/by_card`: "),
+        (r#"{"by_name":{"4111":"4111"}}"#, "`/by_name/*`: unknown variant"),
+        (r#"{"by_name":{"4111":{"4111":1}}}"#, "`/by_name/*`: unknown variant"),
+        (r#"{"by_name":{"4111":[1]}}"#, "`/by_name/*`: "),
+        (r#"{"by_name":{"4111":{"Card":{"4111":1}}}}"#, "`/by_name/*/Card`: missing field `cents`"),
+        (r#"{"by_name":{"4111":{"Card":{"cents":4111}}}}"#, "`/by_name/*/Card/cents`: "),
+        ("4111", "invalid type: integer"),
+        (r#"{"paid":4111,"no"#, "invalid JSON: it is incomplete"),
+        ("<4111>", "invalid JSON: expected value"),
+    ];
+    for (payload, start) in table {
+        let problem = Envelope::new(payload)
+            .decode::<Order>()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            problem.starts_with(start) && !problem.contains("4111"),
+            "{payload}: {problem}"
+        );
+    }
+}
+
+#[test]
 fn parts_are_joined_unambiguously_and_none_may_be_missing() {
     let places = [Place::parts(["a", "b"].map(Place::header))];
     let id = |headers| with(headers).identify(&places, None, None);
