@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{MessageId, OnDeadLetter, Reply};
+use inbox_core::{MessageId, OnDeadLetter, Reply, UnreadablePayload};
 
 use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
@@ -46,6 +46,8 @@ pub(crate) enum Unrouted {
     Ignored,
     /// Dead-letter it with this explanation, unless it is in an unrouted row and another consumer may take it.
     NoHandler(String),
+    /// Like `NoHandler`, but the payload that holds its type is damaged.
+    UnreadableType(UnreadablePayload),
     /// Dead-letter it or make it wait, because its transform failed.
     Untransformed(Box<TransformError>),
 }
@@ -54,6 +56,7 @@ impl From<Unrouted> for Invalid {
     fn from(why: Unrouted) -> Self {
         match why {
             Unrouted::NoHandler(why) => Self::NoHandler(why),
+            Unrouted::UnreadableType(why) => Self::UnreadableType(why),
             Unrouted::Ignored => Self::NoHandler("messages of its type are ignored".to_owned()),
             Unrouted::Untransformed(error) => Self::Untransformed(*error),
         }

@@ -164,9 +164,13 @@ pub(super) fn refuse_invalid<Db: InboxDatabase>(
             problem.to_string()
         }
         (Peer::Client, Invalid::NoId(problem)) => problem.to_string(),
-        (Peer::Client, Invalid::NoTenant(problem, _)) => problem.to_string(),
-        (Peer::Client, Invalid::NoCreatedAt(problem)) => problem.to_string(),
-        (Peer::Client, Invalid::NoHandler(problem)) => problem.clone(),
+        (
+            Peer::Client,
+            Invalid::NoTenant(..)
+            | Invalid::NoCreatedAt(_)
+            | Invalid::NoHandler(_)
+            | Invalid::UnreadableType(_),
+        ) => invalid.text().as_str().to_owned(),
         _ => return Ok(()),
     };
     job.reply = Some(Box::new(Reply::Invalid(problem)));

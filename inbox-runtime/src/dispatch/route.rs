@@ -121,6 +121,7 @@ impl<Db: InboxDatabase> Route<Db> {
         if let (None, Some(by), false) = (&key, spec.order_by, spec.is_stored()) {
             subscriber.missing_key_warning.call_once(|| {
                 tracing::warn!(
+                    error = self.format.unreadable(envelope, by).map(tracing::field::display),
                     "`order_by = \"{by}\"` of {} finds no text or integer in a message, so such messages run in any \
                      order; correct the option or the producer (this is logged only once)",
                     place(spec)

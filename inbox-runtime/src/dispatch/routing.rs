@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::iter::repeat_n;
 use std::sync::Arc;
 
-use inbox_core::Envelope;
+use inbox_core::{Envelope, Place};
 use smallvec::{SmallVec, smallvec};
 
 use super::dispatcher::Dispatcher;
@@ -100,15 +100,16 @@ pub(super) fn without_handler<Db: InboxDatabase>(
     route: &Route<Db>,
     envelope: &Envelope,
 ) -> Unrouted {
+    // A type from a later place may not be the message's own, so it is no reason to ignore the message.
+    if let Some(why) = route.format.unreadable(envelope, &Place::TypeProperty) {
+        return Unrouted::UnreadableType(why);
+    }
     let why = match envelope.type_name().as_deref() {
-        None => match envelope.body() {
-            Ok(_) => format!(
-                "the message has no type, and the handlers of its source take only {}; set the type in the producer \
-                 (see the guide's chapter on producers), locate it with a `SourceConfig`, or remove a handler's `on`",
-                types_taken(route)
-            ),
-            Err(why) => format!("the message has no type that can be read: {why}"),
-        },
+        None => format!(
+            "the message has no type, and the handlers of its source take only {}; set the type in the producer \
+             (see the guide's chapter on producers), locate it with a `SourceConfig`, or remove a handler's `on`",
+            types_taken(route)
+        ),
         Some(name) if !route.ignored.contains(name) => {
             format!(
                 "no handler takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \

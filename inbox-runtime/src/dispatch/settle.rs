@@ -214,7 +214,8 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         let unrouted = job
             .row()
             .filter(|row| row.recipients().is_some() && row.unreadable.is_none());
-        let (Some(row), Invalid::NoHandler(_)) = (unrouted, invalid) else {
+        let (Some(row), Invalid::NoHandler(_) | Invalid::UnreadableType(_)) = (unrouted, invalid)
+        else {
             return Ok(false);
         };
         let type_name = job.received.envelope().type_name();

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{Envelope, HandlerError, Place};
+use inbox_core::__private::unreadable_at;
+use inbox_core::{Envelope, HandlerError, Place, UnreadablePayload};
 
 type Transform =
     dyn Fn(Envelope) -> BoxFuture<'static, Result<Envelope, HandlerError>> + Send + Sync;
@@ -41,6 +42,24 @@ impl Format {
     /// Returns `true` if handlers get another envelope than the one that was delivered.
     pub(crate) const fn changes_envelopes(&self) -> bool {
         self.has_transform() || self.message_type.is_some() || self.key.is_some()
+    }
+
+    /// Returns the reason why the payload cannot be read, if the search for the value of `place` gets to the payload.
+    pub(crate) fn unreadable(
+        &self,
+        envelope: &Envelope,
+        place: &Place,
+    ) -> Option<UnreadablePayload> {
+        let places = match (place, &self.message_type, &self.key) {
+            (Place::TypeProperty, Some(places), _) | (Place::KeyProperty, _, Some(places)) => {
+                places.as_slice()
+            }
+            _ => std::slice::from_ref(place),
+        };
+        places
+            .iter()
+            .take_while(|place| envelope.text_in(place).is_none())
+            .find_map(|place| unreadable_at(envelope, place))
     }
 
     /// Sets the type and the key from their places.

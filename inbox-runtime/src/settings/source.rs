@@ -124,7 +124,8 @@ impl SourceConfig {
     /// Reads the message type, which handlers select with `on`, from the first of these places that holds text.
     ///
     /// Defaults to the broker's type property. If no place holds text, a CloudEvent keeps its `type` attribute, and any
-    /// other message has no type.
+    /// other message has no type. If the search reaches a payload that is not valid JSON, and no handler takes the
+    /// message, it is dead-lettered as undecodable. If other encodings share the source, list their header first.
     ///
     /// # Examples
     ///

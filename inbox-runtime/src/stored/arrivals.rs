@@ -39,10 +39,13 @@ impl<Db: InboxDatabase> Placement<Db> {
             .route
             .ordering_key(job.received.envelope(), Some(&id), &subscriber);
         if let (Some(by), None) = (handler.spec.order_by, &key) {
-            let text = format!(
-                "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
-                 producer or the option, or replay it to run it outside any order"
-            );
+            let text = match job.route.format.unreadable(job.received.envelope(), by) {
+                Some(why) => format!("the ordering key cannot be read from the payload: {why}"),
+                None => format!(
+                    "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
+                     producer or the option, or replay it to run it outside any order"
+                ),
+            };
             return Err(Invalid::Incomplete(DeadLetterReason::NoOrderingKey, text));
         }
         let not_before = handler.spec.not_before.map_or(Ok(None), |placement| {

@@ -1,7 +1,9 @@
 //! Writes dead letters. Writing one twice is harmless, so any error simply leads to a retry.
 
 use inbox_core::__private::{StoredId, stored_id};
-use inbox_core::{IdProblem, InvalidCreatedAt, InvalidTenant, MessageId, Tenant};
+use inbox_core::{
+    IdProblem, InvalidCreatedAt, InvalidTenant, MessageId, Tenant, UnreadablePayload,
+};
 
 use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
@@ -38,6 +40,7 @@ const LATE: &str = "the message was created before the consumer's retention bega
 #[derive(Clone)]
 pub(crate) enum Invalid {
     NoHandler(String),
+    UnreadableType(UnreadablePayload),
     Untransformed(TransformError),
     /// Includes the producer's id, if that is valid.
     NoTenant(InvalidTenant, Option<MessageId>),
@@ -45,6 +48,24 @@ pub(crate) enum Invalid {
     NoCreatedAt(InvalidCreatedAt),
     /// The message lacks a value that its stored handler needs to schedule it.
     Incomplete(DeadLetterReason, String),
+}
+
+impl Invalid {
+    pub(crate) fn text(&self) -> FailureText {
+        match self {
+            Self::NoHandler(text) | Self::Incomplete(_, text) => FailureText::new(text),
+            Self::UnreadableType(why) => FailureText::new(format_args!(
+                "the type cannot be read from the payload: {why}"
+            )),
+            Self::Untransformed(error) => FailureText::new(error.text()),
+            Self::NoTenant(problem, _) => FailureText::new(problem),
+            Self::NoId(problem @ IdProblem::Missing { .. }) => {
+                FailureText::new(format_args!("{problem}{WHERE_THE_ID_IS}"))
+            }
+            Self::NoId(problem) => FailureText::new(problem),
+            Self::NoCreatedAt(problem) => FailureText::new(problem),
+        }
+    }
 }
 
 /// Dead-letters a message that cannot be given to a handler. `id` and `tenant` are set if they are valid.
@@ -63,14 +84,13 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
         None => tenant.as_ref().map(Tenant::as_str),
     };
     let id = id.as_ref().map(MessageId::stored);
-    let (reason, text) = match invalid {
-        Invalid::NoHandler(text) => (DeadLetterReason::UnknownType, FailureText::new(text)),
-        Invalid::Untransformed(error) => {
-            (DeadLetterReason::Rejected, FailureText::new(error.text()))
-        }
-        Invalid::Incomplete(reason, text) => (*reason, FailureText::new(text)),
-        Invalid::NoTenant(problem, id) => {
-            let text = FailureText::new(problem);
+    let text = invalid.text();
+    let reason = match invalid {
+        Invalid::NoHandler(_) => DeadLetterReason::UnknownType,
+        Invalid::UnreadableType(_) => DeadLetterReason::Undecodable,
+        Invalid::Untransformed(_) => DeadLetterReason::Rejected,
+        Invalid::Incomplete(reason, _) => *reason,
+        Invalid::NoTenant(_, id) => {
             let id = id
                 .as_ref()
                 .map(|id| stored_id(id.as_str(), Some(UNKNOWN_TENANT)));
@@ -78,15 +98,11 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
             letter.id = id.as_deref().map(StoredId::from_encoded);
             return store(conn, message, &letter).await;
         }
-        Invalid::NoCreatedAt(problem) => {
-            let text = FailureText::new(problem);
+        Invalid::NoCreatedAt(_) => {
             let letter = letter_of(message, id, DeadLetterReason::InvalidCreatedAt, &text);
             return store(conn, message, &letter).await;
         }
         Invalid::NoId(problem) => {
-            let is_missing = matches!(problem, IdProblem::Missing { .. });
-            let remedy = if is_missing { WHERE_THE_ID_IS } else { "" };
-            let text = FailureText::new(format!("{problem}{remedy}"));
             // A value that imitates the stored id of another tenant's message would block that message.
             let found = problem
                 .found()

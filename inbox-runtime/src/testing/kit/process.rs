@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::__private::{StatementFault, with_causes};
-use inbox_core::Envelope;
+use inbox_core::{Envelope, Place};
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use tokio::sync::oneshot;
@@ -276,7 +276,14 @@ impl<Db: InboxDatabase> Process<Db> {
         let is_ignored = type_name
             .as_deref()
             .is_some_and(|name| route.ignored.contains(name));
-        if outcomes.is_empty() && !is_ignored {
+        let unreadable = route
+            .format
+            .unreadable(received.envelope(), &Place::TypeProperty);
+        if outcomes.is_empty() && unreadable.is_some() {
+            outcomes.push(refused(
+                rows.last_dead_letter(DeadLetterReason::Undecodable).await,
+            ));
+        } else if outcomes.is_empty() && !is_ignored {
             outcomes.push(refused(
                 rows.last_dead_letter(DeadLetterReason::UnknownType).await,
             ));

@@ -9,7 +9,9 @@ use inbox_guarantees::{
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
 use inbox_runtime::handler::Handler;
-use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, Tx, inbox_handler};
+use inbox_runtime::{
+    Envelope, HandlerError, MessageId, Place, RetryPolicy, SourceConfig, Tx, inbox_handler,
+};
 use sqlx::Postgres;
 
 const ORDER: &str = r#"{"account":"acc-1","amount":100}"#;
@@ -106,6 +108,31 @@ async fn equal_messages_without_a_usable_id_are_a_dead_letter_each() {
         let sandbox = charged(vec![message.clone(); 3]).await;
         assert_eq!(sandbox.dead_letters().await, [reason; 3], "{message:?}");
     }
+}
+
+#[tokio::test]
+async fn invalid_json_is_neither_an_unknown_nor_an_ignored_type() {
+    let sandbox = Postgres::fresh(10).await;
+    let source = SourceConfig::new(sandbox.broker.queue("orders"))
+        .message_type([Place::payload("/type"), Place::KeyProperty]);
+    let inbox = sandbox.builder().source("orders", source).ignore(["Other"]);
+    let running = inbox.register(charge::handler()).start().await;
+    let whole = r#"{"type":"OrderPlaced","account":"acc-1","amount":100}"#;
+    sandbox.deliver(Envelope::new(&whole[..25]).id("m-1")).await;
+    sandbox
+        .deliver(Envelope::new(&whole[..32]).id("m-2").key("Other"))
+        .await;
+    sandbox.deliver(Envelope::new(whole).id("m-1")).await;
+    running.stop().await;
+
+    sandbox.assert_stored_once("m-1").await;
+    assert_eq!(sandbox.dead_letters().await, ["undecodable"; 2]);
+    let letters = sandbox.admin().await.dead_letters();
+    let causes = letters.causes(&Filter::new()).await.unwrap();
+    assert!(
+        causes.len() == 1 && causes[0].pattern.contains("invalid JSON"),
+        "{causes:?}"
+    );
 }
 
 #[tokio::test]
