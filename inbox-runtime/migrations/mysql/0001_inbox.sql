@@ -80,6 +80,7 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 --   stopped     dead-lettered, and blocks its ordering key
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+-- `last_error` is why the row was last delayed, even if that cost no attempt.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
 -- `parked` or `local` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
@@ -112,6 +113,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     origin_id       BIGINT,
     recipients      TEXT,
     declined_by     TEXT,
+    last_error      TEXT,
     UNIQUE (message_id, consumer_name),
     KEY inbox_messages_due (status, consumer_name, is_retry, next_attempt_at),
     KEY inbox_messages_claimed (status, claimed_at),

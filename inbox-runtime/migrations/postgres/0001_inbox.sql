@@ -105,6 +105,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 -- Autovacuum runs early, because polls scan the dead index entries that leases leave.
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+-- `last_error` is why the row was last delayed, even if that cost no attempt.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
 -- `parked` or `local` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
@@ -136,6 +137,7 @@ CREATE TABLE inbox_messages (
     origin_id       bigint,
     recipients      text,
     declined_by     text,
+    last_error      text,
     UNIQUE (message_id, consumer_name)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, is_retry, next_attempt_at, id) WHERE status = 'pending';

@@ -79,6 +79,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   stopped     dead-lettered, and blocks its ordering key
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+-- `last_error` is why the row was last delayed, even if that cost no attempt.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
 -- `parked` or `local` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
@@ -111,6 +112,7 @@ CREATE TABLE inbox_messages (
     origin_id       INTEGER,
     recipients      TEXT,
     declined_by     TEXT,
+    last_error      TEXT,
     UNIQUE (message_id, consumer_name)
 );
 CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, is_retry, next_attempt_at, id) WHERE status = 'pending';

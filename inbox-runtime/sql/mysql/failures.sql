@@ -15,9 +15,10 @@ ON DUPLICATE KEY UPDATE
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended. `status` comes last, because
 -- the server assigns from left to right.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at)
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
+    last_error)
 VALUES ($1, $2, $3, $4, $5, UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND, $7,
-    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $8 MICROSECOND)
+    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $8 MICROSECOND, $9)
 ON DUPLICATE KEY UPDATE
     source = IF(status IN ('done', 'dead', 'stopped'), VALUES(source), source),
     headers = IF(status IN ('done', 'dead', 'stopped'), VALUES(headers), headers),
@@ -30,6 +31,7 @@ ON DUPLICATE KEY UPDATE
     claimed_by = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_by),
     claim_token = IF(status IN ('done', 'dead', 'stopped'), NULL, claim_token),
     done_at = IF(status IN ('done', 'dead', 'stopped'), NULL, done_at),
+    last_error = IF(status IN ('done', 'dead', 'stopped'), VALUES(last_error), last_error),
     delayed_since = IF(status IN ('done', 'dead', 'stopped'), NULL, delayed_since),
     rerun = IF(status IN ('done', 'dead', 'stopped'), NULL, rerun),
     is_retry = IF(status IN ('done', 'dead', 'stopped'), 1, is_retry),

@@ -27,9 +27,10 @@ RETURNING attempts, starts;
 
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at)
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
+    last_error)
 VALUES ($1, $2, $3, $4, $5, statement_timestamp() + $6 * interval '1 microsecond', $7,
-    to_timestamp($8 / 1e6))
+    to_timestamp($8 / 1e6), $9)
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
@@ -42,6 +43,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     claimed_by = NULL,
     claim_token = NULL,
     done_at = NULL,
+    last_error = excluded.last_error,
     delayed_since = NULL,
     rerun = NULL,
     is_retry = 1,

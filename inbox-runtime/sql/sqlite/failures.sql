@@ -15,9 +15,10 @@ RETURNING attempts, starts;
 
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at)
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
+    last_error)
 VALUES ($1, $2, $3, $4, $5, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)), $7,
-    strftime('%Y-%m-%dT%H:%M:%fZ', $8 / 1e6, 'unixepoch'))
+    strftime('%Y-%m-%dT%H:%M:%fZ', $8 / 1e6, 'unixepoch'), $9)
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
@@ -30,6 +31,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     claimed_by = NULL,
     claim_token = NULL,
     done_at = NULL,
+    last_error = excluded.last_error,
     delayed_since = NULL,
     rerun = NULL,
     is_retry = 1,

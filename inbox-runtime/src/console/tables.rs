@@ -444,9 +444,13 @@ fn waiting_state(entry: &WaitingEntry) -> Cell {
 
 pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
     match entry.state {
+        WaitingState::Due if entry.failure.is_some() => {
+            "This message was tried before, and is due again. It waits while its consumer is busy, paused or not \
+             running, or has an open circuit breaker."
+        }
         WaitingState::Due => {
-            "No process has taken this message yet. Check that its consumer is running, is not paused, and has a \
-             handler for its source and type."
+            "No process has taken this message yet. Check that its consumer is running, is not paused, has no open \
+             circuit breaker, and has a handler for its source and type."
         }
         WaitingState::Delayed => "This message is waiting for its next attempt.",
         WaitingState::Scheduled => "This message is waiting for its `not_before` time.",

@@ -101,7 +101,8 @@ impl<Db: InboxDatabase> Job<Db> {
             }
             // A duplicate shows that routing works, and nothing about the handler.
             Ok(Finished::Duplicate) if self.id.is_ok() => self.record_routed(now),
-            Err(Cause::ProbeFailed | Cause::Requeue | Cause::Regroup(_)) => return,
+            Err(Cause::ProbeFailed) => return self.explain_breaker(),
+            Err(Cause::Requeue | Cause::Regroup(_)) => return,
             _ if self.is_permanent_failure(outcome) => return self.record_failure(now),
             _ => {}
         }
@@ -155,6 +156,7 @@ impl<Db: InboxDatabase> Job<Db> {
         if !self.is_guarded() || !self.breaker().on_failure(now) {
             return;
         }
+        self.explain_breaker();
         let (cause, remedy) = match self.awaits_transform() {
             true => (
                 "the source's transform keeps failing",
@@ -170,6 +172,13 @@ impl<Db: InboxDatabase> Job<Db> {
             source = self.route.source,
             "the circuit breaker is open, because {cause}; messages wait until one succeeds. {remedy}"
         );
+    }
+
+    /// Shows this job's error in the alert of its open breaker.
+    fn explain_breaker(&self) {
+        if let Some(error) = &self.history.last_error {
+            self.breaker().explain(error.as_str());
+        }
     }
 
     fn consumer(&self) -> Option<&str> {

@@ -100,6 +100,11 @@ impl Breaker {
         opens
     }
 
+    /// Adds the latest error to the alert, if the breaker is open.
+    pub(super) fn explain(&self, error: &str) {
+        self.counters.open_breakers.explain(error);
+    }
+
     /// Returns `true` if this success closed the breaker.
     pub(super) fn on_success(&self, now: Instant) -> bool {
         self.last_success.store(self.nanoseconds(now), Relaxed);

@@ -185,6 +185,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     async fn finish_invalid(&mut self, job: &mut Job<Db>, invalid: &Invalid) -> Outcome {
         request::refuse_invalid(job, invalid)?;
+        job.history.last_error = Some(invalid.text());
         if let Invalid::Untransformed(error) = invalid {
             let delay =
                 error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
@@ -252,6 +253,9 @@ pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Du
     let count = jobs.len();
     let closed = jobs.into_iter().filter_map(|mut job| {
         request::send_reply(&mut job);
+        if let (Some(error), Some(row)) = (job.history.last_error.take(), job.row()) {
+            row.last_error.get_or_init(|| error);
+        }
         let (receipt, disposition) = job.receipt.close(Disposition::Nack { delay })?;
         Some((job.route, receipt, disposition))
     });

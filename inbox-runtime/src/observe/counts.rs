@@ -293,11 +293,20 @@ impl Level {
         }
     }
 
+    /// Adds the latest error to the alert, if it is raised.
+    pub(crate) fn explain(&self, error: &str) {
+        let detail = || Some(format!("{}; last error: {error}", self.detail()?));
+        self.alerts.set_with(self.kind, self.lifetime, detail);
+    }
+
     fn update_alert(&self) {
-        self.alerts.set_with(self.kind, self.lifetime, || {
-            let is_reached = self.count.load(Relaxed) >= self.threshold;
-            is_reached.then(|| format!("{} {}", self.alerts.subject().describe(), self.state))
-        });
+        self.alerts
+            .set_with(self.kind, self.lifetime, || self.detail());
+    }
+
+    fn detail(&self) -> Option<String> {
+        let is_reached = self.count.load(Relaxed) >= self.threshold;
+        is_reached.then(|| format!("{} {}", self.alerts.subject().describe(), self.state))
     }
 }
 

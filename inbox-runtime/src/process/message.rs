@@ -1,5 +1,6 @@
 //! The input of a pass: one consumer's view of a message.
 
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,7 +9,9 @@ use inbox_core::{HandlerSpec, MessageId, PayloadHash, Response};
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, PERSISTENT_AFTER};
 use crate::context::Context;
-use crate::db::{ClaimMark, Content, InboxDatabase, Lease, Recipients, StoredKey, Unidentified};
+use crate::db::{
+    ClaimMark, Content, FailureText, InboxDatabase, Lease, Recipients, StoredKey, Unidentified,
+};
 use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
@@ -201,6 +204,8 @@ impl<'a> Message<'a> {
 pub(crate) struct History {
     /// When the message first failed, if known.
     pub(crate) failing_since: Option<Instant>,
+    /// The error of the last failed try, whether or not it cost an attempt.
+    pub(crate) last_error: Option<FailureText>,
     /// The number of conflicts since the last counted failure.
     pub(crate) conflicts: u32,
     /// The number of tries that failed through no fault of the message.
@@ -253,6 +258,8 @@ pub(crate) struct LeasedRow {
     pub(crate) is_stored_mode: bool,
     /// Whether the handler's transaction has marked the row as done.
     pub(crate) is_done: AtomicBool,
+    /// The error to write when the lease is released.
+    pub(crate) last_error: OnceLock<FailureText>,
     /// The ordering key whose first unfinished row this is.
     pub(crate) ordering_key: Option<StoredKey>,
     /// Whether the row was leased as a retry or a replay.

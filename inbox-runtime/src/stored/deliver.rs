@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::__private::StoredId;
@@ -83,6 +83,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             // During a rolling update, the row and the handler can have different modes.
             is_stored_mode: is_identified && (message.age.is_some() || backlog.is_stored),
             is_done: false.into(),
+            last_error: OnceLock::new(),
             ordering_key: message.ordering_key,
             is_retry,
             lost_leases: message.lost_leases,

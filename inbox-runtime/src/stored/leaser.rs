@@ -47,11 +47,11 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
 }
 
 /// The change that an ack or a nack makes to its row.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Write {
     MarkDone,
     Remove,
-    Release(Option<Duration>),
+    Release(Option<Duration>, Option<FailureText>),
 }
 
 impl<Db: InboxDatabase> Leaser<Db> {
@@ -221,7 +221,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
             return heads.push((row.lease, key.clone()));
         }
         let write = match disposition {
-            Disposition::Nack { delay } => Some(Write::Release(delay)),
+            Disposition::Nack { delay } => {
+                Some(Write::Release(delay, row.last_error.get().cloned()))
+            }
             _ if row.is_done.load(Relaxed) => None,
             // A dead letter has ended its lease already, and stays as it is.
             _ if row.is_stored_mode => Some(Write::MarkDone),
@@ -258,17 +260,22 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 .await?;
         }
         let mut alike = BTreeMap::<_, Vec<_>>::new();
-        for &(lease, write) in &self.unwritten {
-            alike.entry(write).or_default().push(lease);
-            leases.push(lease);
+        for (lease, write) in &self.unwritten {
+            alike.entry(write).or_default().push(*lease);
+            leases.push(*lease);
         }
         for (write, leases) in &alike {
             match *write {
                 Write::MarkDone => rows.mark_done(leases).await?,
                 Write::Remove => rows.remove(leases).await?,
-                Write::Release(delay) => rows.release(leases, delay).await?,
+                Write::Release(delay, error) => {
+                    rows.release(leases, *delay, error.as_ref()).await?
+                }
             }
         }
+        let has_released = alike
+            .keys()
+            .any(|write| matches!(write, Write::Release(..)));
         let held = rows.still_held(&leases).await?;
         session.commit().await?;
         self.leases.keep_only(&held);
@@ -277,7 +284,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if renews {
             self.renewed_at = now;
         }
-        if alike.keys().any(|write| matches!(write, Write::Release(_))) {
+        if has_released {
             self.dispatcher.backlog.scheduled.notify_one();
         }
         Ok(())

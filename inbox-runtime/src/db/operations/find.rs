@@ -205,6 +205,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             condition,
             id: "id",
             message_type: "message_type",
+            failure: "CASE WHEN status = 'pending' THEN last_error END",
             has_content: HAS_PAYLOAD,
             ..Select::new::<Db>(messages, &kind, time)
         };
@@ -213,7 +214,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         // A replayed dead letter without a claim key waits in rows without an id.
         let from = &format!(
             "(SELECT letter.message_id, letter.tenant, queued.consumer_name, letter.message_type, queued.id, \
-                 queued.headers, status, claimed_at, next_attempt_at, not_before \
+                 queued.headers, status, claimed_at, next_attempt_at, not_before, last_error \
              FROM {letters} AS letter JOIN {messages} AS queued ON {IS_REPLAY_OF_LETTER}) AS unidentified"
         );
         self.add(Select {

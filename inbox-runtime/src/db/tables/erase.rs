@@ -113,7 +113,7 @@ impl Erasable {
                 "COALESCE(replayed_at, discarded_at) IS NOT NULL",
             ),
             Self::Messages => (
-                "headers = 'erased', payload = $1",
+                "headers = 'erased', payload = $1, last_error = NULL",
                 "status IN ('done', 'dead')",
             ),
             Self::Outbox => (

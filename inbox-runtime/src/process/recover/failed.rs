@@ -76,6 +76,7 @@ pub(super) async fn apply<Db: InboxDatabase>(
     failure: &FailureText,
 ) -> Outcome {
     let (handler, member) = group.first();
+    member.message.history.last_error = Some(failure.clone());
     let (message, text) = (&member.message, failure.as_str());
     match action {
         Action::Retry(fault) => Err(retry(handler, message, fault, text)),

@@ -92,6 +92,9 @@ impl<Db: InboxDatabase> Recovery<Db> for Recorder {
         session: Session<Db>,
     ) -> Outcome {
         let (handler, member) = group.first();
+        if let Blocked::Undecodable(text) = &why {
+            member.message.history.last_error = Some(text.clone());
+        }
         match why {
             Blocked::Undecodable(_) | Blocked::Exhausted if member.message.is_probe => {
                 conn.roll_back(session).await;

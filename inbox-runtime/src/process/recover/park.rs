@@ -45,7 +45,8 @@ pub(crate) async fn park<Db: InboxDatabase>(
         content: member.message.content,
     };
     let mut rows = session.messages();
-    storing::<Db, _>(&member.message, PARKING, rows.park(&waiting, delay)).await?;
+    let error = member.message.history.last_error.as_ref();
+    storing::<Db, _>(&member.message, PARKING, rows.park(&waiting, delay, error)).await?;
     commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)
 }
@@ -65,6 +66,7 @@ pub(crate) async fn park_unidentified<Db: InboxDatabase>(
         message.source,
         message.content,
         delay,
+        message.history.last_error.as_ref(),
     );
     storing::<Db, _>(message, PARKING, parking).await?;
     conn.commit(session).await.and(Ok(Finished::Parked))

@@ -7,6 +7,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, bill, eventually, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
+use inbox_runtime::admin::Filter;
 use inbox_runtime::handler::Handler;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
@@ -120,7 +121,14 @@ async fn survives<H: Handler<Db = Sqlite>>(mistake: fn() -> H, reason: &str, nam
     deploys.probe_interval = quick;
     let running = deploys.builder(mistake()).start().await;
     deploys.sandbox.until_acked().await;
+    let error = deploys.sandbox.dead_letter_texts().await.remove(0);
+    let alerts = running.monitor().health().alerts.text();
+    assert!(alerts.contains(&format!("last error: {error}")), "{alerts}");
     running.stop().await;
+    let messages = deploys.sandbox.admin().await.messages();
+    for probe in messages.waiting(&Filter::new()).await.unwrap() {
+        assert_eq!((probe.attempts, probe.failure.as_ref()), (0, Some(&error)));
+    }
     assert_eq!(
         deploys.sandbox.count("inbox_messages").await,
         (ALL - 2 * THRESHOLD) as i64

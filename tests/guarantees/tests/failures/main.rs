@@ -22,3 +22,5 @@ mod failure_policy;
 mod hook;
 #[cfg(feature = "servers")]
 mod parking;
+#[cfg(feature = "servers")]
+mod waiting;

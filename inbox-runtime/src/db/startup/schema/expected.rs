@@ -129,6 +129,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
             ("origin_id", Integer(8), Sometimes),
             ("recipients", NOTE, Sometimes),
             ("declined_by", NOTE, Sometimes),
+            ("last_error", NOTE, Sometimes),
             ("status", Text(10), ByDefault("'pending'")),
             ("headers", HEADERS, Always),
             ("payload", PAYLOAD, Always),

@@ -132,7 +132,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .bytes(&letter.payload)
             .integer(0)
             .text(entry.message_type.as_deref())
-            .time(key.created_at);
+            .time(key.created_at)
+            .text(None);
         let is_queued = park
             .execute(self.conn)
             .await

@@ -12,10 +12,11 @@ use super::subscriptions::Subscriptions;
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::lock::lock;
-use crate::db::driver::query::{Row, run};
+use crate::db::driver::query::{Query, Row, run};
 use crate::db::driver::time::from_micros;
 use crate::db::tables::position::Position;
 use crate::db::values::content::Received;
+use crate::db::values::failure_text::FailureText;
 use crate::db::values::unidentified::Unidentified;
 
 /// The assignments that clear a lease.
@@ -255,10 +256,13 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Releases leases. The messages are due after `delay`, or return to their original positions if it is `None`.
+    ///
+    /// Without an `error`, they keep their previous one.
     pub(crate) async fn release(
         &mut self,
         leases: &[Lease],
         delay: Option<Duration>,
+        error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
         let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
             Some(due) => format!(
@@ -268,9 +272,16 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             ),
             None => format!("{RELEASED}, {}", old_place::<Db>()),
         };
-        self.update_unlocked(&changes, &are_held(leases))
-            .await
-            .map(drop)
+        let unlocked = self.unlocked(&are_held(leases)).await?;
+        let Some(error) = error else {
+            return self.update(&changes, &unlocked).await.map(drop);
+        };
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET {changes}, last_error = $1 WHERE {unlocked}",
+            self.table
+        ));
+        let update = update.uncached().text(error.as_str());
+        update.execute(self.conn).await.map(drop)
     }
 
     /// Marks stored messages as done after their claims were committed.

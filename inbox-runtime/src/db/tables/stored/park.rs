@@ -6,6 +6,7 @@ use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;
 use crate::db::tables::claim::{BY_KEY, ClaimKey, IS_OPEN};
 use crate::db::values::content::Content;
+use crate::db::values::failure_text::FailureText;
 
 /// A message to store or park.
 #[derive(Debug, Clone, Copy)]
@@ -21,6 +22,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         &mut self,
         message: &WaitingMessage<'_>,
         delay: Duration,
+        error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
         message
             .key
@@ -31,6 +33,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .integer(delay.as_micros())
             .text(message.content.message_type().as_deref())
             .time(message.key.created_at)
+            .text(error.map(FailureText::as_str))
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;

@@ -16,6 +16,7 @@ use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::check_written;
 use crate::db::values::content::Content;
 use crate::db::values::dead_letter::DeadLetterEntry;
+use crate::db::values::failure_text::FailureText;
 use crate::db::values::unidentified::{Origin, Recipients, UNIDENTIFIED};
 
 /// The columns that hold a message, both here and in the dead letters.
@@ -40,6 +41,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         source: &str,
         content: Content<'_>,
         delay: Duration,
+        error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
         let origin = Origin::parked();
         let document = content.document();
@@ -47,7 +49,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let (consumers, recipients) = rows_for(routed_to, recipients)?;
         for consumer in consumers {
             let insert = origin.query::<Db>(format!(
-                "INSERT INTO {} ({NEW_ROW}, {CONTENT}) VALUES ($1, $2, $3, $4, {}, {}, $6, $7, $8, $9)",
+                "INSERT INTO {} ({NEW_ROW}, {CONTENT}, last_error) \
+                 VALUES ($1, $2, $3, $4, {}, {}, $6, $7, $8, $9, $10)",
                 self.table,
                 Db::CURRENT_TIME,
                 Db::now_plus("$5"),
@@ -59,7 +62,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 .text(source)
                 .text(message_type.as_deref())
                 .text(&*document)
-                .bytes(&content.original.payload);
+                .bytes(&content.original.payload)
+                .text(error.map(FailureText::as_str));
             self.insert_copy(insert).await?;
         }
         Ok(())

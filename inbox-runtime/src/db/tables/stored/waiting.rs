@@ -48,7 +48,7 @@ pub struct WaitingEntry {
     pub attempts: u32,
     /// When the message is due.
     pub next_attempt_at: SystemTime,
-    /// The error from the last attempt.
+    /// The last error, even if it cost no attempt, or the reason why the handler postponed the message.
     pub failure: Option<String>,
 }
 
@@ -65,7 +65,7 @@ pub struct WaitingEntry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WaitingState {
-    /// It can run, but no process has taken it yet.
+    /// It can run, and waits for a process to take it.
     Due,
     /// Its handler or transform failed or postponed it, and the delay has not passed.
     Delayed,
@@ -226,8 +226,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Returns a SELECT, without WHERE, of the columns of an entry followed by `more_columns`.
     fn select_entries(&self, more_columns: &str) -> String {
         format!(
-            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, last_failure, \
-             {state} AS state{more_columns} \
+            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, \
+             COALESCE(last_error, last_failure) AS last_failure, {state} AS state{more_columns} \
              FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS})",
             due = as_micros::<Db>("next_attempt_at"),
             state = WaitingState::expression::<Db>(),
