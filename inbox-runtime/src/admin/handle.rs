@@ -157,7 +157,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Runs the startup checks on a database, as an inbox with default settings would.
     ///
     /// The tables do not have to exist. Missing tables are listed in the report as problems. A pooler in
-    /// transaction mode is listed as a warning, because an inbox needs an option for it.
+    /// transaction mode is listed as a warning, because an inbox needs an option for it. So is a connected standby
+    /// whose promotion could lose acknowledged messages.
     ///
     /// # Errors
     ///
@@ -191,6 +192,15 @@ impl<Db: InboxDatabase> Admin<Db> {
                 .push(Finding::warning(advice.to_string())),
             checked => checked?,
         }
+        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+        let failover = match Db::check_failover(&mut conn.conn, &inspection.statements).await {
+            Err(sqlx::Error::Database(error)) => {
+                Some(Finding::failover_not_checked(error.message()))
+            }
+            checked => checked?,
+        };
+        conn.done();
+        inspection.findings.extend(failover);
         Ok(CheckReport {
             problems: texts(&inspection.findings, Severity::Problem),
             warnings: texts(&inspection.findings, Severity::Warning),

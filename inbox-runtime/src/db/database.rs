@@ -318,6 +318,14 @@ pub(crate) trait Replicating: Sessions {
         ready(Ok(Server::NONE))
     }
 
+    /// Warns if a failover could lose acknowledged messages. Runs on a connection without a transaction.
+    fn check_failover(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<Option<Finding>>> + Send {
+        ready(Ok(None))
+    }
+
     /// Reads the state of replication, on a connection without a transaction.
     fn replication(
         _conn: &mut Self::Connection,

@@ -4,13 +4,11 @@ use sqlx::{Connection as _, MySql};
 
 use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
-use crate::db::database::{Backend, Committing, Replicating};
+use crate::db::database::{Backend, Committing};
 use crate::db::driver::query::unbalanced_depth;
 use crate::db::tables::claim::{Claims, NextClaimed};
 use crate::db::worker::bookkeeping;
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};
-
-impl Replicating for MySql {}
 
 impl Committing for MySql {
     async fn fence_and_commit(

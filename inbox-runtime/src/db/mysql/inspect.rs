@@ -13,6 +13,7 @@ use super::errors::number;
 use super::schema::denied;
 use super::session::{Xid, set_options};
 use super::settings::PoolSettings;
+use crate::db::database::Replicating;
 use crate::db::driver::begin::Begin;
 use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
@@ -36,7 +37,7 @@ pub(super) async fn inspect(
     options: &InspectOptions,
 ) -> sqlx::Result<Inspection<MySql>> {
     let flavor = flavor(conn).await?;
-    let settings = Settings::read(conn).await?;
+    let settings = Settings::read(conn, "VARIABLES").await?;
     let database = resolve_database(conn, tables).await?;
     let mut findings = match &database {
         Some(database) => check_tables::<MySql>(conn, tables, database, false).await?,
@@ -248,12 +249,39 @@ async fn check_transaction(
     }
 }
 
-/// All settings of a session, by name.
+impl Replicating for MySql {
+    async fn check_failover(
+        conn: &mut MySqlConnection,
+        _: &Statements,
+    ) -> sqlx::Result<Option<Finding>> {
+        let settings = Settings::read(conn, "VARIABLES").await?;
+        if !settings.is_on("log_bin") {
+            return Ok(None);
+        }
+        let status = Settings::read(conn, "GLOBAL STATUS").await?;
+        let count = |name: &str| status.get(name)?.parse::<usize>().ok();
+        // Only MariaDB counts its replicas without a privilege.
+        let replicas = match count("Slaves_connected") {
+            Some(replicas) => replicas,
+            None => all_rows::<Self>(conn, "SHOW REPLICAS").await?.len(),
+        };
+        // Unlike the setting, the status turns off when replication falls back to asynchronous after a timeout.
+        let waits = ["source", "master"].into_iter().any(|role| {
+            status.is_on(&format!("Rpl_semi_sync_{role}_status"))
+                && settings.get(&format!("rpl_semi_sync_{role}_wait_point")) == Some("AFTER_SYNC")
+                && count(&format!("Rpl_semi_sync_{role}_clients")) >= Some(replicas)
+        });
+        let remedy = "promote only replicas that use semisynchronous replication with the wait point AFTER_SYNC";
+        Ok((replicas > 0 && !waits).then(|| Finding::lossy_failover("all replicas", remedy)))
+    }
+}
+
+/// All settings or status variables, by name.
 struct Settings(HashMap<String, String>);
 
 impl Settings {
-    async fn read(conn: &mut MySqlConnection) -> sqlx::Result<Self> {
-        let rows = all_rows::<MySql>(conn, "SHOW VARIABLES").await?;
+    async fn read(conn: &mut MySqlConnection, kind: &str) -> sqlx::Result<Self> {
+        let rows = all_rows::<MySql>(conn, format!("SHOW {kind}")).await?;
         let pairs = rows
             .iter()
             .map(|row| Ok((row.text("variable_name")?, row.text("value")?)));

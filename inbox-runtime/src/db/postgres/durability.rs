@@ -36,6 +36,13 @@ const REPLICATION: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()
      FROM (SELECT) AS one LEFT JOIN pg_stat_replication ON replay_lsn IS NOT NULL \
      AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
 
+/// The physical standbys that a commit does not wait for. A role without the privilege sees all, but not their state.
+const ASYNCHRONOUS: &str = "SELECT string_agg(format('`%s`', application_name), ', ' ORDER BY application_name) AS names, \
+     count(*) - count(state) AS hidden, quote_ident(current_user) AS role FROM pg_stat_replication \
+     WHERE (state IS NULL OR replay_lsn IS NOT NULL \
+         AND (sync_state NOT IN ('sync', 'quorum') OR current_setting('synchronous_commit') IN ('off', 'local'))) \
+     AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
+
 impl Replicating for Postgres {
     const HAS_BARRIER: bool = true;
 
@@ -63,6 +70,40 @@ impl Replicating for Postgres {
              {IDENTIFY}; COMMIT"
         );
         one_row::<Self>(conn, flush).await?.integer(0).map(Server)
+    }
+
+    async fn check_failover(
+        conn: &mut PgConnection,
+        statements: &Statements,
+    ) -> sqlx::Result<Option<Finding>> {
+        let select = format!(
+            "SELECT count(*) AS consumers, string_agg(format('`%s`', consumer_name), ', ' ORDER BY consumer_name) \
+             FILTER (WHERE standbys IS NULL) AS exposed FROM {}",
+            statements.tables.consumers
+        );
+        let recorded = one_row::<Self>(conn, select).await?;
+        let exposed = match recorded.optional_text("exposed")? {
+            Some(names) => names,
+            None if recorded.flag("consumers")? => return Ok(None),
+            None => "every consumer".to_owned(),
+        };
+        if statements.citus.is_some() {
+            let why = "the standbys of Citus nodes are not visible; use synchronous replication on every node";
+            return Ok(Some(Finding::failover_not_checked(why)));
+        }
+        let standbys = one_row::<Self>(conn, ASYNCHRONOUS).await?;
+        if standbys.flag("hidden")? {
+            let why = format!(
+                "run `GRANT pg_read_all_stats TO {}`",
+                standbys.text("role")?
+            );
+            return Ok(Some(Finding::failover_not_checked(&why)));
+        }
+        let remedy = format!(
+            "set `.durability(Durability::standbys(1))` for {exposed}, or promote only synchronous standbys"
+        );
+        let names = standbys.optional_text("names")?;
+        Ok(names.map(|names| Finding::lossy_failover(&format!("the standbys {names}"), &remedy)))
     }
 
     async fn replication(

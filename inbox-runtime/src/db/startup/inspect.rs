@@ -62,6 +62,21 @@ impl Finding {
         })
     }
 
+    /// Warns that commits do not wait for `standbys`.
+    pub(in crate::db) fn lossy_failover(standbys: &str, remedy: &str) -> Self {
+        Self::warning(format!(
+            "commits do not wait for {standbys}: a failover loses the effects of the latest messages, which were \
+             acknowledged and are not redelivered; {remedy}"
+        ))
+    }
+
+    /// Warns that the state of replication is unknown.
+    pub(crate) fn failover_not_checked(why: &str) -> Self {
+        Self::warning(format!(
+            "not checked: whether a failover can lose acknowledged messages ({why})"
+        ))
+    }
+
     /// Reports something that makes the guarantee impossible.
     pub(crate) fn problem(text: impl Into<String>) -> Self {
         Self {

@@ -6,7 +6,7 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::replication::{Cluster, Replication};
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, eventually, from_orders, order};
 use inbox_runtime::{
-    Durability, Inbox, MessageId, Monitor, Outcome, Publish as _, Tx, inbox_handler,
+    Admin, Durability, Inbox, MessageId, Monitor, Outcome, Publish as _, Tables, Tx, inbox_handler,
 };
 use sqlx::Postgres;
 
@@ -37,12 +37,22 @@ async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() 
         .await
         .unwrap();
     let (admin, monitor, running) = (relay.admin(), relay.monitor(), Running::start(relay));
+    let warns = || async {
+        let report = Admin::check(&cluster.pool("check", 4), &Tables::default()).await;
+        report
+            .unwrap()
+            .warnings
+            .concat()
+            .contains("a failover loses")
+    };
+    eventually("the check warns about the standby", warns).await;
     for owner in [
         builder().register(book::handler()),
         builder().relay(sandbox.broker.clone()),
     ] {
         owner.durability(unreachable()).build().await.unwrap();
     }
+    assert!(!warns().await, "the only consumer waits for standbys");
     let mut tx = sandbox.pool.begin().await.unwrap();
     tx.publish("events", &1).await.unwrap();
     tx.commit().await.unwrap();
