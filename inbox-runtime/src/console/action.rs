@@ -107,6 +107,7 @@ impl Action {
         admin: &Admin<Db>,
     ) -> Result<Option<Confirmation>, AdminError> {
         let count = self.count(admin).await?;
+        let letters = admin.dead_letters();
         let counted = |noun| format!("{count} {noun}{}", plural(count));
         let text = match self {
             Self::Rows(action, ids) => match action.describe(admin, ids).await? {
@@ -125,17 +126,27 @@ impl Action {
                 "close the circuit breakers of `{name}`, and dead-letter the messages that still fail, including one \
                  that holds a source to keep its order"
             ),
-            Self::ReplayAll(filter) => format!("replay {} ({filter})", counted("dead letter")),
+            Self::ReplayAll(filter) => format!(
+                "replay {} ({})",
+                counted("dead letter"),
+                letters.describe(filter).await?
+            ),
             Self::ForceReplayAll(filter) => format!(
-                "replay {} ({filter}) although claims may have expired, which may apply messages twice",
-                counted("dead letter")
+                "replay {} ({}) although claims may have expired, which may apply messages twice",
+                counted("dead letter"),
+                letters.describe(filter).await?
             ),
             Self::DiscardAll(filter) => {
-                format!("permanently delete {} ({filter})", counted("dead letter"))
+                format!(
+                    "permanently delete {} ({})",
+                    counted("dead letter"),
+                    letters.describe(filter).await?
+                )
             }
             Self::ForgetAll(filter) => format!(
-                "permanently delete {} ({filter}), {FORGETTING}",
-                counted("dead letter")
+                "permanently delete {} ({}), {FORGETTING}",
+                counted("dead letter"),
+                letters.describe(filter).await?
             ),
             Self::RetryAllNow(filter) => {
                 format!("retry {} now ({filter})", counted("waiting message"))

@@ -38,12 +38,18 @@ impl Table {
     }
 
     /// Removes a column if all of its cells are empty.
-    pub(super) fn without_empty(mut self, column: &str) -> Self {
+    pub(super) fn without_empty(self, column: &str) -> Self {
+        self.without_if(column, |cell| matches!(cell, Cell::Empty))
+    }
+
+    /// Removes a column.
+    pub(super) fn without(self, column: &str) -> Self {
+        self.without_if(column, |_| true)
+    }
+
+    fn without_if(mut self, column: &str, is_unneeded: fn(&Cell) -> bool) -> Self {
         if let Some(index) = self.columns.iter().position(|name| *name == column)
-            && self
-                .rows
-                .iter()
-                .all(|row| matches!(row[index], Cell::Empty))
+            && self.rows.iter().all(|row| is_unneeded(&row[index]))
         {
             self.columns.remove(index);
             for row in &mut self.rows {

@@ -292,7 +292,7 @@ pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
 pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
     let rows = causes.iter().map(|cause| {
         [
-            ("cause", Cell::text(&cause.id)),
+            ("id", Cell::text(&cause.id)),
             ("count", Number(cause.count)),
             ("first failed", Time(cause.first_failed_at)),
             ("last failed", Time(cause.last_failed_at)),

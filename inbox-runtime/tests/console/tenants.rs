@@ -201,7 +201,7 @@ on_each_database_tiered!(
         let largest = listed(
             url,
             "dead-letters causes --consumer billing --limit 1",
-            &["cause"],
+            &["id"],
         )
         .await
         .join(" ");
@@ -214,6 +214,8 @@ on_each_database_tiered!(
             2
         );
         booked(&incident, "acme", &["bad-1"]).await;
+        let log = incident.sandbox.admin().await.audit_log(1).await.unwrap();
+        assert!(log[0].action.contains("the account * is closed"), "{log:?}");
 
         let set = format!(
             "first_failed_at = {0}, last_failed_at = {0}",
@@ -404,7 +406,9 @@ mod slow {
         browser.sees("\t1\t").await;
         browser.click("Open", "billing").await;
         browser.sees("1 dead letter").await;
+        browser.sees("Cause: the account * is closed").await;
         browser.click("Replay all", "").await;
+        browser.sees("cause = \"the account * is closed").await;
         browser.click("Confirm", "").await;
         browser.sees("1 changed").await;
         browser

@@ -173,6 +173,26 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
+    /// Returns the text of the cause that a filter selects, or `None` if it selects no known cause.
+    pub(crate) async fn cause_text(&self, filter: &Filter) -> Result<Option<String>, AdminError> {
+        let Some(id) = &filter.cause else {
+            return Ok(None);
+        };
+        self.admin
+            .read(|conn, statements| {
+                Box::pin(DeadLetterRows::<Db>::new(conn, statements).pattern(id))
+            })
+            .await
+    }
+
+    /// Formats a filter for people, with the beginning of its cause's text in place of the id.
+    pub(crate) async fn describe(&self, filter: &Filter) -> Result<String, AdminError> {
+        Ok(match self.cause_text(filter).await? {
+            Some(text) => filter.clone().cause(format!("{text:.200}")).to_string(),
+            None => filter.to_string(),
+        })
+    }
+
     /// Returns a dead letter with its payload, headers and properties, byte for byte.
     ///
     /// # Errors
@@ -402,9 +422,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Ok(entry.reason != DeadLetterReason::Late.as_str()
                 && self.replay_one(entry.id, by, force).await? == ReplayOutcome::Queued)
         };
+        let selection = self.describe(filter).await?;
         let action = match force {
-            Force::No => format!("replay dead letters ({filter})"),
-            Force::Yes => format!("force-replay dead letters ({filter})"),
+            Force::No => format!("replay dead letters ({selection})"),
+            Force::Yes => format!("force-replay dead letters ({selection})"),
         };
         let work = self.for_each(filter, progress, replay);
         self.admin
@@ -482,7 +503,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
                 result => result.map(|()| true),
             }
         };
-        let action = format!("{} dead letters ({filter})", record.verb());
+        let selection = self.describe(filter).await?;
+        let action = format!("{} dead letters ({selection})", record.verb());
         let work = self.for_each(filter, progress, discard);
         self.admin
             .audited(by, action, work, ToString::to_string)

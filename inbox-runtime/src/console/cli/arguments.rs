@@ -481,7 +481,7 @@ pub(super) struct DeadLetterFilter {
     /// Filter by reason, such as `attempts_exhausted`
     #[arg(long)]
     reason: Option<DeadLetterReason>,
-    /// Filter by cause, as shown by `causes`
+    /// Filter by the id of a cause, as shown by `causes`
     #[arg(long)]
     cause: Option<String>,
     /// Select messages that last failed at or after this time, such as 1h (ago) or 2026-12-24T02:00Z

@@ -184,7 +184,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.list("causes", &tables::causes(&causes));
                 if !causes.is_empty() {
                     output.print(
-                        "Pass `--consumer NAME --cause CAUSE` to `list`, `replay --all` or `discard --all`.",
+                        "Pass `--consumer NAME --cause ID` to `list`, `replay --all` or `discard --all`.",
                     );
                 }
                 return Ok(true);

@@ -117,6 +117,7 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
     );
     let letters = admin.dead_letters();
     let count = letters.count(&filter.clone().limit(MAX_COUNT)).await?;
+    let cause = letters.cause_text(&filter).await?;
     let page = letters.list(&paged(filter, request)?).await?;
     let list = tables::dead_letters(&page.entries);
     let has_tenants = list.columns.contains(&"tenant");
@@ -139,6 +140,7 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
                 (button(request, "Discard all…", "discard-all", None))
             }
         }
+        @if let Some(cause) = &cause { p { "Cause: " strong { (format::line(cause)) } } }
         (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
         (selectable(request, "letters", actions, &list, Some(("id", "dead-letters")), |_| html! {}))
         p.pages {
@@ -154,7 +156,7 @@ async fn causes<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
     let (causes, newest) = (letters.causes(&filter).await?, letters.list(&filter).await?);
     let has_tenants = newest.entries.iter().any(|entry| entry.tenant.is_some());
     let (groups, list) = (
-        tables::causes(&causes),
+        tables::causes(&causes).without("id"),
         request.params.with("view", "dead-letters"),
     );
     let content = html! {
@@ -191,6 +193,7 @@ fn filter_fields(params: &Params, fields: &[&str], has_tenants: bool) -> Markup 
             @match name {
                 "tenant" if !has_tenants && value.is_none() => {},
                 "cause" if value.is_none() => {},
+                "cause" => label.check { input type="checkbox" name=(name) value=[value] checked; "only this cause" },
                 "since" | "until" => label.wide {
                     @if fields == SENT_FIELDS { "sent " } @else { "failed " }
                     (name) input name=(name) value=[value] placeholder="2026-12-24T02:00Z";

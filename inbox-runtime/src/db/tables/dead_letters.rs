@@ -201,6 +201,16 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         select.all(self.conn).await?.iter().map(read).collect()
     }
 
+    /// Returns the pattern of a cause, if an entry in any state has it.
+    pub(crate) async fn pattern(self, id: &str) -> sqlx::Result<Option<String>> {
+        let select = format!(
+            "SELECT failure FROM {} WHERE cause = $1 LIMIT 1",
+            self.table
+        );
+        let row = Query::<Db>::new(select).id(id).optional(self.conn).await?;
+        row.map(|row| Ok(cause::pattern(&row.text(0)?))).transpose()
+    }
+
     /// Returns an entry with its message, unless it was discarded.
     pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<StoredDeadLetter>> {
         let (columns, table) = (columns::<Db>(), self.table);

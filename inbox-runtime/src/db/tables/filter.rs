@@ -34,7 +34,7 @@ pub struct Filter {
     pub(in crate::db) source: Option<String>,
     pub(in crate::db) destination: Option<String>,
     pub(in crate::db) reason: Option<DeadLetterReason>,
-    pub(in crate::db) cause: Option<String>,
+    pub(crate) cause: Option<String>,
     pub(in crate::db) message_type: Option<String>,
     /// Maps each id to an upper bound of its stored forms, whatever their tenant.
     pub(in crate::db) message_ids: Option<BTreeMap<String, String>>,
