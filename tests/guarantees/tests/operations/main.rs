@@ -4,6 +4,8 @@
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 #[cfg(feature = "servers")]
+mod activity;
+#[cfg(feature = "servers")]
 mod alerts;
 #[cfg(feature = "servers")]
 mod asynchronous_commit;

@@ -1,0 +1,106 @@
+//! What operators see of a consumer: its due messages, its handler time, its workers and its last error.
+
+use std::time::Duration;
+
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database, order,
+};
+use inbox_runtime::admin::Period;
+use inbox_runtime::{Attempt, HandlerError, MessageId, Steps, Tx, inbox_handler};
+use sqlx::Postgres;
+use tokio::sync::Notify;
+
+on_each_database!(
+    #[inbox_handler(consumer = "billing", mode = "stored")]
+    async fn idle(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn only_messages_that_wait_for_their_turn_are_due() {
+        let sandbox = Db::fresh(8).await;
+        let inbox = sandbox.inbox().report_interval(None);
+        inbox.register(idle::handler()).start().await.stop().await;
+        let (past, future) = (&Db::in_seconds(-5), &Db::in_seconds(3_600));
+        let insert = async |key: &str, status: &str, due_at: &str, claimed_at: &str| {
+            let insert = format!(
+                "INSERT INTO inbox_messages (consumer_name, source, headers, payload, ordering_key, status,
+                     next_attempt_at, claimed_at)
+                 VALUES ('billing', 'orders', '{{}}', '1', {key}, '{status}', {due_at}, {claimed_at})"
+            );
+            sandbox.run(&insert).await;
+        };
+        insert("NULL", "pending", past, "NULL").await;
+        insert("NULL", "pending", future, "NULL").await;
+        let (admin, mut expected) = (sandbox.admin().await, 1);
+
+        for (key, head, due_at, claimed_at, due) in [
+            ("'due'", "pending", past, "NULL", 2),
+            ("'running'", "processing", future, past.as_str(), 1),
+            ("'just ended'", "done", past, past.as_str(), 1),
+            ("'delayed'", "pending", future, "NULL", 0),
+            ("'blocked'", "stopped", past, "NULL", 0),
+        ] {
+            insert(key, head, due_at, claimed_at).await;
+            insert(key, "waiting", past, "NULL").await;
+            insert(key, "waiting", future, "NULL").await;
+            expected += due;
+            let status = admin.status().await.unwrap();
+            assert_eq!(status.consumers["billing"].due, expected, "{key}");
+        }
+    }
+);
+
+static BANK_RESPONDS: Notify = Notify::const_new();
+
+#[inbox_handler(consumer = "billing")]
+async fn charge(
+    order: OrderPlaced,
+    steps: Steps<Postgres>,
+    id: MessageId,
+    Attempt(attempt): Attempt,
+) -> Result<(), HandlerError> {
+    let call = |_| async move {
+        if attempt == 1 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            return Err("the bank is slow".to_owned());
+        }
+        BANK_RESPONDS.notified().await;
+        Ok(())
+    };
+    steps.run("bank", call).await?;
+    let mut tx = steps.begin().await;
+    bill!(Postgres, order, id, tx);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_slow_and_then_stuck_call_shows_before_any_message_succeeds() {
+    let sandbox = Postgres::fresh(10).await;
+    let inbox = sandbox.inbox().fast_retries().calls_in_flight("billing", 1);
+    let inbox = inbox.report_interval(Duration::from_millis(100));
+    let running = inbox.register(charge::handler()).start().await;
+    let admin = sandbox.admin().await;
+
+    sandbox.publish(order("m-1"));
+    eventually("the error and the busy worker", || async {
+        let billing = &admin.status().await.unwrap().consumers["billing"];
+        let error = billing.last_error.as_ref();
+        error.is_some_and(|it| it.text.contains("the bank is slow"))
+            && billing.utilization > Some(0.5)
+    })
+    .await;
+    eventually("the time of the failed call", || async {
+        let history = admin.history("billing", Period::Hour).await.unwrap();
+        history
+            .points
+            .iter()
+            .any(|it| it.median >= Some(Duration::from_millis(100)))
+    })
+    .await;
+
+    BANK_RESPONDS.notify_one();
+    sandbox.until_count(1, "inbox_processed_messages").await;
+    running.stop().await;
+    sandbox.assert_stored_once("m-1").await;
+}
