@@ -1,5 +1,5 @@
 # Prometheus alert rules. No message is lost while an alert fires, but an operator must act: see `inbox status`.
-# Every process of a job reports the same table counts, so the rules aggregate them with `max`.
+# Every process of a job reports the same backlogs and table counts, so the rules aggregate them with `max`.
 groups:
   - name: inbox
     rules:
@@ -15,6 +15,24 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.messaging_consumer_group_name }} is paused, is failing on every message, or has an open circuit breaker. Run `inbox status`."
+
+      # The inbox has already waited for a minute. Its `behind_threshold` setting is the limit.
+      - alert: InboxConsumerBehind
+        expr: max by (job, messaging_consumer_group_name) (inbox_consumer_behind) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }} is behind. Run `inbox consumers show {{ $labels.messaging_consumer_group_name }}`."
+
+      # An unknown backlog is NaN, which `>= 0` filters out.
+      - alert: InboxBacklogUnknown
+        expr: >
+          count by (job, messaging_consumer_group_name) (inbox_consumer_backlog)
+          unless count by (job, messaging_consumer_group_name) (inbox_consumer_backlog >= 0)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backlog of {{ $labels.messaging_consumer_group_name }} is unknown, so it may be behind. Run `inbox status`."
 
       - alert: InboxCutOff
         expr: max by (job, messaging_destination_name) (inbox_source_up) == 0 or max by (job) (inbox_database_up) == 0

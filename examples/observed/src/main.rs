@@ -53,7 +53,10 @@ fn export_metrics() -> Result<Router, BoxError> {
     let parts_of_retention = Matcher::Full("inbox.duplicate.retention_used".to_owned());
     let exporter = PrometheusBuilder::new()
         .with_recommended_naming(true)
-        .set_buckets(&[0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 600.0])?
+        .set_buckets(&[
+            0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 1.5, 2.5, 5.0, 10.0, 30.0, 60.0,
+            600.0,
+        ])?
         .set_buckets_for_metric(parts_of_retention, &[0.01, 0.1, 0.25, 0.5, 0.75, 1.0])?
         .install_recorder()?;
     let upkeep = exporter.clone();

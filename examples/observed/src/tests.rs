@@ -289,6 +289,13 @@ mod slow {
             ))
             .await;
         }
+        answers(&format!(
+            "inbox_handler_duration_seconds_count{{{billing}}} == 11"
+        ))
+        .await;
+        let autoscaler = GUIDE.lines().find(|line| line.starts_with("max(")).unwrap();
+        assert!(include_str!("../alerts.test.yml").contains(autoscaler));
+        answers(&format!("{autoscaler} == 0")).await;
         answers("inbox_dead_letters == 1").await;
         answers(r#"ALERTS{alertname="InboxDeadLetters", alertstate="firing"}"#).await;
 
@@ -299,8 +306,9 @@ mod slow {
         answers(r#"ALERTS{alertname="InboxDuplicatesNearRetention", alertstate="firing"}"#).await;
 
         let dashboard: Value = serde_json::from_str(include_str!("../grafana.json")).unwrap();
-        for panel in dashboard["panels"].as_array().unwrap() {
-            let query = panel["targets"][0]["expr"].as_str().unwrap();
+        let panels = dashboard["panels"].as_array().unwrap().iter();
+        for target in panels.flat_map(|panel| panel["targets"].as_array().unwrap()) {
+            let query = target["expr"].as_str().unwrap();
             answers(
                 &query
                     .replace("$job", "shop")
@@ -332,6 +340,7 @@ mod slow {
         )
         .await;
         promtool(&["check", "rules", ALERTS], Stdio::null()).await;
+        promtool(&["test", "rules", "alerts.test.yml"], Stdio::null()).await;
         running.stop().await;
     }
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::reports::elapsed;
 use crate::db::{OutboxSize, Report};
+use crate::observe::BacklogStats;
 
 #[cfg(test)]
 mod tests;
@@ -77,6 +78,7 @@ pub(crate) struct Limits {
 #[serde(default)]
 pub(crate) struct Load {
     known: u64,
+    due: Option<u64>,
     /// The number of sources without a count.
     unknown: usize,
     is_capped: bool,
@@ -92,6 +94,7 @@ impl Load {
         Self {
             known: all().filter_map(|it| it.count).fold(0, u64::saturating_add),
             unknown: all().filter(|it| it.count.is_none()).count(),
+            due: due.count,
             is_capped: due.count >= Some(OutboxSize::MAX_COUNT),
             wait: all().map(Backlog::wait).max().unwrap_or_default(),
             limits,
@@ -178,6 +181,22 @@ impl Trend {
     pub(crate) fn behind_since(&self) -> Option<SystemTime> {
         let (since, _) = self.excess?;
         (self.is_sustained && self.load.is_excessive()).then_some(since)
+    }
+
+    /// Returns the figures for the metrics. A sum that lacks a source is unknown, or an autoscaler would act on it.
+    pub(super) fn stats(&self) -> BacklogStats {
+        let (is_known, is_behind) = (self.load.unknown == 0, self.behind_since().is_some());
+        BacklogStats {
+            due: self.load.due,
+            total: is_known.then_some(self.load.known),
+            catch_up_seconds: match self.catch_up() {
+                CatchUp::CaughtUp => Some(0.0),
+                CatchUp::Unknown => None,
+                CatchUp::In(time) => Some(time.as_secs_f64()),
+                CatchUp::NotCatchingUp => Some(f64::INFINITY),
+            },
+            is_behind: (is_known || is_behind).then_some(is_behind),
+        }
     }
 
     pub(crate) fn catch_up(&self) -> CatchUp {

@@ -15,14 +15,14 @@ use tokio_util::sync::CancellationToken;
 use super::estimate::{Limits, Trends};
 use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
-use super::reports::{ProcessReport, TablesReport};
+use super::reports::{ProcessReport, TablesReport, elapsed};
 use super::snapshot::Snapshot;
 use crate::connection::{Checkout, with_timeout};
 use crate::context::Context;
 use crate::db::{
     InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions, read_expiries,
 };
-use crate::observe::{AlertKind, Condition, Counts, Subject, record_table_stats};
+use crate::observe::{AlertKind, Condition, Counts, HAS_METRICS, Subject, record_table_stats};
 use crate::process::Registered;
 
 /// The number of reports over which rates are averaged.
@@ -128,6 +128,9 @@ impl<Db: InboxDatabase> Reporter<Db> {
             self.cx.open_session().await?.release().await;
         }
         self.write_counts(Some(self.interval)).await?;
+        if HAS_METRICS {
+            Box::pin(self.export_trends()).await?;
+        }
         if measures {
             self.update_table_stats().await?;
         }
@@ -224,6 +227,20 @@ impl<Db: InboxDatabase> Reporter<Db> {
         if !ended.is_empty() {
             rows.remove_expired(&[ProcessReport::KIND, Bucket::KIND])
                 .await?;
+        }
+        conn.finish().await
+    }
+
+    /// Passes the latest trends to this process's gauges, whichever process has computed them.
+    async fn export_trends(&self) -> sqlx::Result<()> {
+        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
+        let mut conn = Checkout::new(&cx.pool, statements).await?;
+        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
+        if let Some(row) = rows.all::<Trends>(1).await?.pop() {
+            let age = elapsed(row.written_at, Db::now(conn.get()).await?);
+            let lifetime = self.report.limits.window.saturating_sub(age);
+            let stats = row.report.into_iter().map(|(name, it)| (name, it.stats()));
+            cx.monitor.set_backlog_stats(stats.collect(), lifetime);
         }
         conn.finish().await
     }

@@ -234,6 +234,7 @@ impl Counters {
     /// Records how long one call of the handler took, however it ended.
     pub(crate) fn record_call(&self, time: Duration) {
         self.activity.times.record(time);
+        self.meters.record_call(time);
     }
 
     /// Reports the source as held until the guard is dropped.

@@ -30,7 +30,7 @@ pub(crate) use fail_point::FailPointHook;
 pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
 pub(crate) use histogram::Histogram;
-pub(crate) use metrics::{SourceMeters, record_table_stats};
+pub(crate) use metrics::{BacklogStats, HAS_METRICS, SourceMeters, record_table_stats};
 pub use monitor::Monitor;
 pub(crate) use monitor::SourceTracker;
 pub use relay::RelayStatus;

@@ -7,6 +7,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
@@ -15,7 +17,7 @@ use super::alerts::Alerts;
 use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
-use super::metrics::{HAS_METRICS, SourceMeters, record_health};
+use super::metrics::{BacklogStats, HAS_METRICS, SourceMeters, record_consumer, record_health};
 use super::relay::{RelayStatus, RelayTracker};
 
 type Named<T> = Vec<(String, Arc<T>)>;
@@ -58,6 +60,8 @@ struct State {
     relay: Option<Arc<RelayTracker>>,
     alerts: Alerts,
     stop: CancellationToken,
+    /// The backlog of each consumer, and the time at which these figures become stale.
+    backlog_stats: watch::Sender<(BTreeMap<String, BacklogStats>, Instant)>,
 }
 
 impl Monitor {
@@ -77,6 +81,7 @@ impl Monitor {
             relay,
             alerts,
             stop,
+            backlog_stats: watch::Sender::new((BTreeMap::new(), Instant::now())),
         }))
     }
 
@@ -140,15 +145,36 @@ impl Monitor {
         all
     }
 
-    /// Updates the health gauges every second. Runs until dropped.
+    /// Exports these figures for `lifetime`. Afterward they are unknown, or a process that has lost the database would
+    /// hold up the maximum over all processes.
+    pub(crate) fn set_backlog_stats(
+        &self,
+        stats: BTreeMap<String, BacklogStats>,
+        lifetime: Duration,
+    ) {
+        self.0
+            .backlog_stats
+            .send_replace((stats, Instant::now() + lifetime));
+    }
+
+    fn backlog_stats(&self, consumer: &str) -> BacklogStats {
+        let (stats, stale_at) = &*self.0.backlog_stats.borrow();
+        let fresh = stats.get(consumer).filter(|_| Instant::now() < *stale_at);
+        fresh.copied().unwrap_or_default()
+    }
+
+    /// Updates the gauges every second. Runs until dropped.
     pub(crate) async fn update_gauges(&self) {
         if !HAS_METRICS {
             return std::future::pending().await;
         }
+        let _reset = ResetGauges(&self.0);
+        let mut earlier = self.activity();
         loop {
             let health = self.health();
             for ((_, source), (_, condition)) in self.0.sources.iter().zip(&health.sources) {
-                source.meters.show(*condition == Condition::Up);
+                let backlog = source.backlog.count().map(|it| it.at_broker);
+                source.meters.show(*condition == Condition::Up, backlog);
             }
             let stopped: BTreeSet<_> = health
                 .alerts
@@ -156,13 +182,15 @@ impl Monitor {
                 .filter(|alert| matches!(alert.kind, BreakerOpen | Failing | Paused))
                 .filter_map(|alert| alert.subject.consumer.as_ref())
                 .collect();
-            let consumers = self.0.consumers.iter();
-            let consumers = consumers.map(|(name, _)| (&**name, stopped.contains(name)));
-            record_health(
-                health.database == Condition::Up,
-                health.needs_attention(),
-                consumers,
-            );
+            let mut needs_attention = health.needs_attention();
+            for ((name, now), earlier) in self.activity().into_iter().zip(earlier.values_mut()) {
+                let (backlog, utilization) =
+                    (self.backlog_stats(&name), now.utilization_since(earlier));
+                record_consumer(&name, stopped.contains(&name), utilization, backlog);
+                needs_attention |= backlog.is_behind == Some(true);
+                *earlier = now;
+            }
+            record_health(health.database == Condition::Up, needs_attention);
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
@@ -193,6 +221,20 @@ impl Monitor {
     }
 }
 
+/// Marks the backlogs as unknown when the inbox stops, because the process and its exporter may keep running.
+struct ResetGauges<'s>(&'s State);
+
+impl Drop for ResetGauges<'_> {
+    fn drop(&mut self) {
+        for (_, source) in &self.0.sources {
+            source.meters.show(false, None);
+        }
+        for (name, _) in &self.0.consumers {
+            record_consumer(name, false, 0.0, BacklogStats::default());
+        }
+    }
+}
+
 impl fmt::Debug for Monitor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Monitor")
@@ -206,6 +248,23 @@ impl fmt::Debug for Monitor {
 mod tests {
     use super::*;
     use crate::observe::event::Event;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_that_is_not_refreshed_becomes_unknown() {
+        let (alerts, stop) = (Alerts::default(), CancellationToken::new());
+        let monitor = Monitor::new(Vec::new(), Vec::new(), Vec::new(), None, alerts, stop);
+        let stats = BacklogStats {
+            total: Some(7),
+            ..BacklogStats::default()
+        };
+        monitor.set_backlog_stats(
+            [("billing".to_owned(), stats)].into(),
+            Duration::from_mins(1),
+        );
+        assert_eq!(monitor.backlog_stats("billing").total, Some(7));
+        tokio::time::advance(Duration::from_mins(1)).await;
+        assert_eq!(monitor.backlog_stats("billing").total, None);
+    }
 
     #[test]
     fn handlers_of_one_consumer_are_counted_together() {

@@ -13,11 +13,15 @@ use crate::observe::event::Event;
 /// Lets callers skip work, such as reading the clock, when metrics are disabled.
 pub(crate) const HAS_METRICS: bool = cfg!(feature = "metrics");
 
+/// The facade cannot remove a gauge. Prometheus ignores this value in `max`, and it never exceeds a threshold.
+const UNKNOWN: f64 = f64::NAN;
+
 /// The instruments of one consumer. Messages that match no handler use an empty consumer name.
 #[derive(Debug)]
 pub(crate) struct Meters {
     events: [Counter; Event::ALL.len()],
     duration: Histogram,
+    handler_duration: Histogram,
     latency: Histogram,
     duplicate_age: Histogram,
 }
@@ -46,6 +50,7 @@ impl Meters {
                 m::DURATION,
                 &[consumer, ("messaging.operation.name", "process")],
             ),
+            handler_duration: histogram(m::HANDLER_DURATION, &[consumer]),
             latency: histogram(m::LATENCY, &[consumer]),
             duplicate_age: histogram(m::DUPLICATE_AGE, &[consumer]),
         }
@@ -53,6 +58,10 @@ impl Meters {
 
     pub(crate) fn count(&self, event: Event) {
         self.events[event as usize].increment(1);
+    }
+
+    pub(crate) fn record_call(&self, time: Duration) {
+        self.handler_duration.record(time);
     }
 
     pub(crate) fn record_processed(&self, begun: Instant, published_at: Option<SystemTime>) {
@@ -75,6 +84,7 @@ impl Meters {
 pub(crate) struct SourceMeters {
     pub(crate) consumed: Counter,
     up: Gauge,
+    backlog: Gauge,
     unsettled: Gauge,
     /// The current assignment's prefetch semaphore, and its total number of permits.
     prefetch: Mutex<(Weak<Semaphore>, usize)>,
@@ -83,12 +93,15 @@ pub(crate) struct SourceMeters {
 impl SourceMeters {
     pub(crate) fn new(source: &str, system: &str) -> Self {
         let [source, system] = [(SOURCE, source), (SYSTEM, system)];
+        let backlog = gauge(m::SOURCE_BACKLOG, &[source, system]);
+        backlog.set(UNKNOWN);
         Self {
             consumed: counter(
                 m::CONSUMED,
                 &[source, system, ("messaging.operation.name", "receive")],
             ),
             up: gauge(m::SOURCE_UP, &[source, system]),
+            backlog,
             unsettled: gauge(m::UNSETTLED, &[source, system]),
             prefetch: Mutex::default(),
         }
@@ -107,7 +120,8 @@ impl SourceMeters {
             .map_or(0, |slots| size - slots.available_permits())
     }
 
-    pub(crate) fn show(&self, is_up: bool) {
+    pub(crate) fn show(&self, is_up: bool, backlog: Option<u64>) {
+        self.backlog.set(backlog.map_or(UNKNOWN, |it| it as f64));
         self.unsettled.set(self.unsettled() as f64);
         self.up.set(f64::from(is_up));
     }
@@ -117,15 +131,35 @@ pub(crate) fn sent_messages() -> Counter {
     counter(m::SENT, &[("messaging.operation.name", "send")])
 }
 
-pub(crate) fn record_health<'a>(
-    is_database_up: bool,
-    needs_attention: bool,
-    are_stopped: impl Iterator<Item = (&'a str, bool)>,
-) {
+pub(crate) fn record_health(is_database_up: bool, needs_attention: bool) {
     gauge(m::DATABASE_UP, &[]).set(f64::from(is_database_up));
     gauge(m::ATTENTION, &[]).set(f64::from(needs_attention));
-    for (consumer, is_stopped) in are_stopped {
-        gauge(m::STOPPED, &[(CONSUMER, consumer)]).set(f64::from(is_stopped));
+}
+
+/// A consumer's backlog across all processes. `None` means unknown.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BacklogStats {
+    pub(crate) due: Option<u64>,
+    pub(crate) total: Option<u64>,
+    pub(crate) catch_up_seconds: Option<f64>,
+    pub(crate) is_behind: Option<bool>,
+}
+
+pub(crate) fn record_consumer(
+    name: &str,
+    is_stopped: bool,
+    utilization: f64,
+    backlog: BacklogStats,
+) {
+    for (metric, value) in [
+        (m::STOPPED, Some(f64::from(is_stopped))),
+        (m::UTILIZATION, Some(utilization)),
+        (m::DUE, backlog.due.map(|it| it as f64)),
+        (m::BACKLOG, backlog.total.map(|it| it as f64)),
+        (m::CATCH_UP, backlog.catch_up_seconds),
+        (m::BEHIND, backlog.is_behind.map(f64::from)),
+    ] {
+        gauge(metric, &[(CONSUMER, name)]).set(value.unwrap_or(UNKNOWN));
     }
 }
 

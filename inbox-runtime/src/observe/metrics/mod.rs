@@ -8,5 +8,6 @@ mod meters;
 
 pub(crate) use instruments::Counter;
 pub(crate) use meters::{
-    HAS_METRICS, Meters, SourceMeters, record_health, record_table_stats, sent_messages,
+    BacklogStats, HAS_METRICS, Meters, SourceMeters, record_consumer, record_health,
+    record_table_stats, sent_messages,
 };

@@ -1,0 +1,36 @@
+# Run with `promtool test rules alerts.test.yml`.
+rule_files: [alerts.yml]
+tests:
+  # The consumer is healthy, falls behind, recovers, loses its count, and gets it back. Instance `a` never has a count.
+  - interval: 4m
+    input_series:
+      - series: inbox_consumer_behind{job="shop", instance="a", messaging_consumer_group_name="billing"}
+        values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN
+      - series: inbox_consumer_behind{job="shop", instance="b", messaging_consumer_group_name="billing"}
+        values: 0 1 1 0 NaN NaN NaN NaN NaN 0
+      - series: inbox_consumer_backlog{job="shop", instance="a", messaging_consumer_group_name="billing"}
+        values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN
+      - series: inbox_consumer_backlog{job="shop", instance="b", messaging_consumer_group_name="billing"}
+        values: 50 20000 19000 0 NaN NaN NaN NaN NaN 0
+    alert_rule_test:
+      - alertname: InboxConsumerBehind
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { job: shop, messaging_consumer_group_name: billing, severity: critical }
+            exp_annotations: { summary: "billing is behind. Run `inbox consumers show billing`." }
+      - { alertname: InboxConsumerBehind, eval_time: 3m, exp_alerts: [] }
+      - { alertname: InboxConsumerBehind, eval_time: 12m, exp_alerts: [] }
+      - { alertname: InboxConsumerBehind, eval_time: 32m, exp_alerts: [] }
+      - alertname: InboxBacklogUnknown
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: { job: shop, messaging_consumer_group_name: billing, severity: warning }
+            exp_annotations: { summary: "The backlog of billing is unknown, so it may be behind. Run `inbox status`." }
+      - { alertname: InboxBacklogUnknown, eval_time: 20m, exp_alerts: [] }
+      - { alertname: InboxBacklogUnknown, eval_time: 36m, exp_alerts: [] }
+    promql_expr_test:
+      - expr: &autoscaler max(inbox_consumer_backlog{job="shop", messaging_consumer_group_name="billing"} >= 0)
+        eval_time: 4m
+        exp_samples: [{ labels: "{}", value: 20000 }]
+      - { expr: *autoscaler, eval_time: 12m, exp_samples: [{ labels: "{}", value: 0 }] }
+      - { expr: *autoscaler, eval_time: 16m, exp_samples: [] }
