@@ -134,6 +134,7 @@ pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;
 mod process;
+mod serde_time;
 mod settings;
 mod signal;
 mod stored;

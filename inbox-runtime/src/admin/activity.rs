@@ -28,7 +28,7 @@ use crate::settings::Subscription;
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize)]
 #[non_exhaustive]
 pub struct ConsumerStatus {
     /// The consumer's state in a word.
@@ -47,8 +47,10 @@ pub struct ConsumerStatus {
     /// The throughput, in messages processed per second.
     pub per_second: f64,
     /// The median handler time, or `None` if no handler has finished recently.
+    #[serde(with = "crate::serde_time")]
     pub median: Option<Duration>,
     /// The 99th percentile of the handler time, or `None` if no handler has finished recently.
+    #[serde(with = "crate::serde_time")]
     pub p99: Option<Duration>,
     /// How busy the consumer keeps the workers that it may use, from 0 to 1, or `None` if it is not running.
     pub utilization: Option<f64>,
@@ -61,6 +63,7 @@ pub struct ConsumerStatus {
     /// The keys of the consumer's sources in [`Status::sources`](super::Status::sources).
     pub sources: Vec<String>,
     /// The counts for each of the last 60 minutes. The last one is the current minute.
+    #[serde(skip)]
     pub minutes: Vec<MessageCounts>,
 }
 
@@ -75,8 +78,9 @@ impl ConsumerStatus {
 }
 
 /// The state of a consumer. If several apply, it has the first.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
+#[serde(rename_all = "snake_case")]
 pub enum ConsumerState {
     /// An operator has [paused](crate::Admin::pause) the consumer.
     Paused,
@@ -103,7 +107,7 @@ pub enum ConsumerState {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize)]
 #[non_exhaustive]
 pub struct SourceStatus {
     /// The messages that wait at the broker or are unacknowledged, or `None` if the broker does not tell or the last

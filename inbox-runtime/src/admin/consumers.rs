@@ -20,7 +20,7 @@ use crate::settings::RoutingEntry;
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct ConsumerRecord {
     /// The consumer's name.
@@ -31,17 +31,22 @@ pub struct ConsumerRecord {
     /// Whether one of those rules gives messages a tenant.
     pub has_tenants: bool,
     /// How long the ids of processed messages are kept, or `None` if no process with a source has run this consumer.
+    #[serde(with = "crate::serde_time")]
     pub processed_retention: Option<Duration>,
     /// How long finished stored messages are kept, or `None` if no process with a source has run this consumer.
+    #[serde(with = "crate::serde_time")]
     pub stored_retention: Option<Duration>,
     /// The creation time before which a message is [late](super::DeadLetterReason::Late), or `None` before the first
     /// purge. It applies only to handlers with `created_at`.
+    #[serde(with = "crate::serde_time")]
     pub watermark: Option<SystemTime>,
     /// The creation time from which messages are claimed in partitions, or `None` if the consumer is not partitioned.
+    #[serde(with = "crate::serde_time")]
     pub partitioned_from: Option<SystemTime>,
     /// A description of the [standbys](crate::Durability) that the consumer waits for, or `None` if it needs none.
     pub standbys: Option<String>,
     /// When the consumer was paused, according to the database's clock, or `None` if it is not paused.
+    #[serde(with = "crate::serde_time")]
     pub paused_at: Option<SystemTime>,
     /// The operator who paused the consumer.
     pub paused_by: Option<String>,

@@ -85,7 +85,7 @@ type CachedStats = (Instant, Vec<TableStats>);
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct CheckReport {
     /// Findings that prevent an inbox from starting.

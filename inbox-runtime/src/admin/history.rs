@@ -19,28 +19,33 @@ pub enum Period {
 }
 
 /// A consumer's activity over time, across all processes. Returned by [`Admin::history`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize)]
 #[non_exhaustive]
 pub struct History {
     /// The time between two points.
+    #[serde(with = "crate::serde_time")]
     pub step: Duration,
     /// The points, oldest first. Steps in which no process reported the consumer are missing.
     pub points: Vec<HistoryPoint>,
 }
 
 /// A consumer's activity during one step of its [`History`].
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize)]
 #[non_exhaustive]
 pub struct HistoryPoint {
     /// The start of the step, according to the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub time: SystemTime,
     /// The time that `counts` covers, which is never zero. Divide by this for a rate, because a step may be incomplete.
+    #[serde(with = "crate::serde_time")]
     pub duration: Duration,
     /// The outcomes of the consumer's messages.
     pub counts: MessageCounts,
     /// The median handler time, or `None` if no handler finished.
+    #[serde(with = "crate::serde_time")]
     pub median: Option<Duration>,
     /// The 99th percentile of the handler time, or `None` if no handler finished.
+    #[serde(with = "crate::serde_time")]
     pub p99: Option<Duration>,
     /// The last known [backlog](super::ConsumerStatus::backlog) of the step.
     pub backlog: Option<u64>,

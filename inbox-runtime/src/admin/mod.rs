@@ -2,6 +2,9 @@
 //!
 //! [`Admin`] is the entry point. The CLI and the dashboard are built on its public methods, so your own tools can do
 //! everything that they do. Lists and bulk actions take a [`Filter`].
+//!
+//! The status and the entries of lists implement `Serialize`, which produces the CLI's JSON output. Times are in
+//! RFC 3339, durations are in seconds, and payloads and headers are left out.
 
 mod activity;
 mod alerts;

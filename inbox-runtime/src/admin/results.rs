@@ -111,7 +111,7 @@ impl fmt::Display for BulkReport {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct TableStats {
     /// The table's name, without its schema.
@@ -121,9 +121,12 @@ pub struct TableStats {
     /// The size in bytes, including indexes.
     pub bytes: u64,
     /// The age of the oldest row that is kept only because of its retention.
+    #[serde(with = "crate::serde_time")]
     pub oldest: Option<Duration>,
     /// The longest retention that any consumer has recorded for this table.
+    #[serde(with = "crate::serde_time")]
     pub retention: Option<Duration>,
     /// The longest time for which a row has been due for purging, or `None` if no retention is recorded.
+    #[serde(with = "crate::serde_time")]
     pub purge_lag: Option<Duration>,
 }

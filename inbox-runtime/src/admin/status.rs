@@ -26,7 +26,7 @@ const MAX_AGE: Duration = Duration::from_mins(10);
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize)]
 #[non_exhaustive]
 pub struct Status {
     /// The [name of the installation](Admin::installation).
@@ -65,7 +65,7 @@ pub struct Status {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize)]
 #[non_exhaustive]
 pub struct ProcessStatus {
     /// The host name, the process id and a random suffix.
@@ -73,6 +73,7 @@ pub struct ProcessStatus {
     /// Whether the process is running, stopped or silent.
     pub state: ProcessState,
     /// When the process last reported, according to the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub reported_at: SystemTime,
     /// The name of each source, and whether it was up.
     pub sources: BTreeMap<String, bool>,
@@ -98,8 +99,9 @@ pub struct ProcessStatus {
 /// let running = processes.iter().filter(|process| process.state == ProcessState::Running).count();
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
+#[serde(rename_all = "snake_case")]
 pub enum ProcessState {
     /// The process is reporting on time.
     Running,

@@ -135,13 +135,22 @@ pub(super) fn bytes(bytes: u64) -> String {
     })
 }
 
-/// Formats an alert as one line, with its age if that is known.
-pub(super) fn alert(alert: &Alert) -> String {
-    let text = line(&alert.to_string());
-    match alert.since {
-        Some(since) => format!("{text} (for {})", span(since.elapsed().unwrap_or_default())),
-        None => text,
+/// Says what is wrong and where, like `breaker open: billing`.
+pub(super) fn alert_title(alert: &Alert) -> String {
+    let (kind, subject) = (serde_json::json!(alert.kind), &alert.subject);
+    let kind = kind.as_str().unwrap_or_default().replace('_', " ");
+    match subject.consumer.as_ref().or(subject.source.as_ref()) {
+        Some(name) => format!("{kind}: {}", line(name)),
+        None => kind,
     }
+}
+
+/// Formats the age of an alert like `for 5 min`, if it is known.
+pub(super) fn alert_age(alert: &Alert) -> Option<String> {
+    Some(format!(
+        "for {}",
+        span(alert.since?.elapsed().unwrap_or_default())
+    ))
 }
 
 /// Formats a time like `2026-12-24T02:00:00Z`.

@@ -27,9 +27,7 @@ pub(super) fn records(title: &'static str, records: &[MessageRecord]) -> Table {
             ("failure", record.failure.as_ref().into()),
         ]
     });
-    let table = Table::new(title, NOT_FOUND, rows);
-    let columns = table.columns.clone();
-    columns.into_iter().fold(table, Table::without_empty)
+    Table::new(title, NOT_FOUND, rows).without_empty_columns()
 }
 
 /// Returns a warning if the search may have stopped at its limit.

@@ -8,6 +8,7 @@ mod action;
 #[cfg(feature = "cli")]
 pub mod cli;
 mod dashboard;
+mod focus;
 mod format;
 mod found;
 mod moment;

@@ -2,7 +2,9 @@
 
 use crate::admin::{BulkReport, ReplayOutcome};
 
+#[derive(serde::Serialize)]
 pub(super) struct Outcome {
+    #[serde(rename = "result")]
     pub(super) text: String,
     pub(super) changed: u64,
     /// One error for each entry that a bulk action could not change.

@@ -1,4 +1,4 @@
-//! A table of values that can be rendered as text, JSON or HTML.
+//! A table of values that can be rendered as text or HTML.
 
 use std::time::{Duration, SystemTime};
 
@@ -57,6 +57,11 @@ impl Table {
             }
         }
         self
+    }
+
+    pub(super) fn without_empty_columns(self) -> Self {
+        let columns = self.columns.clone();
+        columns.into_iter().fold(self, Self::without_empty)
     }
 
     /// Returns `true` if a column should be right-aligned.
@@ -135,22 +140,5 @@ impl Cell {
             shown.replace_range(end.., "…");
         }
         shown
-    }
-
-    /// Returns the value as JSON, with times in RFC 3339 (UTC) and durations in seconds.
-    pub(super) fn to_json(&self) -> serde_json::Value {
-        match self {
-            Self::Empty => ().into(),
-            Self::Id(id) => (*id).into(),
-            Self::Text(text) | Self::Figure(text) => text.as_str().into(),
-            Self::State(word, _) => (*word).into(),
-            Self::Number(number) | Self::Count(number) | Self::Bytes(number) => (*number).into(),
-            Self::Rate(rate) => (*rate).into(),
-            Self::Span(time) => time.as_secs_f64().into(),
-            Self::Time(time) => jiff::Timestamp::try_from(*time)
-                .ok()
-                .map(|time| time.to_string())
-                .into(),
-        }
     }
 }

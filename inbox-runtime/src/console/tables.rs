@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::Envelope;
+use serde::Serialize;
 
 use super::format;
 use super::table::Cell::{self, Bytes, Count, Empty, Figure, Id, Number, Rate, Span, State, Time};
@@ -28,17 +29,18 @@ pub(super) fn unfinished(found: &Unfinished) -> Table {
     let outbox = found.outbox;
     let unsent = outbox.pending + outbox.waiting + outbox.resending;
     let unless_none = |count, age| if count == 0 { Empty } else { Span(age) };
+    let if_any = |count| if count == 0 { Empty } else { Count(count) };
     let row = [
-        ("dead letters", Count(found.dead_letters)),
-        ("waiting", Count(found.waiting)),
+        ("dead letters", if_any(found.dead_letters)),
+        ("waiting", if_any(found.waiting)),
         (
             "oldest waiting",
             unless_none(found.waiting, found.oldest_waiting),
         ),
-        ("blocked keys", Count(found.blocked_keys)),
-        ("outbox unsent", Count(unsent)),
+        ("blocked keys", if_any(found.blocked_keys)),
+        ("outbox unsent", if_any(unsent)),
         ("outbox lag", unless_none(unsent, outbox.lag)),
-        ("outbox dead", Count(outbox.dead)),
+        ("outbox dead", if_any(outbox.dead)),
     ];
     Table::new("Unfinished", "", [row])
 }
@@ -60,7 +62,15 @@ pub(super) fn consumers(status: &Status) -> Table {
                 "backlog",
                 backlog(consumer.backlog, consumer.is_backlog_partial),
             ),
-            ("msg/s", Rate(consumer.per_second)),
+            // A process that does not report may still be working.
+            (
+                "msg/s",
+                if consumer.processes == 0 {
+                    Empty
+                } else {
+                    Rate(consumer.per_second)
+                },
+            ),
             ("median", handler_time(consumer.median)),
             ("p99", handler_time(consumer.p99)),
             ("busy", busy(consumer)),
@@ -127,7 +137,14 @@ pub(super) fn sources(status: &Status) -> Table {
             ("source", Cell::text(name)),
             ("state", state),
             ("backlog", backlog(source.backlog, false)),
-            ("msg/s", Rate(source.per_second)),
+            (
+                "msg/s",
+                if source.processes == 0 {
+                    Empty
+                } else {
+                    Rate(source.per_second)
+                },
+            ),
             ("consumers", Cell::text(source.consumers.join(", "))),
             ("queue", source.queue.as_ref().into()),
         ]
@@ -161,13 +178,35 @@ pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Tabl
         .without_empty("waits for")
 }
 
+pub(super) fn subscriptions(status: &Status, consumer: &ConsumerStatus) -> Table {
+    let rows = consumer.subscriptions.iter().map(|it| {
+        let is_unused = status.unused_subscriptions.contains(it);
+        [
+            ("source", or_any(it.source.as_deref())),
+            ("type", or_any(it.message_type.as_deref())),
+            (
+                "note",
+                Cell::text(if is_unused {
+                    "no messages since startup"
+                } else {
+                    ""
+                }),
+            ),
+        ]
+    });
+    Table::new("Subscriptions", "None.", rows).without_empty("note")
+}
+
+fn or_any(name: Option<&str>) -> Cell {
+    Cell::text(name.unwrap_or("*"))
+}
+
 pub(super) fn unused_subscriptions(status: &Status) -> Table {
-    let or_any = |name: &Option<String>| Cell::text(name.as_deref().unwrap_or("*"));
     let rows = status.unused_subscriptions.iter().map(|unused| {
         [
             ("consumer", Cell::text(&unused.consumer)),
-            ("source", or_any(&unused.source)),
-            ("type", or_any(&unused.message_type)),
+            ("source", or_any(unused.source.as_deref())),
+            ("type", or_any(unused.message_type.as_deref())),
         ]
     });
     Table::new(
@@ -212,28 +251,43 @@ pub(super) fn processes(status: &Status) -> Table {
     )
 }
 
+#[derive(Serialize)]
+pub(super) struct TableGrowth<'a> {
+    #[serde(flatten)]
+    table: &'a TableStats,
+    rows_per_day: Option<u64>,
+    bytes_per_day: Option<u64>,
+    steady_state_bytes: Option<u64>,
+}
+
 /// Estimates growth from the age of the oldest row, and the steady state as growth times retention.
+pub(super) fn growth(table: &TableStats) -> TableGrowth<'_> {
+    let in_time = |amount: u64, time: Option<Duration>| {
+        let span = table.oldest.filter(|span| *span >= MIN_SPAN)?;
+        Some((amount as f64 * time?.div_duration_f64(span)).round() as u64)
+    };
+    let day = Some(Duration::from_hours(24));
+    TableGrowth {
+        table,
+        rows_per_day: in_time(table.rows, day),
+        bytes_per_day: in_time(table.bytes, day),
+        steady_state_bytes: in_time(table.bytes, table.retention),
+    }
+}
+
 pub(super) fn table_stats(tables: &[TableStats]) -> Table {
     let rows = tables.iter().map(|table| {
-        let retention = table.retention;
-        let in_time = |amount: u64, time: Option<Duration>| {
-            let span = table.oldest.filter(|span| *span >= MIN_SPAN)?;
-            Some((amount as f64 * time?.div_duration_f64(span)).round() as u64)
-        };
-        let day = Some(Duration::from_hours(24));
+        let growth = growth(table);
         [
             ("table", Cell::text(&table.name)),
             ("rows", Number(table.rows)),
             ("size", Bytes(table.bytes)),
-            ("rows a day", in_time(table.rows, day).map_or(Empty, Number)),
-            (
-                "growth a day",
-                in_time(table.bytes, day).map_or(Empty, Bytes),
-            ),
-            ("retention", retention.map_or(Empty, Span)),
+            ("rows a day", growth.rows_per_day.map_or(Empty, Number)),
+            ("growth a day", growth.bytes_per_day.map_or(Empty, Bytes)),
+            ("retention", table.retention.map_or(Empty, Span)),
             (
                 "steady state",
-                in_time(table.bytes, retention).map_or(Empty, Bytes),
+                growth.steady_state_bytes.map_or(Empty, Bytes),
             ),
             ("purge lag", table.purge_lag.map_or(Empty, Span)),
         ]
@@ -379,7 +433,13 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
     }
 }
 
-pub(super) fn headers(envelope: &Envelope) -> Table {
+#[derive(Serialize)]
+pub(super) struct Header<'a> {
+    name: &'a str,
+    value: String,
+}
+
+pub(super) fn header_list(envelope: &Envelope) -> Vec<Header<'_>> {
     let properties = [
         ("(content type)", &envelope.content_type),
         ("(correlation id)", &envelope.correlation_id),
@@ -395,8 +455,15 @@ pub(super) fn headers(envelope: &Envelope) -> Table {
             Err(_) => (name, bytes.escape_ascii().to_string()),
         }
     });
-    let row = |(name, value)| [("name", Cell::text(name)), ("value", Cell::text(value))];
-    Table::new("Headers", "No headers.", properties.chain(headers).map(row))
+    let all = properties.chain(headers);
+    all.map(|(name, value)| Header { name, value }).collect()
+}
+
+pub(super) fn headers(envelope: &Envelope) -> Table {
+    let rows = header_list(envelope)
+        .into_iter()
+        .map(|Header { name, value }| [("name", Cell::text(name)), ("value", Cell::text(value))]);
+    Table::new("Headers", "No headers.", rows)
 }
 
 pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {

@@ -28,8 +28,9 @@ const MAX_IDLE_COUNT: u64 = 1_000;
 const MAX_INTERRUPTION: Duration = Duration::from_mins(10);
 
 /// The estimated time until a consumer's backlog is gone, at the rate at which it has recently been shrinking.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[non_exhaustive]
+#[serde(rename_all = "snake_case", tag = "state", content = "seconds")]
 pub enum CatchUp {
     /// Nothing is waiting, or only a few seconds of work.
     CaughtUp,
@@ -37,6 +38,7 @@ pub enum CatchUp {
     #[default]
     Unknown,
     /// The backlog will be gone in about this time.
+    #[serde(rename = "catching_up", with = "crate::serde_time")]
     In(Duration),
     /// The backlog is not shrinking.
     NotCatchingUp,

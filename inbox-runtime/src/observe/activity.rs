@@ -32,6 +32,7 @@ const MILLISECOND: u64 = 1 << 20;
 #[non_exhaustive]
 pub struct LastError {
     /// When it happened, by the clock of its process.
+    #[serde(with = "crate::serde_time")]
     pub at: SystemTime,
     /// The error and its causes, truncated after 500 bytes. It can quote a message, so escape it for display.
     pub text: String,

@@ -23,7 +23,7 @@ pub(crate) fn url_of<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
     format!("{scheme}{}", sandbox.url)
 }
 
-fn command(url: &str, arguments: &str) -> Command {
+pub(crate) fn command(url: &str, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_inbox"));
     command
         .args(arguments.split(' '))
@@ -58,9 +58,9 @@ on_each_database_tiered!(
     async fn an_incident_is_diagnosed_and_resolved() {
         let incident = Incident::<Db>::new().await;
         let url = &url_of(&incident.sandbox);
-        let billing = json!({ "processed": 2, "duplicates": 1, "dead_letters": 2, "failures": 1, "processes": 1 });
+        let billing = json!({ "processed": 2, "duplicates": 1, "dead_letters": 2, "failures": 1 });
         eventually("the figures of billing", || async {
-            let found = &asked(url, "status", 1).await["consumers"][0];
+            let found = &asked(url, "consumers show billing", 0).await["last_hour"];
             billing
                 .as_object()
                 .unwrap()
@@ -69,15 +69,15 @@ on_each_database_tiered!(
         })
         .await;
         let status = asked(url, "status", 1).await;
-        for (name, count) in [
-            ("dead_letters", 4),
-            ("waiting", 3),
-            ("blocked_keys", 2),
-            ("outbox_dead", 1),
-        ] {
+        for (name, count) in [("dead_letters", 4), ("waiting", 3), ("blocked_keys", 2)] {
             assert_eq!(status["unfinished"][name], count, "{name}: {status}");
         }
-        assert_eq!(status["processes"][0]["sources_up"], "bills, orders");
+        assert_eq!(status["unfinished"]["outbox"]["dead"], 1);
+        assert_eq!(status["consumers"]["billing"]["processes"], 1);
+        assert_eq!(
+            status["processes"][0]["sources"],
+            json!({ "bills": true, "orders": true })
+        );
         assert_eq!(status["unused_subscriptions"], json!([]));
 
         let hostile = incident
@@ -244,7 +244,7 @@ on_each_database_tiered!(
                 .as_array()
                 .unwrap()
                 .iter()
-                .all(|change| change["who"] == "ada")
+                .all(|change| change["by"] == "ada")
                 && changes[9].is_object()
         );
 
@@ -334,7 +334,8 @@ on_each_database_tiered!(
         );
         assert_eq!((number("purge_lag") / 86_400.0).round(), 5.0);
         assert!(
-            number("size") > 0.0 && (number("steady_state") / number("size") - 0.75).abs() < 0.01,
+            number("bytes") > 0.0
+                && (number("steady_state_bytes") / number("bytes") - 0.75).abs() < 0.01,
             "{claims}"
         );
 
@@ -376,7 +377,7 @@ on_each_database_tiered!(
             0
         );
         // Messages that the previous inbox handled do not count.
-        let unused = json!([{ "consumer": "billing", "source": "orders", "type": "*" }]);
+        let unused = json!([{ "consumer": "billing", "source": "orders", "type": null }]);
         eventually("its report", || async {
             asked(url, "status", 1).await["unused_subscriptions"] == unused
         })
@@ -416,7 +417,7 @@ on_each_database_tiered!(
             .await;
         inbox(url, &format!("migrate {names}"), 0).await;
         assert_eq!(
-            asked(url, &format!("size {names}"), 0).await["tables"][0]["table"],
+            asked(url, &format!("size {names}"), 0).await["tables"][0]["name"],
             "claims"
         );
     }

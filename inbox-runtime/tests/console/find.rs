@@ -55,9 +55,10 @@ async fn leaks<Db: Served>(incident: &Incident<Db>, tenant: &str) -> Vec<&'stati
 
 fn summary(records: &Value) -> Vec<String> {
     let line = |record: &Value| {
-        let cells =
-            ["tenant", "consumer", "state", "detail", "content"].map(|name| record[name].as_str());
-        Vec::from_iter(cells.into_iter().flatten()).join("/")
+        let cells = ["tenant", "consumer", "state", "waiting_state", "detail"]
+            .map(|name| record[name].as_str());
+        let erased = (record["is_erased"] == true).then_some("erased");
+        Vec::from_iter(cells.into_iter().flatten().chain(erased)).join("/")
     };
     let mut lines = Vec::from_iter(records.as_array().unwrap().iter().map(line));
     lines.sort();
@@ -206,7 +207,7 @@ on_each_database_tiered!(
 
         assert_eq!(found(url, "loud-1").await.len(), 8);
         assert_eq!(
-            asked(url, "find loud", 1).await["retention"][0]["claims_kept_for"],
+            asked(url, "find loud", 1).await["consumers"][0]["processed_retention"],
             15.0 * 86_400.0
         );
         assert_eq!(
@@ -214,9 +215,9 @@ on_each_database_tiered!(
                 &asked(url, "erase --all-consumers --tenant acme --yes", 1).await["unfinished"]
             ),
             [
-                "acme/cards/dead-lettered/rejected",
-                "acme/cards/dead-lettered/rejected",
-                "acme/published, unsent/receipts",
+                "acme/cards/dead_lettered/rejected",
+                "acme/cards/dead_lettered/rejected",
+                "acme/unsent/receipts",
             ]
         );
         assert!(matches!(
@@ -251,9 +252,9 @@ on_each_database_tiered!(
             found(url, "loud-1 --tenant acme").await,
             [
                 "acme/cards/processed",
-                "acme/cards/step completed/charge/erased",
+                "acme/cards/step_completed/charge/erased",
                 "acme/cards/stored/erased",
-                "acme/published/receipts/erased",
+                "acme/sent/receipts/erased",
             ]
         );
         assert_eq!(leaks(&incident, "acme").await.len(), 5);
@@ -315,7 +316,7 @@ on_each_database_tiered!(
         incident.sandbox.until_acked().await;
         assert_eq!(
             found(url, "stray").await,
-            ["cards/dead-lettered/invalid_tenant"]
+            ["cards/dead_lettered/invalid_tenant"]
         );
         assert_eq!(
             asked(url, "erase --all-consumers stray --yes", 1).await["unfinished"][0]["message_id"],
@@ -339,10 +340,7 @@ on_each_database_tiered!(
     async fn a_replayed_dead_letter_expires_and_gets_its_payload_back_if_it_fails_again() {
         let incident = Incident::<Db>::new().await;
         let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
-        assert_eq!(
-            found(url, "ok-2").await,
-            ["invoices/waiting/behind a message with its ordering key"]
-        );
+        assert_eq!(found(url, "ok-2").await, ["invoices/waiting/blocked"]);
         for (id, days) in [("bad-1", 8), ("bad-2", 6)] {
             let time = Db::in_seconds(-days * 86_400);
             let update = format!(

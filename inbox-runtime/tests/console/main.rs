@@ -10,6 +10,7 @@ mod find;
 mod incident;
 mod partitions;
 mod pooler;
+mod scripts;
 mod tenants;
 
 mod slow {

@@ -55,7 +55,7 @@ async fn a_consumer_is_moved_to_partitions_after_a_confirmation() {
     let size = asked(url, "size", 0).await;
     let first = &size["partitions"][0];
     assert!(started.contains(first["start"].as_str().unwrap()), "{size}");
-    assert_eq!(size["next_drop"], first["expires"]);
+    assert_eq!(size["next_drop"], first["expires_at"]);
     assert!(inbox(url, "size", 0).await.contains("Next drop: due in "));
 
     let admin = build(&sandbox, Retention::default()).await.admin();
@@ -108,7 +108,7 @@ async fn a_purge_drops_partitions_and_older_messages_need_a_forced_replay() {
             is_late
         );
         assert_eq!(
-            asked(url, &show, 0).await["dead_letter"]["created"],
+            asked(url, &show, 0).await["dead_letter"]["created_at"],
             json!(is_late.then_some(OLD))
         );
         let page = Client::default()

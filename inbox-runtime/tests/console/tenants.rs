@@ -188,7 +188,7 @@ on_each_database_tiered!(
             listed(
                 url,
                 "dead-letters causes",
-                &["count", "consumer", "failure"]
+                &["count", "consumer", "pattern"]
             )
             .await,
             [
@@ -229,7 +229,7 @@ on_each_database_tiered!(
             .await;
         let cause = &asked(url, "dead-letters causes", 0).await["causes"][0];
         let [first, last] =
-            ["first_failed", "last_failed"].map(|name| cause[name].as_str().unwrap());
+            ["first_failed_at", "last_failed_at"].map(|name| cause[name].as_str().unwrap());
         let discard = "dead-letters discard --all --consumer invoices";
         assert_eq!(changed(url, &format!("{discard} --until {first}")).await, 0);
         assert!(

@@ -84,8 +84,12 @@ impl Options {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CliCommand {
-    /// Show alerts, the backlog, and the state of each consumer and process
-    Status,
+    /// Show alerts, and the state, backlog and speed of each consumer and source
+    Status {
+        /// Refresh every 5s, or at this interval, until interrupted. With --json, print one object per line
+        #[arg(long, short, num_args = 0..=1, default_missing_value = "5s", value_parser = duration, value_name = "INTERVAL")]
+        watch: Option<Duration>,
+    },
     /// Show what happened to a message in each consumer
     Find {
         #[command(flatten)]
@@ -95,7 +99,7 @@ pub(super) enum CliCommand {
     },
     /// Permanently erase the payloads of a finished message, or of all messages of a tenant. Claims are kept
     Erase(Selection),
-    /// List, pause and resume consumers, close circuit breakers, accept changed id rules, and reset retention
+    /// Inspect, pause and resume consumers, close circuit breakers, accept changed id rules, and reset retention
     #[command(subcommand)]
     Consumers(Consumers),
     /// Inspect, replay and discard messages that failed permanently
@@ -163,6 +167,8 @@ pub(super) enum CliCommand {
 pub(super) enum Consumers {
     /// List each consumer's retention, watermark, id rules and pause state
     List,
+    /// Show a consumer's alerts, speed, last error, sources and recent history
+    Show { consumer: String },
     /// Pause a consumer in all processes. Pausing an inline consumer also stops the other consumers of its sources
     Pause { consumer: String },
     /// Resume a paused consumer

@@ -4,5 +4,7 @@ mod arguments;
 mod output;
 mod run;
 mod start;
+mod status;
+mod watch;
 
 pub use start::{Command, Database};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, Envelope};
 use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
 use sqlx::pool::PoolOptions;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Connection, Pool};
@@ -18,7 +19,11 @@ use super::arguments::{
     in_period,
 };
 use super::output::{Output, confirm, print_error, write};
-use crate::admin::{Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment};
+use super::status::{Overview, show_consumer};
+use super::watch::watch;
+use crate::admin::{
+    Admin, AdminError, DeadLetterState, Filter, OutboxEntry, Progress, Reassignment,
+};
 use crate::console::action::{Action, needs_force};
 use crate::console::dashboard::Dashboard;
 use crate::console::rows::RowAction;
@@ -109,12 +114,12 @@ async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxEr
 
 async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> CommandResult {
     let report = Admin::<Db>::check(&connect(options).await?, &options.tables()).await?;
+    output.fields(&report);
     let can_start = report.problems.is_empty();
     for (word, texts) in [("problem", report.problems), ("warning", report.warnings)] {
         for text in &texts {
             output.print(&format!("{word}: {text}"));
         }
-        output.value(&format!("{word}s"), texts);
     }
     output.print(match can_start {
         true => "An inbox can start on this database. Brokers and handlers were not checked.",
@@ -123,6 +128,13 @@ async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> Com
         }
     });
     Ok(can_start)
+}
+
+#[derive(Serialize)]
+struct Unsent<'a> {
+    state: &'a str,
+    #[serde(flatten)]
+    entry: &'a OutboxEntry,
 }
 
 struct Run<'a, Db: InboxDatabase> {
@@ -136,7 +148,22 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let (admin, output) = (&self.admin, &mut *self.output);
         let now = admin.now().await?;
         let action = match command {
-            CliCommand::Status => return self.status().await,
+            CliCommand::Status {
+                watch: Some(interval),
+            } => {
+                watch(admin, interval, self.options.json).await?;
+                return Ok(true);
+            }
+            CliCommand::Status { watch: None } => {
+                let overview = Overview::read(admin).await?;
+                output.print(overview.to_text().trim_end());
+                output.fields(&overview);
+                return Ok(overview.status.alerts.is_empty());
+            }
+            CliCommand::Consumers(Consumers::Show { consumer }) => {
+                Box::pin(show_consumer(admin, &consumer, output)).await?;
+                return Ok(true);
+            }
             CliCommand::Find { selection, limit } => {
                 return self.find(selection.build(), limit.limit).await;
             }
@@ -165,7 +192,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                     .dead_letters()
                     .list(&filter.limit(limit.limit))
                     .await?;
-                output.list("dead_letters", &tables::dead_letters(&page.entries));
+                output.list(
+                    "dead_letters",
+                    &page.entries,
+                    &tables::dead_letters(&page.entries),
+                );
                 output.value("next", page.next);
                 if let Some(next) = page.next {
                     output.print(&format!("For the next page, add --after {next}."));
@@ -181,7 +212,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::DeadLetters(DeadLetters::Causes { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let causes = admin.dead_letters().causes(&filter).await?;
-                output.list("causes", &tables::causes(&causes));
+                output.list("causes", &causes, &tables::causes(&causes));
                 if !causes.is_empty() {
                     output.print(
                         "Pass `--consumer NAME --cause ID` to `list`, `replay --all` or `discard --all`.",
@@ -191,7 +222,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Waiting(Waiting::Show { id }) => {
                 let message = admin.messages().get(id).await?;
-                output.record("message", &tables::waiting_message(&message));
+                output.record("message", &message, &tables::waiting_message(&message));
                 print_content(output, &message.envelope, message.entry.failure.as_deref());
                 output.print(tables::why_waiting(&message.entry));
                 return Ok(true);
@@ -199,7 +230,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Waiting(Waiting::List { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let waiting = admin.messages().waiting(&filter).await?;
-                output.list("waiting", &tables::waiting(&waiting));
+                output.list("waiting", &waiting, &tables::waiting(&waiting));
                 if !waiting.is_empty() {
                     output.print("Pass an ID to `inbox waiting show`, `retry` or `dead-letter`.");
                 }
@@ -208,7 +239,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Blocked(Blocked::List { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let blocked = admin.messages().blocked(&filter).await?.entries;
-                output.list("blocked", &tables::blocked(&blocked));
+                output.list("blocked", &blocked, &tables::blocked(&blocked));
                 if !blocked.is_empty() {
                     output.print("To unblock a key, run `inbox blocked resume HEAD` or `inbox blocked skip HEAD`.");
                 }
@@ -217,7 +248,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Stored(Stored::List { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let processed = admin.messages().processed(&filter).await?;
-                output.list("stored", &tables::stored(&processed));
+                output.list("stored", &processed, &tables::stored(&processed));
                 return Ok(true);
             }
             CliCommand::Outbox(Outbox::List {
@@ -234,18 +265,23 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                         unsent.extend(page.entries.into_iter().map(|entry| (name, entry)));
                     }
                 }
-                output.list("outbox", &tables::outbox(&unsent));
+                let entries = unsent.iter().map(|(state, entry)| Unsent { state, entry });
+                output.list("outbox", Vec::from_iter(entries), &tables::outbox(&unsent));
                 return Ok(true);
             }
             CliCommand::Consumers(Consumers::List) => {
                 let consumers = admin.consumers().await?;
-                output.list("consumers", &tables::consumer_records(&consumers));
+                output.list(
+                    "consumers",
+                    &consumers,
+                    &tables::consumer_records(&consumers),
+                );
                 let rules = Vec::from_iter(consumers.into_iter().flat_map(|one| one.id_rules));
                 output.print("Id rules");
                 for rule in &rules {
                     output.print(&format!(" {}", format::line(rule)));
                 }
-                output.value("id_rules", rules);
+
                 return Ok(true);
             }
             CliCommand::Size => return self.size().await,
@@ -380,60 +416,16 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         self.perform(action).await
     }
 
-    async fn status(&mut self) -> CommandResult {
-        let (status, output) = (self.admin.status().await?, &mut *self.output);
-        let (alerts, unfinished) = (&status.alerts, &status.unfinished);
-        output.print(if alerts.is_empty() {
-            "Nothing needs attention."
-        } else {
-            "Needs attention"
-        });
-        alerts
-            .iter()
-            .for_each(|alert| output.print(&format!(" - {}", format::alert(alert))));
-        output.print("");
-        output.record("unfinished", &tables::unfinished(unfinished));
-        output.list("consumers", &tables::consumers(&status));
-        output.list(
-            "unused_subscriptions",
-            &tables::unused_subscriptions(&status),
-        );
-        output.list("processes", &tables::processes(&status));
-        output.list(
-            "audit_log",
-            &tables::audit_log(&self.admin.audit_log(10).await?),
-        );
-        for (count, command) in [
-            (unfinished.dead_letters, "dead-letters"),
-            (unfinished.waiting, "waiting"),
-            (unfinished.blocked_keys, "blocked"),
-            (unfinished.outbox.dead + unfinished.outbox.waiting, "outbox"),
-        ] {
-            if count > 0 {
-                output.print(&format!("For details, run `inbox {command} list`."));
-            }
-        }
-        let values = alerts.iter().map(|alert| {
-            serde_json::json!({
-                "kind": alert.kind,
-                "subject": alert.subject,
-                "since": alert.since.map(format::timestamp),
-                "detail": alert.detail,
-            })
-        });
-        output.value("alerts", Vec::from_iter(values));
-        Ok(alerts.is_empty())
-    }
-
     async fn find(&mut self, filter: Filter, limit: u32) -> CommandResult {
         let (admin, output) = (&self.admin, &mut *self.output);
         let records = admin.find(&filter.limit(limit)).await?;
-        output.list("records", &found::records("Records", &records));
+        output.list("records", &records, &found::records("Records", &records));
         if let Some(warning) = found::truncation(&records, limit) {
             output.print(&warning);
         }
         if records.is_empty() {
-            output.list("retention", &found::retention(&admin.consumers().await?));
+            let consumers = admin.consumers().await?;
+            output.list("consumers", &consumers, &found::retention(&consumers));
         }
         Ok(!records.is_empty())
     }
@@ -448,7 +440,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             && let Some(AdminError::Unfinished { records }) = error.downcast_ref()
         {
             let table = found::records("Unfinished", records);
-            self.output.list("unfinished", &table);
+            self.output.list("unfinished", records, &table);
             self.output.print(&format!("Stopped: {error}."));
             return Ok(false);
         }
@@ -458,7 +450,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
     async fn size(&mut self) -> CommandResult {
         let (admin, output) = (&self.admin, &mut *self.output);
         let stats = admin.table_stats().await?;
-        output.list("tables", &tables::table_stats(&stats));
+        output.list(
+            "tables",
+            Vec::from_iter(stats.iter().map(tables::growth)),
+            &tables::table_stats(&stats),
+        );
         output.print(
                     "Growth is averaged over the age of the oldest row, which must be at least ten minutes old.",
                 );
@@ -469,13 +465,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let partitions = admin.partitions().await?;
         if self.options.json || !partitions.is_empty() {
             output.print("");
-            output.list("partitions", &tables::partitions(&partitions));
+            output.list("partitions", &partitions, &tables::partitions(&partitions));
         }
         let next_drop = partitions.iter().filter_map(|one| one.expires_at).min();
-        output.value(
-            "next_drop",
-            next_drop.map(|time| Cell::Time(time).to_json()),
-        );
+        output.value("next_drop", next_drop.map(format::timestamp));
         if let Some(time) = next_drop {
             output.print(&format!(
                 "Next drop: due {} ({}).",
@@ -502,10 +495,13 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             .envelope()
             .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
         let entry = &letter.entry;
+        let is_processed = self.admin.dead_letters().is_processed(entry).await?;
         output.record(
             "dead_letter",
-            &tables::dead_letter(entry, self.admin.dead_letters().is_processed(entry).await?),
+            entry,
+            &tables::dead_letter(entry, is_processed),
         );
+        output.value("is_processed", is_processed);
         print_content(output, &envelope, Some(&entry.failure));
         if entry.is_open() {
             output.print(tables::remedy(entry));
@@ -578,12 +574,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         for error in outcome.errors.iter().take(shown) {
             print_error(error);
         }
-        let is_ok = outcome.errors.is_empty();
         output.value("by", by);
-        output.value("changed", outcome.changed);
-        output.value("result", outcome.text);
-        output.value("errors", outcome.errors);
-        Ok(is_ok)
+        output.value("installation", installation);
+        output.fields(&outcome);
+        Ok(outcome.errors.is_empty())
     }
 
     async fn dashboard(self, port: u16, allow_changes: bool) -> CommandResult {
@@ -610,7 +604,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
 }
 
 fn print_content(output: &mut Output, envelope: &Envelope, failure: Option<&str>) {
-    output.list("headers", &tables::headers(envelope));
+    output.list(
+        "headers",
+        tables::header_list(envelope),
+        &tables::headers(envelope),
+    );
     let payload = format::payload(envelope);
     for (title, text) in [("Payload", Some(&*payload)), ("Failure", failure)] {
         if let Some(text) = text {
@@ -618,7 +616,6 @@ fn print_content(output: &mut Output, envelope: &Envelope, failure: Option<&str>
             output.print(&format!("{title}\n {}\n", text.replace('\n', "\n ")));
         }
     }
-    output.value("failure", failure);
     output.value("payload", str::from_utf8(&envelope.payload).ok());
 }
 

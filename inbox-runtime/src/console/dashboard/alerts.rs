@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use super::components::button_for;
 use super::request::{PageRequest, Params};
 use crate::admin::Status;
-use crate::console::format::{line, span, timestamp};
+use crate::console::format::{alert_age, alert_title, line, timestamp};
 use crate::observe::{Alert, AlertKind};
 
 /// Keeps a problem that affects every consumer from pushing the others off the screen.
@@ -109,23 +109,21 @@ pub(super) fn alerts(
 }
 
 fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert) -> Markup {
-    let (kind, subject) = (serde_json::json!(alert.kind), &alert.subject);
     html! {
         li {
             a href=(page_for(alert, status).link()) {
-                (kind.as_str().unwrap_or_default().replace('_', " "))
-                @if let Some(name) = subject.consumer.as_ref().or(subject.source.as_ref()) { ": " (line(name)) }
+                (alert_title(alert))
             }
             div.note {
                 @for (position, text) in line(&alert.to_string()).split('`').enumerate() {
                     @if position % 2 == 1 { code { (text) } } @else { (text) }
                 }
                 @if alert.kind == AlertKind::MessagesMissed {
-                    (button_for(request, "Clear…", "clear-missed", subject.source.as_deref()))
+                    (button_for(request, "Clear…", "clear-missed", alert.subject.source.as_deref()))
                 }
             }
-            @if let Some(since) = alert.since {
-                time title=(timestamp(since)) { "for " (span(since.elapsed().unwrap_or_default())) }
+            @if let Some((since, age)) = alert.since.zip(alert_age(alert)) {
+                time title=(timestamp(since)) { (age) }
             }
         }
     }

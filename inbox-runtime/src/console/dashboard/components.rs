@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 
 use super::request::{PageRequest, Params};
+use crate::console::format::timestamp;
 use crate::console::table::{Cell, Table};
 use crate::console::tables::consumer_name;
 
@@ -11,7 +12,7 @@ fn cell(cell: &Cell, text: &str) -> Markup {
         @match cell {
             Cell::Empty => span.note { (text) },
             Cell::State(_, is_good) => span.state.good[*is_good].bad[!is_good] { (text) },
-            Cell::Time(_) => time title=[cell.to_json().as_str()] { (text) },
+            Cell::Time(at) => time title=(timestamp(*at)) { (text) },
             _ => (text),
         }
     }

@@ -36,7 +36,7 @@ const DEAD_LETTER_FIELDS: &[&str] = &[
     "cause",
     "replayed",
 ];
-const WAITING_FIELDS: &[&str] = &["consumer", "tenant", "message_id"];
+const WAITING_FIELDS: &[&str] = &["consumer", "tenant", "message_id", "since", "until"];
 const SENT_FIELDS: &[&str] = &["destination", "tenant", "since", "until"];
 
 type View = Result<(String, Markup), PageError>;
@@ -195,8 +195,8 @@ fn filter_fields(params: &Params, fields: &[&str], has_tenants: bool) -> Markup 
                 "cause" if value.is_none() => {},
                 "cause" => label.check { input type="checkbox" name=(name) value=[value] checked; "only this cause" },
                 "since" | "until" => label.wide {
-                    @if fields == SENT_FIELDS { "sent " } @else { "failed " }
-                    (name) input name=(name) value=[value] placeholder="2026-12-24T02:00Z";
+                    @if fields == SENT_FIELDS { "sent " } @else if fields == WAITING_FIELDS { "received " } @else { "failed " }
+                    (name) input name=(name) value=[value] placeholder="1h or 2026-12-24T02:00Z";
                 },
                 "replayed" => label.check { input type="checkbox" name=(name) checked[value.is_some()]; (name) },
                 "reason" => label {

@@ -24,12 +24,14 @@ use crate::db::values::tenant::without_tenant;
 /// let is_processed = records.iter().any(|record| record.kind == RecordKind::Processed);
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct MessageRecord {
     /// What happened to the message.
+    #[serde(flatten)]
     pub kind: RecordKind,
     /// When it happened, or when a waiting message is due.
+    #[serde(with = "crate::serde_time")]
     pub time: SystemTime,
     /// The message id. Only a dead letter can lack one.
     pub message_id: Option<String>,
@@ -40,6 +42,7 @@ pub struct MessageRecord {
     /// The row id that actions on a stored message, a dead letter or an outbox message take.
     pub id: Option<i64>,
     /// The message type.
+    #[serde(rename = "type")]
     pub message_type: Option<String>,
     /// The correlation id of a processed message.
     pub correlation_id: Option<String>,
@@ -65,8 +68,9 @@ pub struct MessageRecord {
 /// }
 /// # }
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
+#[serde(rename_all = "snake_case", tag = "state", content = "waiting_state")]
 pub enum RecordKind {
     /// The consumer has committed its claim.
     Processed,

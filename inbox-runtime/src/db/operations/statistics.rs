@@ -44,6 +44,7 @@ pub struct Unfinished {
     /// Messages that are waiting for an attempt, a scheduled time or an earlier message with their ordering key.
     pub waiting: u64,
     /// How long the oldest waiting message has been overdue or failing.
+    #[serde(with = "crate::serde_time")]
     pub oldest_waiting: Duration,
     /// Ordering keys that are blocked by a dead letter.
     pub blocked_keys: u64,

@@ -22,7 +22,7 @@ const RETENTION: Duration = Duration::from_hours(90 * 24);
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct AuditEntry {
     /// The operator who made the change.
@@ -32,6 +32,7 @@ pub struct AuditEntry {
     /// The result or the error. `None` if the action is still running or was interrupted.
     pub result: Option<String>,
     /// When the action started, by the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub started_at: SystemTime,
 }
 

@@ -17,7 +17,7 @@ use crate::db::driver::time::seconds;
 use crate::db::values::periods::Periods;
 
 /// A table with one consumer's claims for one period. Returned by [`Admin::partitions`](crate::Admin::partitions).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct Partition {
     /// The consumer that owns the claims.
@@ -25,14 +25,17 @@ pub struct Partition {
     /// The table's name, without its schema.
     pub name: String,
     /// The earliest creation time that belongs to the partition.
+    #[serde(with = "crate::serde_time")]
     pub start: SystemTime,
     /// The first creation time that no longer belongs to it.
+    #[serde(with = "crate::serde_time")]
     pub end: SystemTime,
     /// The database's estimate of the number of claims.
     pub rows: u64,
     /// The size in bytes, including the index.
     pub bytes: u64,
     /// When the purge may drop the partition, or `None` if the consumer has no recorded retention.
+    #[serde(with = "crate::serde_time")]
     pub expires_at: Option<SystemTime>,
     /// Whether the partition accepts claims. This is `false` once the purge has begun to drop it.
     pub is_attached: bool,

@@ -38,6 +38,7 @@ pub struct Alert {
     pub processes: Vec<String>,
     /// When the problem began according to the tables, or when the first process raised the alert, by its own
     /// clock. This is `None` if neither is known, and does not change while the problem recurs.
+    #[serde(default, with = "crate::serde_time")]
     pub since: Option<SystemTime>,
     /// A description for people, with the latest error and the remedy. Its wording may change in any release.
     ///

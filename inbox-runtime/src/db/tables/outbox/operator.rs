@@ -25,7 +25,7 @@ use crate::db::values::tenant::without_tenant;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct OutboxEntry {
     /// The row id, which identifies the message in operator actions. Later messages have higher ids.
@@ -39,6 +39,7 @@ pub struct OutboxEntry {
     /// The ordering key whose later messages wait for this one.
     pub blocked_key: Option<String>,
     /// When the message was written. If a delayed message has had to wait further, this is when its delay ended.
+    #[serde(with = "crate::serde_time")]
     pub created_at: SystemTime,
     /// The number of failed attempts.
     pub attempts: u32,

@@ -57,6 +57,7 @@ pub struct OutboxSize {
     /// Messages that a [resend](crate::admin::Outbox::resend) has yet to send.
     pub resending: u64,
     /// The age of the oldest pending, waiting or overdue message or failing resend, or zero if there is none.
+    #[serde(with = "crate::serde_time")]
     pub lag: Duration,
 }
 

@@ -28,7 +28,7 @@ use crate::db::values::tenant::{id_and_tenant, without_tenant};
 /// }
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct BlockedKey {
     /// The row id of the *head*, which is the stored message that blocks the key.

@@ -89,7 +89,7 @@ impl RowKey {
 /// println!("{} processed {}", entry.consumer, entry.message_id);
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct StoredEntry {
     /// The consumer that processed the message.
@@ -99,8 +99,10 @@ pub struct StoredEntry {
     /// The message's tenant, if it has one.
     pub tenant: Option<String>,
     /// The message type.
+    #[serde(rename = "type")]
     pub message_type: Option<String>,
     /// When the message was received, by the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub received_at: SystemTime,
 }
 

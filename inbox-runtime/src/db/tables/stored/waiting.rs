@@ -29,7 +29,7 @@ pub(super) const IS_WAITING: &str = "status IN ('pending', 'waiting')";
 /// let only_this_message = Filter::new().id(entry.id);
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct WaitingEntry {
     /// The row id, for [`Filter::id`].
@@ -47,6 +47,7 @@ pub struct WaitingEntry {
     /// The number of failed attempts.
     pub attempts: u32,
     /// When the message is due.
+    #[serde(with = "crate::serde_time")]
     pub next_attempt_at: SystemTime,
     /// The last error, even if it cost no attempt, or the reason why the handler postponed the message.
     pub failure: Option<String>,
@@ -62,8 +63,9 @@ pub struct WaitingEntry {
 /// let due = entries.iter().filter(|entry| entry.state == WaitingState::Due).count();
 /// # }
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
+#[serde(rename_all = "snake_case")]
 pub enum WaitingState {
     /// It can run, and waits for a process to take it.
     Due,
@@ -104,20 +106,27 @@ impl WaitingState {
 /// println!("{} bytes from {}", message.envelope.payload.len(), message.source);
 /// # }
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize)]
 #[non_exhaustive]
 pub struct StoredMessage {
     /// The message's ids and state.
+    #[serde(flatten)]
     pub entry: WaitingEntry,
     /// The source that delivered the message.
     pub source: String,
     /// The message type.
+    #[serde(rename = "type")]
     pub message_type: Option<String>,
     /// The message as it was delivered, before any transform. If its headers were corrupted, it has only the payload.
+    #[serde(skip)]
     pub envelope: Envelope,
+    #[serde(skip)]
     pub(super) needs_transform: bool,
+    #[serde(skip)]
     pub(super) unidentified: Option<Unidentified>,
+    #[serde(skip)]
     pub(super) created_at: Option<SystemTime>,
+    #[serde(skip)]
     pub(super) rerun: Option<String>,
 }
 

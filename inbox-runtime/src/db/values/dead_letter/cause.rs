@@ -18,7 +18,7 @@ use crate::db::driver::dialect::Hex;
 /// let its_dead_letters = Filter::new().cause(cause.id);
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct DeadLetterCause {
     /// The id of the group, for [`Filter::cause`](crate::admin::Filter::cause).
@@ -32,8 +32,10 @@ pub struct DeadLetterCause {
     /// The number of dead letters.
     pub count: u64,
     /// The earliest failure of any of the messages, by the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub first_failed_at: SystemTime,
     /// The latest failure of any of the messages, by the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub last_failed_at: SystemTime,
 }
 

@@ -18,7 +18,7 @@ use inbox_core::{Envelope, InvalidDocument, MessageId};
 /// }
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct DeadLetterEntry {
     /// The id of the dead letter. Later entries have higher ids.
@@ -34,6 +34,7 @@ pub struct DeadLetterEntry {
     /// The message's tenant, if it has one.
     pub tenant: Option<String>,
     /// The message's type.
+    #[serde(rename = "type")]
     pub message_type: Option<String>,
     /// The name that the handler had when the message failed.
     pub handler: Option<String>,
@@ -47,24 +48,30 @@ pub struct DeadLetterEntry {
     /// dead letter continues that rerun.
     pub rerun: Option<String>,
     /// The message's creation time, if its handler has `created_at` and the time is valid.
+    #[serde(with = "crate::serde_time")]
     pub created_at: Option<SystemTime>,
     /// When the message first failed, by the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub first_failed_at: SystemTime,
     /// When the message last failed, by the database's clock.
+    #[serde(with = "crate::serde_time")]
     pub last_failed_at: SystemTime,
     /// When the entry was last replayed. This is `None` while it is open, even if it failed again after a replay.
+    #[serde(with = "crate::serde_time")]
     pub replayed_at: Option<SystemTime>,
     /// The operator who last replayed the entry.
     pub replayed_by: Option<String>,
     /// The number of replays.
     pub replays: u32,
     /// When the entry was discarded, which removed its payload and headers.
+    #[serde(with = "crate::serde_time")]
     pub discarded_at: Option<SystemTime>,
     /// The size of the payload in bytes.
     pub payload_bytes: u64,
     /// Whether the payload, the headers and the error text were erased, which rules out a replay.
     pub is_erased: bool,
     /// The id and tenant under which the message is claimed, if they are valid.
+    #[serde(skip)]
     pub(in crate::db) valid_id: Option<MessageId>,
 }
 

@@ -1,0 +1,207 @@
+//! `inbox status` and `inbox consumers show`. The text leaves out empty tables and columns, but the JSON does not.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+
+use super::output::{Output, grid, list, record, terminal_width};
+use crate::admin::{Admin, AdminError, AuditEntry, ConsumerState, Filter, History, Period, Status};
+use crate::console::focus::{narrowed, status_of};
+use crate::console::format::{self, line};
+use crate::console::table::Cell::{self, Empty, Number, Rate, Time};
+use crate::console::table::Table;
+use crate::console::tables;
+use crate::db::InboxDatabase;
+
+/// The width of output that does not go to a terminal.
+const DEFAULT_WIDTH: u16 = 100;
+
+/// The length of each list that is shown only in part.
+const ROWS: u16 = 5;
+
+#[derive(Serialize)]
+pub(super) struct Overview {
+    #[serde(flatten)]
+    pub(super) status: Status,
+    audit_log: Vec<AuditEntry>,
+}
+
+impl Overview {
+    pub(super) async fn read<Db: InboxDatabase>(admin: &Admin<Db>) -> Result<Self, AdminError> {
+        Ok(Self {
+            status: Box::pin(admin.status()).await?,
+            audit_log: admin.audit_log(10).await?,
+        })
+    }
+
+    pub(super) fn to_text(&self) -> String {
+        let (status, rows) = (&self.status, &self.status.unfinished);
+        let mut text = heading(status, "Nothing needs attention.")
+            + &sections([
+                tables::consumers(status),
+                tables::sources(status),
+                tables::unfinished(rows),
+                tables::unused_subscriptions(status),
+                tables::processes(status),
+                tables::audit_log(&self.audit_log),
+            ]);
+        let mut names = BTreeSet::from_iter(
+            status
+                .alerts
+                .iter()
+                .filter_map(|it| it.subject.consumer.as_ref()),
+        );
+        names.retain(|name| status.consumers.contains_key(*name));
+        let lists = [
+            (rows.dead_letters, "dead-letters causes"),
+            (rows.waiting, "waiting list"),
+            (rows.blocked_keys, "blocked list"),
+            (rows.outbox.dead + rows.outbox.waiting, "outbox list"),
+        ];
+        let pages = names
+            .iter()
+            .map(|name| format!("consumers show {}", line(name)));
+        let lists = lists
+            .into_iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(_, command)| command.to_owned());
+        for command in pages.chain(lists) {
+            text += &format!("\nFor details, run `inbox {command}`.");
+        }
+        text
+    }
+}
+
+pub(super) async fn show_consumer<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    name: &str,
+    output: &mut Output,
+) -> Result<(), AdminError> {
+    let status = Box::pin(admin.status()).await?;
+    let settings = admin
+        .consumers()
+        .await?
+        .into_iter()
+        .find(|it| it.name == name);
+    let settings = settings.ok_or_else(|| AdminError::ConsumerNotFound {
+        name: name.to_owned(),
+    })?;
+    let consumer = status_of(&settings, &status);
+    let status = narrowed(status, name, &consumer);
+    let filter = Filter::new().consumer(name).limit(ROWS.into());
+    let history = admin.history(name, Period::Hour).await?;
+    let causes = admin.dead_letters().causes(&filter).await?;
+    let blocked = admin.messages().blocked(&filter).await?.entries;
+
+    output.print(
+        &(heading(&status, "No alert names this consumer or its sources.")
+            + &sections([tables::consumers(&status)])),
+    );
+    if let Some(error) = &consumer.last_error {
+        let row = [("when", Time(error.at)), ("error", Cell::text(&error.text))];
+        output.print(&record(&Table::new("Last error", "", [row]), Some(width())));
+    }
+    let details = sections([
+        tables::sources(&status),
+        timeline(&history),
+        tables::causes(&causes),
+        tables::blocked(&blocked),
+        tables::subscriptions(&status, &consumer),
+        tables::processes(&status),
+    ]);
+    output.print(details.trim_start());
+    let action = match consumer.state {
+        ConsumerState::Paused => Some("resume"),
+        ConsumerState::BreakerOpen => Some("close-breaker"),
+        _ => None,
+    };
+    if let Some(action) = action {
+        output.print(&format!(
+            "To continue, run `inbox consumers {action} {name}`."
+        ));
+    }
+
+    output.value("installation", status.installation);
+    output.value("alerts", status.alerts);
+    output.value("last_hour", consumer.last_hour());
+    output.value("consumer", consumer);
+    output.value("record", settings);
+    output.value("sources", status.sources);
+    output.value("history", history);
+    output.value("causes", causes);
+    output.value("blocked", blocked);
+    output.value("processes", status.processes);
+    Ok(())
+}
+
+/// Lists the latest points, and those before and at the latest starts, which show the effect of a deploy.
+fn timeline(history: &History) -> Table {
+    let (points, limit) = (&history.points, usize::from(ROWS));
+    let starts = (0..points.len())
+        .rev()
+        .filter(|index| points[*index].starts > 0)
+        .take(limit);
+    let mut shown = BTreeSet::from_iter(starts.flat_map(|index| [index.saturating_sub(1), index]));
+    shown.extend((0..points.len()).rev().take(limit));
+    let rows = shown.into_iter().map(|index| {
+        let point = &points[index];
+        [
+            ("when", Time(point.time)),
+            ("backlog", tables::backlog(point.backlog, false)),
+            (
+                "msg/s",
+                Rate(point.counts.processed as f64 / point.duration.as_secs_f64()),
+            ),
+            ("median", tables::handler_time(point.median)),
+            ("p99", tables::handler_time(point.p99)),
+            ("failures", Number(point.counts.failures)),
+            ("dead letters", Number(point.counts.dead_letters)),
+            (
+                "process starts",
+                if point.starts == 0 {
+                    Empty
+                } else {
+                    Number(point.starts)
+                },
+            ),
+        ]
+    });
+    Table::new("History (recent, and around process starts)", "", rows)
+}
+
+/// Names the installation, and lists the alerts.
+fn heading(status: &Status, when_none: &str) -> String {
+    let mut alerts = grid(Some(width()));
+    for alert in &status.alerts {
+        let age = format::alert_age(alert)
+            .map(|age| format!(" ({age})"))
+            .unwrap_or_default();
+        alerts.add_row([
+            "-".to_owned(),
+            format!(
+                "{}{age}\n{}",
+                format::alert_title(alert),
+                line(&alert.to_string())
+            ),
+        ]);
+    }
+    let summary = match status.alerts.is_empty() {
+        true => when_none.to_owned(),
+        false => format!("Needs attention\n{}", alerts.trim_fmt()),
+    };
+    format!(
+        "Installation: {}\n\n{summary}\n",
+        line(&status.installation)
+    )
+}
+
+fn sections(tables: impl IntoIterator<Item = Table>) -> String {
+    let tables = tables.into_iter().map(Table::without_empty_columns);
+    let used = tables.filter(|table| !table.columns.is_empty());
+    used.map(|table| "\n".to_owned() + &list(&table, Some(width())))
+        .collect()
+}
+
+fn width() -> u16 {
+    terminal_width().unwrap_or(DEFAULT_WIDTH)
+}
