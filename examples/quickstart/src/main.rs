@@ -6,19 +6,20 @@
 //! cargo run -p quickstart -- orders.ndjson         use your own orders, one JSON object per line
 //! cargo run -p quickstart -- -                     read orders from standard input
 //! cargo run -p quickstart -- --crash-after 4       crash between the COMMIT and the ack of the 4th order
-//! cargo run -p quickstart -- --dashboard           then open a dashboard for replaying the dead letters
+//! cargo run -p quickstart -- --dashboard           then keep running, with a dashboard and an incident to solve
 //! ```
 //!
 //! If you run it again, even after a crash, the orders that were already booked are skipped as duplicates.
 //!
 //! This file has the parts that a real service needs: the message, the handler and the builder. `feed.rs` injects the
-//! faults, `orders.rs` reads the input, and `screen.rs` prints the output.
+//! faults, `orders.rs` reads the input, and `screen.rs` prints the output. `--dashboard` runs `shop.rs`.
 
 mod dashboard;
 mod feed;
 mod options;
 mod orders;
 mod screen;
+mod shop;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -46,15 +47,16 @@ struct OrderPlaced {
     amount_cents: i64,
 }
 
-/// The handler's version. `--dashboard` runs the second one, so that replaying a dead letter succeeds.
+/// The service's version. `--dashboard` deploys one after another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
     First,
     WithRefunds,
+    Fixed,
 }
 
 /// Books an order. The inbox commits this once, no matter how often the order is delivered.
-#[inbox_handler(consumer = "billing")]
+#[inbox_handler(consumer = "billing", from = "orders")]
 async fn book(
     order: OrderPlaced,
     tx: &mut Tx<Sqlite>,
@@ -162,11 +164,7 @@ async fn run(options: &Options) -> Result<bool, String> {
         .await
         .map_err(|error| format!("database {}: {error}", options.database.display()))?;
     if options.dashboard {
-        let fixed = Inbox::builder(pool.clone())
-            .source(QUEUE, broker.queue(QUEUE))
-            .register(book::handler())
-            .state(Version::WithRefunds);
-        let shown = dashboard::show(fixed, pool, &options.database, screen).await;
+        let shown = dashboard::show(pool, &options.database, screen).await;
         shown.map_err(|error| format!("cannot serve the dashboard: {error}"))?;
     }
     Ok(is_right)

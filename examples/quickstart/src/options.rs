@@ -13,7 +13,7 @@ usage: quickstart [OPTIONS] [FILE]
                       `-` reads standard input (default: the sample orders)
   --database FILE     the SQLite file, created if missing (default: quickstart.db)
   --crash-after N     abort the process between the COMMIT and the ack of the Nth booked order
-  --dashboard         keep running afterward, with a fixed handler and a dashboard that shows the dead letters
+  --dashboard         keep running afterward, with live traffic, a dashboard and an incident to solve
   --verbose           show every delivery, warning and invalid line
   --help              show this text
 
