@@ -15,7 +15,8 @@ use super::outcome::DecodeError;
 /// to accept tombstones and events without data.
 ///
 /// An error names the field, such as `/items/3/price`, without its value. It cannot point inside a flattened field, or
-/// an enum that is untagged or internally tagged.
+/// an enum that is untagged or internally tagged. The key of a map appears only if it is a single word, and otherwise
+/// as `*`.
 ///
 /// For another encoding, use [`RawBytes`] or `Protobuf`, or implement this trait on a type that does not implement
 /// `Deserialize`.

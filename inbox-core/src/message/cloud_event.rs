@@ -1,7 +1,6 @@
 //! Reads CloudEvents in structured and binary mode (CloudEvents 1.0.2: the JSON format and the protocol bindings).
 
 use std::borrow::Cow;
-use std::marker::PhantomData;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
@@ -10,7 +9,6 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::envelope::{Envelope, UnreadablePayload};
-use super::field::Decoder;
 use super::headers::Headers;
 use super::json;
 
@@ -107,9 +105,7 @@ impl Data {
             /// In version 0.3, this marks `data` as Base64.
             datacontentencoding: Option<String>,
         }
-        let decode: Decoder = |event| json::parse(event, PhantomData::<Event<'_>>).err();
-        let event: Event<'_> = json::parse(event, PhantomData)
-            .map_err(|error| json::explain(event, &error, Some(decode)))?;
+        let event: Event<'_> = json::read(event)?;
         let data = match (event.data, event.data_base64) {
             (None, None) => return Ok(Self::Bytes(Vec::new())),
             (None, Some(text)) => return Self::from_base64(&text),

@@ -2,10 +2,10 @@
 
 use std::marker::PhantomData;
 
-use serde::de::{DeserializeOwned, DeserializeSeed, IgnoredAny};
+use serde::de::{Deserialize, DeserializeSeed, IgnoredAny};
+use serde_path_to_error::{Path, Segment};
 
 use super::envelope::UnreadablePayload;
-use super::field::{self, Decoder};
 
 /// .NET writes this, and RFC 8259, section 8.1, allows a parser to ignore it.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -14,9 +14,13 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const MAX_DEPTH: usize = 128;
 
 /// Decodes a document. An error names the field.
-pub(crate) fn read<T: DeserializeOwned>(document: &[u8]) -> Result<T, UnreadablePayload> {
-    let decode: Decoder = |document| parse(document, PhantomData::<T>).err();
-    parse(document, PhantomData).map_err(|error| explain(document, &error, Some(decode)))
+pub(crate) fn read<'a, T: Deserialize<'a>>(document: &'a [u8]) -> Result<T, UnreadablePayload> {
+    parse(document, PhantomData).map_err(|error| {
+        // Tracking the path allocates for every key, so only a failure pays for it.
+        let mut reader = serde_json::Deserializer::from_slice(without_mark(document));
+        let tracked = serde_path_to_error::deserialize::<_, T>(&mut reader).err();
+        explain(document, &error, tracked.as_ref().map(|it| it.path()))
+    })
 }
 
 /// The error may quote the document, so pass it to [`explain`].
@@ -56,11 +60,11 @@ pub(super) fn check(document: &[u8]) -> Result<(), UnreadablePayload> {
     Ok(())
 }
 
-/// Describes an error of [`parse`]. With a decoder, it also names the field.
+/// Describes an error of [`parse`]. With a path, it also names the field.
 pub(super) fn explain(
     document: &[u8],
     error: &serde_json::Error,
-    decode: Option<Decoder>,
+    path: Option<&Path>,
 ) -> UnreadablePayload {
     // The error's category is no guide: a bad value can precede the damage, and a number for an enum counts as syntax.
     let checked = parse(document, PhantomData::<IgnoredAny>);
@@ -73,14 +77,33 @@ pub(super) fn explain(
         return not_json(document, error);
     }
     let why = without_values(error);
-    // The check limits the depth, and with it the memory for the path.
-    let decode = decode.filter(|_| check(document).is_ok());
-    match decode.map(|decode| field::pointer(document, error, decode)) {
+    match path.map(pointer) {
         Some(pointer) if !pointer.is_empty() => {
             UnreadablePayload::new(format!("`{pointer}`: {why}"))
         }
         _ => why,
     }
+}
+
+/// Formats a path as a JSON pointer.
+///
+/// Serde does not tell a field from the key of a map, which can be an account number or an email address. A key that
+/// is not shaped like a field's name is therefore shown as `*`.
+fn pointer(path: &Path) -> String {
+    let is_name = |key: &str| {
+        let word = key.trim_end_matches(|c: char| c.is_ascii_digit());
+        (1..=64).contains(&word.len())
+            && key.len() - word.len() <= 3
+            && word.chars().all(|c| c.is_alphabetic() || "_-$".contains(c))
+    };
+    let segments = path.iter().map(|segment| match segment {
+        Segment::Seq { index } => format!("/{index}"),
+        Segment::Map { key: name } | Segment::Enum { variant: name } if is_name(name) => {
+            format!("/{name}")
+        }
+        _ => "/*".to_owned(),
+    });
+    segments.collect()
 }
 
 /// Recognizes common formats other than JSON, for which the parser only reports "expected value".

@@ -8,7 +8,6 @@ mod document;
 mod due;
 mod encoding;
 mod envelope;
-mod field;
 mod headers;
 mod id;
 mod identify;

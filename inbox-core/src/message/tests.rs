@@ -371,7 +371,7 @@ fn a_decoding_error_says_what_was_expected_and_not_what_was_found() {
 }
 
 #[test]
-fn a_decoding_error_names_the_field_but_no_key_of_a_map() {
+fn a_decoding_error_names_the_field_but_no_value() {
     use std::collections::BTreeMap;
 
     #[derive(Debug, PartialEq, Deserialize)]
@@ -406,9 +406,9 @@ fn a_decoding_error_names_the_field_but_no_key_of_a_map() {
         (r#"{"parts":[{"count":-1 },{}]}"#, "`/parts/0/count`: "),
         (r#"{"count":-1,"paid":true}"#, "`/count`: "),
         (r#"{"by_card":{"4111":0}}"#, "`/by_card/*`: "),
-        (r#"{"by_card":{"x4111":true}}"#, "`/by_card`: "),
-        (r#"{"by_name":{"4111":"4111"}}"#, "`/by_name/*`: unknown variant"),
-        (r#"{"by_name":{"4111":{"4111":1}}}"#, "`/by_name/*`: unknown variant"),
+        (r#"{"by_card":{"x4111":true}}"#, "`/by_card/*`: "),
+        (r#"{"by_name":{"ada@example.com":"x4111"}}"#, "`/by_name/*`: unknown variant"),
+        (r#"{"by_name":{"x4111":{"Secret":1}}}"#, "`/by_name/*`: unknown variant"),
         (r#"{"by_name":{"4111":[1]}}"#, "`/by_name/*`: "),
         (r#"{"by_name":{"4111":{"Card":{"4111":1}}}}"#, "`/by_name/*/Card`: missing field `cents`"),
         (r#"{"by_name":{"4111":{"Card":{"cents":4111}}}}"#, "`/by_name/*/Card/cents`: "),
