@@ -437,19 +437,22 @@ mod slow {
         let pool = &sandbox.pool;
         let running = billing(pool, sandbox.broker.queue("orders"))
             .register(audit::handler())
+            .circuit_breaker(CircuitBreaker::default().failure_threshold(1))
             .start()
             .await;
         until_alerts(pool, 0, "no inbox is running").await;
         look_at(&browser, &serve(pool).await, &["consumers"]).await;
-        browser.click("Pause", "billing").await;
+        browser.click("billing", "billing").await;
+        browser.click("Pause", "").await;
         browser.sees("which also stops `audit`").await;
         browser.click("Confirm", "").await;
         browser.sees("pause consumer `billing`: done").await;
-        browser.click("Resume", "billing").await;
+        browser.click("Resume", "").await;
         browser.sees("resume consumer `billing`: done").await;
-        browser.click("Close breaker", "audit").await;
+        sandbox.publish(Envelope::new("not JSON").id("m-1"));
+        browser.click("Close breaker", "").await;
         browser.click("Confirm", "").await;
-        browser.sees("breaker of consumer `audit`: done").await;
+        browser.sees("breaker of consumer `billing`: done").await;
         running.stop().await;
     }
 }

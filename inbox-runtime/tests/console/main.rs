@@ -5,6 +5,7 @@
 mod alerts;
 mod browser;
 mod cli;
+mod consumer;
 mod dashboard;
 mod find;
 mod incident;

@@ -7,7 +7,7 @@ use crate::console::format::timestamp;
 use crate::console::table::{Cell, Table};
 use crate::console::tables::consumer_name;
 
-fn cell(cell: &Cell, text: &str) -> Markup {
+pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
     html! {
         @match cell {
             Cell::Empty => span.note { (text) },

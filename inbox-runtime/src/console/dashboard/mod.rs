@@ -1,14 +1,16 @@
 //! The dashboard. It has one route and selects views by query parameter, so its links work under any path.
 
 mod alerts;
-mod chart;
 mod components;
+mod consumer;
 mod find;
 mod frame;
 mod overview;
+mod plot;
 mod request;
 mod router;
 mod security;
+mod sparkline;
 mod submit;
 mod views;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 use maud::{Markup, html};
 
 use super::alerts::alerts;
-use super::chart::{chart, legend};
 use super::components::{section, section_if_any, table};
 use super::frame::is_in_use;
 use super::request::{PageError, PageRequest, Params};
+use super::sparkline::{legend, sparkline};
 use crate::admin::{Admin, ProcessState, Status};
 use crate::console::format::line;
 use crate::console::table::Cell;
@@ -38,7 +38,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
         }
         (tiles(status))
         h2 { (consumers.title) }
-        (table(&consumers, None, |row| chart(&charts[row].minutes)))
+        (table(&consumers, None, |row| sparkline(&charts[row].minutes)))
         @if !charts.is_empty() { (legend()) }
         (section_if_any(&tables::sources(status)))
         (section_if_any(&tables::audit_log(&changes)))

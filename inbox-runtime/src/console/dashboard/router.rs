@@ -24,6 +24,9 @@ use crate::admin::{Admin, Status};
 use crate::console::format::line;
 use crate::db::InboxDatabase;
 
+const STYLE: &str = concat!(include_str!("style.css"), include_str!("consumer.css"));
+const SCRIPT: &str = concat!(include_str!("live.js"), include_str!("plot.js"));
+
 const MAX_FORM_BYTES: usize = 16 << 10;
 
 type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
@@ -171,8 +174,8 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         let status = match params.get("view") {
             // An action does not wait for the status.
             _ if request.method == Method::POST => None,
-            Some("style") => return file("text/css", include_str!("style.css")),
-            Some("script") => return file("text/javascript", include_str!("live.js")),
+            Some("style") => return file("text/css", STYLE),
+            Some("script") => return file("text/javascript", SCRIPT),
             _ => Some(Box::pin(self.admin.status()).await.map(Arc::new)),
         };
         if let Some(Ok(status)) = &status {

@@ -5,7 +5,8 @@ use inbox_core::Envelope;
 use maud::{Markup, html};
 
 use super::alerts::resolved_here;
-use super::components::{button, button_for, record, section_if_any, selectable, table};
+use super::components::{button, record, section_if_any, selectable, table};
+use super::consumer::{consumer, consumers};
 use super::find::find;
 use super::frame::frame;
 use super::overview::{overview, system};
@@ -54,7 +55,8 @@ pub(super) async fn show<Db: InboxDatabase>(
         (Some("causes"), _) => causes(admin, request).await?,
         (Some("waiting"), None) => waiting(admin, request).await?,
         (Some("waiting"), Some(id)) => waiting_message(admin, request, id).await?,
-        (Some("consumers"), _) => consumers(admin, request).await?,
+        (Some("consumers"), _) => consumers(admin, status).await?,
+        (Some("consumer"), _) => Box::pin(consumer(admin, request, status)).await?,
         (Some("find"), _) => find(admin, request).await?,
         (Some("outbox"), _) => outbox(admin, request).await?,
         _ => {
@@ -91,23 +93,6 @@ pub(super) async fn show<Db: InboxDatabase>(
         _ => true,
     };
     Ok(frame(request, &title, is_live, &content))
-}
-
-async fn consumers<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
-    let records = admin.consumers().await?;
-    let list = tables::consumer_records(&records).without_empty("partitioned from");
-    let content = html! {
-        div.heading { h1 { (list.title) } }
-        (table(&list, None, |row| html! {
-            @let name = Some(&*records[row].name);
-            @match records[row].paused_at {
-                Some(_) => (button_for(request, "Resume", "resume-consumer", name)),
-                None => (button_for(request, "Pause", "pause-consumer", name)),
-            }
-            (button_for(request, "Close breaker", "close-breaker", name))
-        }))
-    };
-    Ok(("Consumers".to_owned(), content))
 }
 
 async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {

@@ -21,7 +21,7 @@ fn parts(minute: &MessageCounts) -> [u64; 3] {
     ]
 }
 
-pub(super) fn chart(minutes: &[MessageCounts]) -> Markup {
+pub(super) fn sparkline(minutes: &[MessageCounts]) -> Markup {
     let totals = minutes
         .iter()
         .map(|minute| parts(minute).into_iter().fold(0, u64::saturating_add));
