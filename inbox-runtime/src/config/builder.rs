@@ -820,7 +820,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// The alert appears when the backlog divided by the throughput stays above this time for twelve [report
     /// intervals](Self::report_interval). It does not affect this process's [health](crate::Monitor::health). If a
-    /// consumer's processes disagree, the lowest threshold applies.
+    /// consumer's processes disagree, the lowest threshold applies. The count of due messages stops at 100,000, so a
+    /// consumer is also behind if that many are due for this long.
     ///
     /// Defaults to 5 minutes, and must be between 100 milliseconds and 7 days.
     ///

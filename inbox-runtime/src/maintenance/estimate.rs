@@ -111,9 +111,19 @@ impl Load {
         self.unknown > 0 || self.is_capped
     }
 
+    /// Returns how long this load may last without an alert, or `None` if it may last forever.
+    fn tolerance(&self) -> Option<Duration> {
+        let limits = self.limits?;
+        if self.wait > limits.behind_threshold {
+            return Some(limits.window);
+        }
+        // Any amount of work may be hidden behind a capped count, so only time tells.
+        self.is_capped
+            .then(|| limits.behind_threshold.max(limits.window))
+    }
+
     fn is_excessive(&self) -> bool {
-        self.limits
-            .is_some_and(|it| self.wait > it.behind_threshold)
+        self.tolerance().is_some()
     }
 
     fn is_normal(&self) -> bool {
@@ -137,7 +147,7 @@ pub(crate) struct Trend {
     samples: Vec<(SystemTime, u64)>,
     /// The first and the latest time at which the load was excessive.
     excess: Option<(SystemTime, SystemTime)>,
-    /// Whether the excess has lasted for a window.
+    /// Whether the excess has outlasted its tolerance.
     is_sustained: bool,
 }
 
@@ -172,10 +182,10 @@ impl Trend {
         {
             (self.excess, self.is_sustained) = (None, false);
         }
-        if load.is_excessive() {
+        if let Some(tolerance) = load.tolerance() {
             let since = self.excess.map_or(now, |(since, _)| since.min(now));
             self.excess = Some((since, now));
-            self.is_sustained |= elapsed(since, now) >= window;
+            self.is_sustained |= elapsed(since, now) >= tolerance;
         }
     }
 

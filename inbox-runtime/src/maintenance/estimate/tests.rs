@@ -78,6 +78,7 @@ fn a_steady_backlog_is_judged_by_the_time_that_it_takes() {
     ] {
         assert_eq!(after(120, |_| load), expected, "{case}");
     }
+    assert_eq!(after(300, |_| stored(fast, busy(cap, 1e3))).0, Some(0));
     assert_eq!(inline(UNKNOWN).backlog(), None);
     assert_eq!(stored(UNKNOWN, fast).backlog(), Some(2_000));
 }
