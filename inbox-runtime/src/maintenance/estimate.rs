@@ -158,7 +158,9 @@ impl Trend {
         if load.unknown != self.load.unknown || self.load.is_capped || self.load.is_normal() {
             self.samples.clear();
         }
-        self.samples.retain(|(at, _)| *at < now);
+        // What arrived while no process was running says nothing about the current pace.
+        self.samples
+            .retain(|(at, _)| *at < now && elapsed(*at, now) / 2 < window);
         let outside = self
             .samples
             .partition_point(|(at, _)| elapsed(*at, now) >= window);

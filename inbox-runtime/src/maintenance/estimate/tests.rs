@@ -121,3 +121,15 @@ fn the_alert_clears_immediately_and_keeps_its_start_through_an_interruption() {
         assert_eq!(after(end + 60, load).0, Some(since), "{case}");
     }
 }
+
+#[test]
+fn the_growth_during_downtime_does_not_hide_that_it_is_catching_up() {
+    let mut trend = Trend::default();
+    for (second, count) in [(0, 500), (3_600, 2_200), (3_620, 2_000)] {
+        trend.observe(
+            UNIX_EPOCH + Duration::from_secs(second),
+            inline(busy(count, 10.0)),
+        );
+    }
+    assert_eq!(trend.catch_up(), In(seconds(200.0)));
+}
