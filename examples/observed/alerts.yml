@@ -55,6 +55,7 @@ groups:
         annotations:
           summary: "A message has waited for {{ $value | humanizeDuration }}. Run `inbox waiting list`."
 
+      # Keep the limit at or above twice the purge interval.
       - alert: InboxTablesGrow
         expr: max by (job, db_collection_name) (inbox_table_purge_lag_seconds) > 3600
         for: 15m

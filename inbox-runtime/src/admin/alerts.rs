@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use super::{Admin, AdminError, ProcessState, Status, TableStats};
+use super::{Admin, AdminError, TableStats};
 use crate::db::{
     InboxDatabase, OutboxSize, StatisticsRows, StoredMessage, Timestamped, Unfinished,
 };
@@ -16,7 +16,7 @@ use crate::wording::{count_of, format_duration, list};
 const MAX_LAG: Duration = Duration::from_mins(5);
 const MAX_DELAY: Duration = Duration::from_hours(1);
 
-/// How long a row may be expired without an alert.
+/// How long a row may be expired without an alert, unless the purge runs rarely.
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
 
 impl<Db: InboxDatabase> Admin<Db> {
@@ -227,14 +227,16 @@ const fn is_in_tables(kind: AlertKind) -> bool {
 }
 
 /// Finds consumers without a process, and tables without any. `reports` must be sorted newest first.
-pub(super) fn not_running(status: &Status, reports: &[Timestamped<ProcessReport>]) -> Vec<Alert> {
+pub(super) fn not_running(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> Vec<Alert> {
+    let is_present =
+        |it: &Timestamped<ProcessReport>| it.is_running(now) || it.has_just_stopped(now);
     let mut alerts = Vec::new();
-    for (name, consumer) in &status.consumers {
+    for name in BTreeSet::from_iter(reports.iter().flat_map(|it| it.report.consumers.keys())) {
         let mut own = reports
             .iter()
             .filter(|it| it.report.consumers.contains_key(name));
         if !name.is_empty()
-            && consumer.processes == 0
+            && !own.clone().any(is_present)
             && let Some(last) = own.next()
         {
             let since = Some(last.written_at);
@@ -245,12 +247,7 @@ pub(super) fn not_running(status: &Status, reports: &[Timestamped<ProcessReport>
             alerts.push(about(name, AlertKind::NotRunning, since, detail));
         }
     }
-    if alerts.is_empty()
-        && status
-            .processes
-            .iter()
-            .all(|it| it.state != ProcessState::Running)
-    {
+    if alerts.is_empty() && !reports.iter().any(is_present) {
         let since = reports.first().map(|it| it.written_at);
         let detail = "no inbox is running on these tables, or it has not reported yet".to_owned();
         alerts.push(Alert::new(
@@ -263,9 +260,19 @@ pub(super) fn not_running(status: &Status, reports: &[Timestamped<ProcessReport>
     alerts
 }
 
-pub(super) fn purge_behind(tables: &[TableStats], measured_at: SystemTime) -> Option<Alert> {
+pub(super) fn purge_behind(
+    tables: &[TableStats],
+    measured_at: SystemTime,
+    reports: &[Timestamped<ProcessReport>],
+) -> Option<Alert> {
+    // Jitter and restarts stretch the time between two runs.
+    let interval = reports
+        .iter()
+        .filter_map(|it| it.report.purge_interval)
+        .min();
+    let limit = MAX_PURGE_LAG.max(interval.unwrap_or_default().saturating_mul(2));
     let table = tables.iter().max_by_key(|table| table.purge_lag)?;
-    let lag = table.purge_lag.filter(|lag| *lag > MAX_PURGE_LAG)?;
+    let lag = table.purge_lag.filter(|lag| *lag > limit)?;
     let detail = format!(
         "the purge is more than an hour behind in `{}`; check that a process purges, or run `inbox purge`",
         table.name

@@ -7,7 +7,7 @@ use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_w
 use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
 use crate::maintenance::reporter::measure;
-use crate::maintenance::reports::{ProcessReport, TablesReport, elapsed};
+use crate::maintenance::reports::{ProcessReport, TablesReport};
 use crate::observe::Alert;
 use crate::settings::Subscription;
 
@@ -132,6 +132,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     pub async fn status(&self) -> Result<Status, AdminError> {
         let node_alert = self.node_alert().await?;
         let now = self.now().await?;
+        let mut reports = self.reports::<ProcessReport>(u32::MAX).await?;
+        reports.retain(|it| it.age(now) < ProcessReport::LIFETIME);
         let counting = self.read(|conn, statements| {
             Box::pin(async move {
                 StatisticsRows::<Db>::new(conn, *statements)
@@ -143,8 +145,6 @@ impl<Db: InboxDatabase> Admin<Db> {
             Err(_) if node_alert.is_some() => (Vec::new(), now),
             stats => stats?,
         };
-        let mut reports = self.reports(u32::MAX).await?;
-        reports.retain(|it| elapsed(it.written_at, now) < ProcessReport::LIFETIME);
         let running = running_reports(&reports, now);
         let activity = Box::pin(self.activity(&reports, now)).await?;
         let mut status = Status {
@@ -161,14 +161,14 @@ impl<Db: InboxDatabase> Admin<Db> {
         let found = [
             Vec::from_iter(node_alert),
             self.gap_alerts().await?,
-            not_running(&status, &reports),
+            not_running(&reports, now),
             activity.alerts,
             partly_deployed(&running),
             self.unfinished_alerts(&status.unfinished, &running, now)
                 .await?,
             self.consumer_alerts(&running).await?,
             self.waiting_alerts(&running).await?,
-            Vec::from_iter(purge_behind(&status.tables, measured_at)),
+            Vec::from_iter(purge_behind(&status.tables, measured_at, &reports)),
         ];
         status.alerts = merge(found.concat(), &running);
         Ok(status)
@@ -307,7 +307,7 @@ impl Status {
                     *is_used.entry(subscription).or_insert(false) |= *deliveries > 0;
                 }
             }
-            if elapsed(*written_at, now) < MAX_AGE {
+            if row.age(now) < MAX_AGE {
                 self.processes.push(ProcessStatus {
                     name: report.process.clone(),
                     state,

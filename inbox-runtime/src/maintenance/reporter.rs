@@ -17,11 +17,9 @@ use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
 use super::reports::{ProcessReport, TablesReport, elapsed};
 use super::snapshot::Snapshot;
-use crate::connection::{Checkout, with_timeout};
+use crate::connection::{Checkout, read, with_timeout};
 use crate::context::Context;
-use crate::db::{
-    InboxDatabase, Report as _, ReportRows, StatisticsRows, Subscriptions, read_expiries,
-};
+use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Subscriptions, read_expiries};
 use crate::observe::{AlertKind, Condition, Counts, HAS_METRICS, Subject, record_table_stats};
 use crate::process::Registered;
 
@@ -69,6 +67,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             behind_threshold: cx.settings.behind_threshold,
             window: interval * REPORTS_PER_WINDOW,
         };
+        let purge_interval = cx.settings.retention.purge.map(|it| it.interval);
         Self {
             cx,
             interval,
@@ -76,6 +75,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             report: ProcessReport {
                 process: process_name(),
                 limits,
+                purge_interval,
                 inline,
                 leases,
                 queues,
@@ -176,30 +176,40 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
     }
 
-    /// Updates the history and the trends, unless another process has done so within the interval.
-    async fn merge_reports(&self) -> sqlx::Result<()> {
+    /// Commits the turn before the work begins. Behind a pooler, every other process would otherwise wait for its row.
+    async fn take_turn<R: Report>(&self, time: Duration) -> sqlx::Result<bool> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
-        let (turn, mut conn) = cx
+        let (_turn, mut conn) = cx
             .write_permit_with(Checkout::new(&cx.pool, statements))
             .await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        if !rows
-            .take_turn::<Checkpoint>("", self.report.limits.window)
-            .await?
-        {
-            return conn.finish().await;
+        let is_ours = rows.take_turn::<R>("", time).await?;
+        conn.finish().await?;
+        Ok(is_ours)
+    }
+
+    /// Updates the history and the trends, unless another process has done so within the interval.
+    async fn merge_reports(&self) -> sqlx::Result<()> {
+        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
+        let time = self.report.limits.window.min(REPORT_TIMEOUT);
+        if !self.take_turn::<Checkpoint>(time).await? {
+            return Ok(());
         }
-        drop(turn);
         let begun = Instant::now();
-        let stored = rows.all::<Checkpoint>(1).await?.pop();
+        let reading = read(&cx.pool, statements, |conn, statements| {
+            Box::pin(async move {
+                let mut rows = ReportRows::<Db>::new(conn, *statements);
+                let stored = rows.all::<Checkpoint>(1).await?.pop();
+                let trends = rows.latest::<Trends>().await?;
+                let reports = rows.all::<ProcessReport>(u32::MAX).await?;
+                let now = Db::now(conn).await?;
+                let due = StatisticsRows::<Db>::new(conn, *statements).due().await?;
+                Ok((stored, trends, reports, now, due))
+            })
+        });
+        let (stored, mut earlier, reports, now, due) = reading.await?;
         let (version, checkpoint) = stored.map(|it| (it.written_at, it.report)).unzip();
         let mut checkpoint = checkpoint.unwrap_or_default();
-        let mut earlier: Trends = rows.latest().await?;
-        let reports = rows.all(u32::MAX).await?;
-        let now = Db::now(conn.get()).await?;
-        let due = StatisticsRows::<Db>::new(conn.get(), statements)
-            .due()
-            .await?;
 
         let (ended, mut trends) = (checkpoint.merge(&reports), Trends::new());
         for (name, consumer) in Fleet::new(&reports, &due, now).consumers {
@@ -210,10 +220,17 @@ impl<Db: InboxDatabase> Reporter<Db> {
             trends.insert(name.to_owned(), trend);
         }
 
-        // The next turn is due just before this process's next report, or later if counting is expensive.
+        // The next turn follows the process that reports most often, or comes later if counting is expensive.
+        let running = reports.iter().filter(|it| it.is_running(now));
+        let window = running
+            .map(|it| it.report.limits.window)
+            .min()
+            .unwrap_or_default();
         let next_in =
-            (begun.elapsed() * 20).clamp(self.interval * 9 / 10, self.report.limits.window / 2);
-        let _turn = cx.write_permit().await;
+            (begun.elapsed() * 20).clamp(window / REPORTS_PER_WINDOW * 9 / 10, window / 2);
+        let (_turn, mut conn) = cx
+            .write_permit_with(Checkout::new(&cx.pool, statements))
+            .await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
         // If the checkpoint is not written after these, the next turn writes them again.
         for bucket in &ended {
@@ -258,19 +275,14 @@ impl<Db: InboxDatabase> Reporter<Db> {
     async fn update_table_stats(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let time = self.interval * (REPORTS_PER_MEASUREMENT - 1);
-        let (turn, mut conn) = cx
-            .write_permit_with(Checkout::new(&cx.pool, statements))
-            .await?;
+        let is_ours = self.take_turn::<TablesReport>(MEASUREMENT_TIMEOUT).await?;
+        let mut conn = Checkout::new(&cx.pool, statements).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        let is_ours = rows
-            .take_turn::<TablesReport>("", MEASUREMENT_TIMEOUT)
-            .await?;
         let mut stats = rows
             .all::<TablesReport>(1)
             .await?
             .pop()
             .map(|row| row.report);
-        drop(turn);
         self.update_gap_alerts(rows.gap_alerts().await?);
         if is_ours {
             let begun = Instant::now();

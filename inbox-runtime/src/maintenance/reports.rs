@@ -23,6 +23,8 @@ pub(crate) struct ProcessReport {
     pub(crate) sources: BTreeMap<String, bool>,
     pub(crate) namespace: Option<String>,
     pub(crate) has_relay: bool,
+    /// `None` if the process does not purge.
+    pub(crate) purge_interval: Option<Duration>,
     pub(crate) alerts: Vec<Alert>,
     /// Messages without a handler are listed under an empty name.
     pub(crate) consumers: BTreeMap<String, ConsumerReport>,
@@ -60,7 +62,18 @@ impl Timestamped<ProcessReport> {
         let max_age = |next: Duration| next.saturating_mul(3).max(Duration::from_secs(30));
         self.report
             .next_in
-            .is_some_and(|next| elapsed(self.written_at, now) <= max_age(next))
+            .is_some_and(|next| self.age(now) <= max_age(next))
+    }
+
+    /// Returns `true` if the process has stopped so recently that its successor may not have reported yet.
+    pub(crate) fn has_just_stopped(&self, now: SystemTime) -> bool {
+        self.report.next_in.is_none() && self.age(now) < self.report.limits.window / 2
+    }
+
+    /// A report from the future ages too, or a killed process would seem to run after the clock was set back.
+    pub(crate) fn age(&self, now: SystemTime) -> Duration {
+        now.duration_since(self.written_at)
+            .unwrap_or_else(|ahead| ahead.duration())
     }
 }
 

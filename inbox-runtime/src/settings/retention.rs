@@ -242,7 +242,7 @@ impl Partitions {
 pub struct PurgePolicy {
     pub(crate) rows: u32,
     pub(crate) pause: Duration,
-    interval: Duration,
+    pub(crate) interval: Duration,
 }
 
 impl Default for PurgePolicy {
@@ -285,7 +285,6 @@ impl PurgePolicy {
     }
 
     /// Sets the time between runs, from 1 second to 1 day, with 10% jitter. Defaults to 1 minute.
-    /// With an hour or more, [`PurgeBehind`](crate::monitor::AlertKind::PurgeBehind) is raised between runs.
     ///
     /// The first run starts after 10% to 20% of the interval. A run ends when no expired rows are left, or when
     /// another process is purging.

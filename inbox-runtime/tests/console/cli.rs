@@ -249,6 +249,12 @@ on_each_database_tiered!(
         );
 
         incident.running.stop().await;
+        let then = Db::in_seconds(-60);
+        Db::run(
+            &incident.sandbox.pool,
+            &format!("UPDATE inbox_reports SET written_at = {then}"),
+        )
+        .await;
         let status = asked(url, "status", 1).await;
         assert!(
             status["alerts"]

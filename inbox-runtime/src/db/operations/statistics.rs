@@ -11,7 +11,7 @@ use inbox_core::TableKind;
 use super::retention::{Expiry, PurgeTarget, is_needed};
 use crate::db::database::Storage;
 use crate::db::driver::dialect::{Dialect, age, count_up_to, time_literal};
-use crate::db::driver::query::{Query, one_row};
+use crate::db::driver::query::{Query, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
@@ -130,7 +130,13 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
     }
 
     /// Counts each recorded consumer's messages that only wait for their turn, up to [`OutboxSize::MAX_COUNT`].
+    ///
+    /// This needs a transaction, and changes the planner's settings for the rest of it.
     pub(crate) async fn due(&mut self) -> sqlx::Result<BTreeMap<String, u64>> {
+        // With a large backlog, PostgreSQL would spend as long compiling the count as running it.
+        if !Db::BY_INDEX.is_empty() {
+            run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
+        }
         let names = Query::<Db>::new(format!(
             "SELECT consumer_name FROM {}",
             self.tables.consumers
@@ -178,7 +184,8 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
              moving AS (SELECT ordering_key AS moving_key FROM due \
                  UNION SELECT ordering_key FROM claimed WHERE {is_ours}), \
              queued AS (SELECT next_attempt_at FROM moving CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
-             SELECT (SELECT count(*) FROM due) + (SELECT count(*) FROM queued WHERE {is_due})"
+             SELECT count(*) + CASE WHEN count(*) < {MAX_COUNT} \
+                 THEN (SELECT count(*) FROM queued WHERE {is_due}) ELSE 0 END FROM due"
         )
     }
 

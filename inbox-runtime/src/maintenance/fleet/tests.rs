@@ -37,6 +37,8 @@ fn report(
 #[test]
 fn a_queue_is_counted_once_and_a_stale_count_is_unknown() {
     let reports = [
+        // This process was killed before the clock was set back.
+        report(900, "billing", "orders", "`a` on x:1,2", 0),
         report(100, "billing", "renamed", "`a` on x:1,2", 980),
         report(99, "billing", "orders", "`a` on x:2,3", 2_000),
         report(98, "mail", "orders", "`b` on x:1", 40),

@@ -144,7 +144,8 @@ pub enum AlertKind {
     /// Fault: the database rejected a statement of the relay.
     RelayFailed,
 
-    /// `Admin` found no running process for a consumer that ran in the last hour, or else none at all.
+    /// `Admin` found no running process for a consumer that ran in the last hour, or else none at all. After a
+    /// shutdown, a new process has six [report intervals](crate::InboxBuilder::report_interval) to take over.
     NotRunning,
     /// `Admin` found a consumer whose backlog would take [too long](crate::InboxBuilder::behind_threshold) at its
     /// current throughput.
@@ -164,7 +165,8 @@ pub enum AlertKind {
     MessageDelayed,
     /// `Admin` found a message that will block its ordering key for more than an hour.
     MessageBlocking,
-    /// `Admin` found rows that expired more than an hour ago.
+    /// `Admin` found rows that expired more than an hour ago, and more than two
+    /// [purge intervals](crate::PurgePolicy::interval) ago.
     PurgeBehind,
 
     /// A newer version reported a kind that this one does not know. The rest of the alert is intact.

@@ -357,6 +357,31 @@ async fn a_stored_backlog_is_overdue_only_while_it_stands_still() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn neither_the_gap_in_a_deploy_nor_a_daily_purge_raises_an_alert() {
+    let sandbox = Postgres::fresh(4).await;
+    let daily = PurgePolicy::default().interval(Duration::from_hours(24));
+    let inbox = service(&sandbox, Script::default())
+        .report_interval(MINUTE)
+        .retention(Retention::default().purge(daily))
+        .register(pay::handler());
+    let running = inbox.start().await;
+    sandbox.deliver(order("m-1")).await;
+    running.stop().await;
+    let expired =
+        "UPDATE inbox_processed_messages SET received_at = now() - interval '15 days 20 hours'";
+    sandbox.run(expired).await;
+    let status = sandbox.admin().await.status().await.unwrap();
+    assert!(
+        status.tables[0].purge_lag > Some(120 * MINUTE),
+        "{status:?}"
+    );
+    assert_eq!(status.alerts, []);
+    // A process that reports more often need not wait for this one's interval.
+    let turn = "inbox_reports WHERE kind = 'checkpoint' AND expires_at <= now()";
+    assert_eq!(sandbox.count(turn).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn expired_rows_raise_an_alert_until_they_are_purged() {
     let sandbox = Postgres::fresh(4).await;
     let inbox = service(&sandbox, Script::default())
