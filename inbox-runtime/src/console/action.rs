@@ -107,8 +107,8 @@ impl Action {
         admin: &Admin<Db>,
     ) -> Result<Option<Confirmation>, AdminError> {
         let count = self.count(admin).await?;
-        let letters = admin.dead_letters();
         let counted = |noun| format!("{count} {noun}{}", plural(count));
+        let letters = |filter| describe_letters(admin, filter, count);
         let text = match self {
             Self::Rows(action, ids) => match action.describe(admin, ids).await? {
                 Some(text) => text,
@@ -126,28 +126,18 @@ impl Action {
                 "close the circuit breakers of `{name}`, and dead-letter the messages that still fail, including one \
                  that holds a source to keep its order"
             ),
-            Self::ReplayAll(filter) => format!(
-                "replay {} ({})",
-                counted("dead letter"),
-                letters.describe(filter).await?
-            ),
+            Self::ReplayAll(filter) => format!("replay {}", letters(filter).await?),
             Self::ForceReplayAll(filter) => format!(
-                "replay {} ({}) although claims may have expired, which may apply messages twice",
-                counted("dead letter"),
-                letters.describe(filter).await?
+                "replay {} although claims may have expired, which may apply messages twice",
+                letters(filter).await?
             ),
-            Self::DiscardAll(filter) => {
+            Self::DiscardAll(filter) => format!("permanently delete {}", letters(filter).await?),
+            Self::ForgetAll(filter) => {
                 format!(
-                    "permanently delete {} ({})",
-                    counted("dead letter"),
-                    letters.describe(filter).await?
+                    "permanently delete {}, {FORGETTING}",
+                    letters(filter).await?
                 )
             }
-            Self::ForgetAll(filter) => format!(
-                "permanently delete {} ({}), {FORGETTING}",
-                counted("dead letter"),
-                letters.describe(filter).await?
-            ),
             Self::RetryAllNow(filter) => {
                 format!("retry {} now ({filter})", counted("waiting message"))
             }
@@ -407,4 +397,17 @@ async fn purge_confirmation<Db: InboxDatabase>(
 
 const fn or_more(is_capped: bool) -> &'static str {
     if is_capped { " or more" } else { "" }
+}
+
+/// Describes a selection of dead letters, with the beginning of its cause's text in place of the id.
+async fn describe_letters<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+    count: u64,
+) -> Result<String, AdminError> {
+    let mut shown = filter.clone();
+    if let Some(text) = admin.dead_letters().cause_text(filter).await? {
+        shown = shown.cause(format!("{text:.200}"));
+    }
+    Ok(format!("{count} dead letter{} ({shown})", plural(count)))
 }

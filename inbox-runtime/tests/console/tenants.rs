@@ -215,7 +215,8 @@ on_each_database_tiered!(
         );
         booked(&incident, "acme", &["bad-1"]).await;
         let log = incident.sandbox.admin().await.audit_log(1).await.unwrap();
-        assert!(log[0].action.contains("the account * is closed"), "{log:?}");
+        // An error's text would outlive `erase` there.
+        assert!(log[0].action.contains(&largest), "{log:?}");
 
         let set = format!(
             "first_failed_at = {0}, last_failed_at = {0}",

@@ -174,6 +174,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 
     /// Returns the text of the cause that a filter selects, or `None` if it selects no known cause.
+    ///
+    /// The text can quote a message, so it must stay out of the audit log, which is never erased.
+    #[cfg(feature = "dashboard")]
     pub(crate) async fn cause_text(&self, filter: &Filter) -> Result<Option<String>, AdminError> {
         let Some(id) = &filter.cause else {
             return Ok(None);
@@ -183,14 +186,6 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
                 Box::pin(DeadLetterRows::<Db>::new(conn, statements).pattern(id))
             })
             .await
-    }
-
-    /// Formats a filter for people, with the beginning of its cause's text in place of the id.
-    pub(crate) async fn describe(&self, filter: &Filter) -> Result<String, AdminError> {
-        Ok(match self.cause_text(filter).await? {
-            Some(text) => filter.clone().cause(format!("{text:.200}")).to_string(),
-            None => filter.to_string(),
-        })
     }
 
     /// Returns a dead letter with its payload, headers and properties, byte for byte.
@@ -422,10 +417,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Ok(entry.reason != DeadLetterReason::Late.as_str()
                 && self.replay_one(entry.id, by, force).await? == ReplayOutcome::Queued)
         };
-        let selection = self.describe(filter).await?;
         let action = match force {
-            Force::No => format!("replay dead letters ({selection})"),
-            Force::Yes => format!("force-replay dead letters ({selection})"),
+            Force::No => format!("replay dead letters ({filter})"),
+            Force::Yes => format!("force-replay dead letters ({filter})"),
         };
         let work = self.for_each(filter, progress, replay);
         self.admin
@@ -503,8 +497,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
                 result => result.map(|()| true),
             }
         };
-        let selection = self.describe(filter).await?;
-        let action = format!("{} dead letters ({selection})", record.verb());
+        let action = format!("{} dead letters ({filter})", record.verb());
         let work = self.for_each(filter, progress, discard);
         self.admin
             .audited(by, action, work, ToString::to_string)
