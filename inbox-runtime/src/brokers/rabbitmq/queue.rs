@@ -18,14 +18,15 @@ use super::declaration::{
 /// More than the number of settings that a queue can have.
 const MAX_GUESSES: usize = 32;
 
-/// Returns the number of ready messages. If the queue does not exist, the server closes the channel.
-pub(super) async fn count_ready(channel: &Channel, queue: ShortString) -> lapin::Result<u32> {
+/// Counts a queue's ready messages and consumers. If it does not exist, the server closes the channel.
+pub(super) async fn counts(channel: &Channel, queue: ShortString) -> lapin::Result<lapin::Queue> {
     let passive = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
     };
-    let declaring = channel.queue_declare(queue, passive, FieldTable::default());
-    Ok(declaring.await?.message_count())
+    channel
+        .queue_declare(queue, passive, FieldTable::default())
+        .await
 }
 
 #[derive(Debug)]
@@ -61,7 +62,7 @@ impl Queue {
         let mut queue = Self::guess(name, expected);
         let name = short(name).map_err(SourceError::new)?;
         let mut channel = queue.channel(connection).await?;
-        match count_ready(&channel, name.clone()).await {
+        match counts(&channel, name.clone()).await {
             Ok(_) => queue.exists = true,
             Err(error) if is_soft(&error, &AMQPSoftError::NOTFOUND) => return Ok(queue),
             Err(error) => return Err(queue.unchecked(&error)),

@@ -15,7 +15,7 @@ use super::amqp::{reason, short};
 use super::assignment;
 use super::broker::RabbitMq;
 use super::declaration::{Declaration, QueueKind, UNLIMITED};
-use super::queue::{Queue, count_ready};
+use super::queue::{Queue, counts};
 use super::renewal::Renewal;
 use crate::brokers::common::{IdleConnection, identifies_by_key, sole_reader};
 
@@ -465,9 +465,16 @@ impl Source for RabbitMqSource {
             Ok((connection, channel))
         };
         let (connection, channel) = self.depth_connection.take_or(connecting).await?;
-        let ready = count_ready(&channel, name).await.map_err(failed)?;
+        let queue = counts(&channel, name).await.map_err(failed)?;
         self.depth_connection.put((connection, channel));
-        Ok(QueueDepth::Ready(ready.into()))
+        // The server reports two zeros instead of an error if a quorum queue's leader takes more than 250 ms.
+        if queue.message_count() == 0 && queue.consumer_count() == 0 {
+            return Err(SourceError::new(format!(
+                "the queue `{}` is either empty and without consumers, or its leader did not respond",
+                self.queue
+            )));
+        }
+        Ok(QueueDepth::Ready(queue.message_count().into()))
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {

@@ -9,7 +9,7 @@ use inbox_guarantees::{
     BuilderExt as _, TestDatabase as _, environment, nats, order, rabbitmq, redis,
 };
 use inbox_runtime::BoxError;
-use inbox_runtime::adapter::Source;
+use inbox_runtime::adapter::{QueueDepth, Source};
 use inbox_runtime::brokers::{Endpoint, Nats, Publisher, QueueKind, RabbitMq, Redis};
 use serde_json::json;
 use sqlx::Sqlite;
@@ -114,6 +114,15 @@ async fn rabbitmq_is_reached_behind_a_dead_and_a_frozen_node() {
     published.unwrap();
     until_billed(&sandbox, "m-1").await;
     running.stop().await;
+}
+
+#[tokio::test]
+async fn the_counts_that_rabbitmq_reports_without_a_leader_are_not_a_backlog_of_zero() {
+    let queue = rabbitmq::TestQueue::new(QueueKind::Classic).await;
+    let source = queue.source();
+    assert!(source.queue_depth().await.is_err());
+    queue.publish(order("m-1")).await;
+    assert_eq!(source.queue_depth().await.unwrap(), QueueDepth::Ready(1));
 }
 
 #[tokio::test]
