@@ -22,6 +22,9 @@ use crate::brokers::common::{IdleConnection, deleted_unread, lock, sole_reader};
 
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
+/// How long the inbox waits for a gap or a queue depth. Every server must get its turn within this time.
+const CHECK_LIMIT: Duration = Duration::from_secs(5);
+
 /// A source that reads from a durable pull consumer of a JetStream stream.
 ///
 /// Created by [`Nats::consumer`]. The source uses its own connection. If that connection is lost, the inbox reopens
@@ -369,7 +372,8 @@ impl Source for JetStreamSource {
     }
 
     async fn gap(&self) -> Result<Option<Gap>, SourceError> {
-        let (id, connection) = (&self.consumer, self.broker.connect().await?);
+        let id = &self.consumer;
+        let connection = self.broker.connect_from(0, CHECK_LIMIT).await?;
         let failed =
             |error| SourceError::new(format!("cannot read the position of the {id} ({error})"));
         // The stream comes first, so that a message that is delivered and removed in between is not a loss.
@@ -429,7 +433,8 @@ impl Source for JetStreamSource {
 
     async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
         let id = &self.consumer;
-        let connection = self.depth_connection.take_or(self.broker.connect()).await?;
+        let connecting = self.broker.connect_from(0, CHECK_LIMIT);
+        let connection = self.depth_connection.take_or(connecting).await?;
         let consumer = connection.consumer_info(id).await.map_err(|error| {
             SourceError::new(format!("cannot count the messages of the {id} ({error})"))
         })?;

@@ -1,4 +1,4 @@
-//! After a timeout, a publisher leaves a node that has frozen without closing its connections.
+//! Publishers and sources get past a node that has frozen without closing its connections.
 
 use std::future::{Ready, ready};
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::{
-    BuilderExt as _, TestDatabase as _, environment, nats, order, rabbitmq, redis,
+    BuilderExt as _, TestDatabase as _, environment, eventually, nats, order, rabbitmq, redis,
 };
 use inbox_runtime::BoxError;
 use inbox_runtime::adapter::{QueueDepth, Source};
@@ -82,6 +82,21 @@ async fn a_nats_publisher_moves_to_the_next_url() {
     nodes
         .survives_a_freeze(publisher, &stream.subject(), stream.source())
         .await;
+}
+
+#[tokio::test]
+async fn a_nats_backlog_is_counted_behind_a_frozen_node() {
+    let stream = nats::TestStream::new(json!({})).await;
+    stream.publish(order("m-1")).await;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (frozen, healthy) = (silent.local_addr().unwrap(), environment("NATS_URL"));
+    let frozen = healthy.replace(&stream.server().to_string(), &frozen.to_string());
+    let source = Nats::new(format!("{frozen},{healthy}")).consumer(&stream.name, nats::CONSUMER);
+    eventually("a count arrives before the inbox gives up", || async {
+        let depth = tokio::time::timeout(Duration::from_secs(5), source.queue_depth());
+        matches!(depth.await, Ok(Ok(QueueDepth::Ready(1))))
+    })
+    .await;
 }
 
 #[tokio::test]
