@@ -406,6 +406,10 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
              broker. Resend the message with a type, then discard this dead letter."
         }
         Ok(R::UnknownType) => "Deploy a handler for this message type, then replay the message.",
+        Ok(R::Undecodable) if entry.consumer.is_none() => {
+            "If the payload is damaged, resend the message and discard this dead letter. If it is not meant to be \
+             JSON, list the place of its type first in the source's `message_type`, then replay it."
+        }
         Ok(R::Blocked) => {
             "Another dead letter has the same message id. Discard the wrong one and replay the other."
         }

@@ -50,14 +50,14 @@ impl Format {
         envelope: &Envelope,
         place: &Place,
     ) -> Option<UnreadablePayload> {
-        let places = match (place, &self.message_type, &self.key) {
-            (Place::TypeProperty, Some(places), _) | (Place::KeyProperty, _, Some(places)) => {
-                places.as_slice()
-            }
-            _ => std::slice::from_ref(place),
+        let configured = match place {
+            Place::TypeProperty => &self.message_type,
+            Place::KeyProperty => &self.key,
+            _ => &None,
         };
+        // A CloudEvent falls back on its own type.
+        let places = configured.iter().flatten().chain([place]);
         places
-            .iter()
             .take_while(|place| envelope.text_in(place).is_none())
             .find_map(|place| unreadable_at(envelope, place))
     }

@@ -540,8 +540,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 && matches!(action, Action::ReplayAll(_) | Action::DiscardAll(_))
             {
                 output.print(
-                    "No open dead letters match. Note that `--consumer` excludes `unknown_type` dead letters, which \
-                     have no consumer. Run `inbox dead-letters list` to see all of them.",
+                    "No open dead letters match. Note that `--consumer` excludes those whose type is unknown or \
+                     unreadable. Run `inbox dead-letters list` to see all of them.",
                 );
             }
         }

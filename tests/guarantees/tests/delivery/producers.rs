@@ -136,6 +136,19 @@ async fn invalid_json_is_neither_an_unknown_nor_an_ignored_type() {
 }
 
 #[tokio::test]
+async fn a_damaged_event_is_undecodable_if_other_messages_have_their_type_in_a_header() {
+    let sandbox = Postgres::fresh(10).await;
+    let source =
+        SourceConfig::new(sandbox.broker.queue("orders")).message_type([Place::header("kind")]);
+    let inbox = sandbox.builder().source("orders", source);
+    let running = inbox.register(charge::handler()).start().await;
+    sandbox.deliver(event("1", r#""data":{"acc"#)).await;
+    running.stop().await;
+    assert_eq!(sandbox.dead_letters().await, ["undecodable"]);
+    assert_eq!(sandbox.ledger_total().await, 0);
+}
+
+#[tokio::test]
 async fn every_legal_form_of_a_message_is_processed() {
     let data = format!(r#""data":{ORDER}"#);
     let sandbox = charged([
