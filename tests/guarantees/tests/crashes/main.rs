@@ -12,6 +12,7 @@ mod unknown_commit;
 mod slow {
     mod crash_under_load;
     mod failover;
+    mod mysql_replicas;
     mod outages;
     mod recorded_standbys;
     mod recovery;

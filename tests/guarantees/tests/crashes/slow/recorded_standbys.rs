@@ -37,22 +37,25 @@ async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() 
         .await
         .unwrap();
     let (admin, monitor, running) = (relay.admin(), relay.monitor(), Running::start(relay));
-    let warns = || async {
+    let warns = async |text: &str| {
         let report = Admin::check(&cluster.pool("check", 4), &Tables::default()).await;
-        report
-            .unwrap()
-            .warnings
-            .concat()
-            .contains("a failover loses")
+        report.unwrap().warnings.concat().contains(text)
     };
-    eventually("the check warns about the standby", warns).await;
+    eventually("a warning about the standby", || warns("a failover loses")).await;
+    let grant = "GRANT pg_read_all_stats TO inbox";
+    Postgres::run(&cluster.admin, "REVOKE pg_read_all_stats FROM inbox").await;
+    assert!(warns(grant).await, "a hidden standby is not checked");
+    Postgres::run(&cluster.admin, grant).await;
     for owner in [
         builder().register(book::handler()),
         builder().relay(sandbox.broker.clone()),
     ] {
         owner.durability(unreachable()).build().await.unwrap();
     }
-    assert!(!warns().await, "the only consumer waits for standbys");
+    assert!(
+        !warns("a failover").await,
+        "the only consumer waits for standbys"
+    );
     let mut tx = sandbox.pool.begin().await.unwrap();
     tx.publish("events", &1).await.unwrap();
     tx.commit().await.unwrap();

@@ -1,0 +1,47 @@
+//! The check says what a failover to a MariaDB or MySQL replica would lose.
+
+use inbox_guarantees::servers::OwnServer;
+use inbox_guarantees::{TestDatabase as _, eventually};
+use inbox_runtime::{Admin, Tables};
+use sqlx::{MySql, MySqlPool};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_check_warns_until_commits_wait_for_the_replica() {
+    let servers = ["log_bin = binlog", "server_id = 2"]
+        .map(|setting| OwnServer::start_with("mysql", "MYSQL_EXTRA_CONF", setting));
+    let [primary, replica] = servers
+        .each_ref()
+        .map(|server| MySqlPool::connect_lazy(&server.url("MYSQL_URL")).unwrap());
+    inbox_runtime::migrate(&primary).await.unwrap();
+    let warns = async |text: &str| {
+        let report = Admin::check(&primary, &Tables::default()).await.unwrap();
+        report.warnings.concat().contains(text)
+    };
+    assert!(!warns("a failover").await, "there is no replica yet");
+
+    let is_mariadb = MySql::number(&primary, "SELECT VERSION() LIKE '%MariaDB%'").await == 1;
+    let (change, source, follower) = if is_mariadb {
+        ("CHANGE", "master", "slave")
+    } else {
+        for (pool, role) in [(&primary, "source"), (&replica, "replica")] {
+            let install =
+                format!("INSTALL PLUGIN rpl_semi_sync_{role} SONAME 'semisync_{role}.so'");
+            MySql::run(pool, &install).await;
+        }
+        ("CHANGE REPLICATION", "source", "replica")
+    };
+    let port = primary.connect_options().get_port();
+    let follow = format!(
+        "SET GLOBAL rpl_semi_sync_{follower}_enabled = ON; \
+         {change} {source} TO {source}_host = '127.0.0.1', {source}_port = {port}, {source}_user = 'root', \
+         {source}_ssl = 0; START REPLICA IO_THREAD"
+    );
+    MySql::run(&replica, &follow).await;
+    eventually("the check warns", || warns("a failover loses")).await;
+
+    let wait = format!(
+        "SET GLOBAL rpl_semi_sync_{source}_wait_point = AFTER_SYNC, GLOBAL rpl_semi_sync_{source}_enabled = ON"
+    );
+    MySql::run(&primary, &wait).await;
+    eventually("the warning ends", || async { !warns("a failover").await }).await;
+}
