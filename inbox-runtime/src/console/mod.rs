@@ -8,11 +8,11 @@ mod action;
 #[cfg(feature = "cli")]
 pub mod cli;
 mod dashboard;
-mod focus;
 mod format;
 mod found;
 mod moment;
 mod outcome;
+mod queries;
 mod rows;
 mod scope;
 mod table;

@@ -2,6 +2,9 @@
 
 use crate::admin::{BulkReport, ReplayOutcome};
 
+/// The maximum number of errors shown for a bulk action.
+pub(super) const MAX_ERRORS_SHOWN: usize = 10;
+
 #[derive(serde::Serialize)]
 pub(super) struct Outcome {
     #[serde(rename = "result")]

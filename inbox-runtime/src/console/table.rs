@@ -39,18 +39,15 @@ impl Table {
 
     /// Removes a column if all of its cells are empty.
     pub(super) fn without_empty(self, column: &str) -> Self {
-        self.without_if(column, |cell| matches!(cell, Cell::Empty))
+        match self.columns.iter().position(|name| *name == column) {
+            Some(index) if !self.is_used(index) => self.without(column),
+            _ => self,
+        }
     }
 
     /// Removes a column.
-    pub(super) fn without(self, column: &str) -> Self {
-        self.without_if(column, |_| true)
-    }
-
-    fn without_if(mut self, column: &str, is_unneeded: fn(&Cell) -> bool) -> Self {
-        if let Some(index) = self.columns.iter().position(|name| *name == column)
-            && self.rows.iter().all(|row| is_unneeded(&row[index]))
-        {
+    pub(super) fn without(mut self, column: &str) -> Self {
+        if let Some(index) = self.columns.iter().position(|name| *name == column) {
             self.columns.remove(index);
             for row in &mut self.rows {
                 row.remove(index);
@@ -62,6 +59,11 @@ impl Table {
     pub(super) fn without_empty_columns(self) -> Self {
         let columns = self.columns.clone();
         columns.into_iter().fold(self, Self::without_empty)
+    }
+
+    pub(super) fn is_used(&self, column: usize) -> bool {
+        let mut cells = self.rows.iter().map(|row| &row[column]);
+        cells.any(|cell| !matches!(cell, Cell::Empty))
     }
 
     /// Returns `true` if a column should be right-aligned.

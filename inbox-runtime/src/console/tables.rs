@@ -6,12 +6,13 @@ use inbox_core::Envelope;
 use serde::Serialize;
 
 use super::format;
+use super::queries::Unsent;
 use super::table::Cell::{self, Bytes, Count, Empty, Figure, Id, Number, Rate, Span, State, Time};
 use super::table::Table;
 use crate::admin::{
     AuditEntry, BlockedKey, CatchUp, ConsumerState, ConsumerStatus, DeadLetterCause,
-    DeadLetterEntry, DeadLetterReason, OutboxEntry, OutboxState, Partition, ProcessState, Status,
-    StoredEntry, StoredMessage, TableStats, Unfinished, WaitingEntry, WaitingState,
+    DeadLetterEntry, DeadLetterReason, MessageCounts, Partition, ProcessState, Status, StoredEntry,
+    StoredMessage, TableStats, Unfinished, WaitingEntry, WaitingState,
 };
 
 /// The minimum age of a table's oldest row for a growth estimate.
@@ -28,26 +29,25 @@ pub(super) fn consumer_name(name: &str) -> &str {
 pub(super) fn unfinished(found: &Unfinished) -> Table {
     let outbox = found.outbox;
     let unsent = outbox.pending + outbox.waiting + outbox.resending;
-    let unless_none = |count, age| if count == 0 { Empty } else { Span(age) };
-    let if_any = |count| if count == 0 { Empty } else { Count(count) };
+    let unless_none = |count, age| if_any(count, |_| Span(age));
     let row = [
-        ("dead letters", if_any(found.dead_letters)),
-        ("waiting", if_any(found.waiting)),
+        ("dead letters", if_any(found.dead_letters, Count)),
+        ("waiting", if_any(found.waiting, Count)),
         (
             "oldest waiting",
             unless_none(found.waiting, found.oldest_waiting),
         ),
-        ("blocked keys", if_any(found.blocked_keys)),
-        ("outbox unsent", if_any(unsent)),
+        ("blocked keys", if_any(found.blocked_keys, Count)),
+        ("outbox unsent", if_any(unsent, Count)),
         ("outbox lag", unless_none(unsent, outbox.lag)),
-        ("outbox dead", if_any(outbox.dead)),
+        ("outbox dead", if_any(outbox.dead, Count)),
     ];
     Table::new("Unfinished", "", [row])
 }
 
 pub(super) fn consumers(status: &Status) -> Table {
     let rows = status.consumers.iter().map(|(name, consumer)| {
-        let hour = consumer.last_hour();
+        let errors = consumer.minutes.iter().map(errors).sum();
         [
             ("consumer", Cell::text(consumer_name(name))),
             (
@@ -62,30 +62,15 @@ pub(super) fn consumers(status: &Status) -> Table {
                 "backlog",
                 backlog(consumer.backlog, consumer.is_backlog_partial),
             ),
-            // A process that does not report may still be working.
-            (
-                "msg/s",
-                if consumer.processes == 0 {
-                    Empty
-                } else {
-                    Rate(consumer.per_second)
-                },
-            ),
+            ("msg/s", throughput(consumer.per_second, consumer.processes)),
             ("median", handler_time(consumer.median)),
             ("p99", handler_time(consumer.p99)),
             ("busy", busy(consumer)),
             ("catch-up", catch_up(consumer.catch_up)),
-            (
-                "errors/h",
-                match hour.failures + hour.dead_letters {
-                    0 => Empty,
-                    count => Number(count),
-                },
-            ),
+            ("errors/h", if_any(errors, Number)),
         ]
     });
     Table::new("Consumers", "No inbox has reported in the last hour.", rows)
-        .without_empty("errors/h")
 }
 
 pub(super) const fn consumer_state(state: ConsumerState) -> Cell {
@@ -104,6 +89,20 @@ pub(super) fn backlog(count: Option<u64>, is_partial: bool) -> Cell {
         Some(count) => Number(count),
         None => Figure("unknown".to_owned()),
     }
+}
+
+/// Is empty instead of zero without processes, because one that does not report may still be working.
+pub(super) fn throughput(per_second: f64, processes: u64) -> Cell {
+    if_any(processes, |_| Rate(per_second))
+}
+
+/// Most dead letters also count as a failed attempt, but a message can be dead-lettered without one.
+pub(super) fn errors(minute: &MessageCounts) -> u64 {
+    minute.failures.max(minute.dead_letters)
+}
+
+pub(super) fn if_any(count: u64, cell: impl FnOnce(u64) -> Cell) -> Cell {
+    if count == 0 { Empty } else { cell(count) }
 }
 
 pub(super) fn handler_time(time: Option<Duration>) -> Cell {
@@ -137,19 +136,12 @@ pub(super) fn sources(status: &Status) -> Table {
             ("source", Cell::text(name)),
             ("state", state),
             ("backlog", backlog(source.backlog, false)),
-            (
-                "msg/s",
-                if source.processes == 0 {
-                    Empty
-                } else {
-                    Rate(source.per_second)
-                },
-            ),
+            ("msg/s", throughput(source.per_second, source.processes)),
             ("consumers", Cell::text(source.consumers.join(", "))),
             ("queue", source.queue.as_ref().into()),
         ]
     });
-    Table::new("Sources", "No sources.", rows).without_empty("queue")
+    Table::new("Sources", "No sources.", rows)
 }
 
 pub(super) fn consumer_records(records: &[crate::admin::ConsumerRecord]) -> Table {
@@ -194,7 +186,7 @@ pub(super) fn subscriptions(status: &Status, consumer: &ConsumerStatus) -> Table
             ),
         ]
     });
-    Table::new("Subscriptions", "None.", rows).without_empty("note")
+    Table::new("Subscriptions", "None.", rows)
 }
 
 fn or_any(name: Option<&str>) -> Cell {
@@ -561,17 +553,8 @@ pub(super) fn stored(entries: &[StoredEntry]) -> Table {
     Table::new("Processed stored messages", "No messages found.", rows).without_empty("tenant")
 }
 
-/// The states of unsent messages with their names, the most urgent first.
-pub(super) const OUTBOX_STATES: [(&str, OutboxState); 5] = [
-    ("dead", OutboxState::Dead),
-    ("waiting", OutboxState::Waiting),
-    ("pending", OutboxState::Pending),
-    ("resending", OutboxState::Resending),
-    ("delayed", OutboxState::Delayed),
-];
-
-pub(super) fn outbox(entries: &[(&'static str, OutboxEntry)]) -> Table {
-    let rows = entries.iter().map(|(state, entry)| {
+pub(super) fn outbox(entries: &[Unsent]) -> Table {
+    let rows = entries.iter().map(|Unsent { state, entry }| {
         let state = match *state {
             "dead" => State(state, false),
             _ => Cell::text(*state),

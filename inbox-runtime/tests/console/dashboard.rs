@@ -232,6 +232,30 @@ async fn an_action_changes_only_the_selected_rows_and_reports_those_that_are_gon
     incident.running.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_and_actions_work_while_the_status_hangs_or_fails() {
+    let (incident, client) = (Incident::<Postgres>::new().await, Client::default());
+    let url = serve(&incident.sandbox.pool).await;
+    incident.running.stop().await;
+    let shows = async |view: &str, text: &str| {
+        let page = client.get(&format!("{url}?view={view}")).await;
+        for text in [text, "Alerts and backlogs are unknown"] {
+            assert!(page.text().contains(text), "{}", page.text());
+        }
+    };
+
+    let mut lock = incident.sandbox.pool.begin().await.unwrap();
+    let rename = sqlx::query("ALTER TABLE inbox_outbox RENAME TO moved");
+    rename.execute(&mut *lock).await.unwrap();
+    shows("dead-letters", "replay-all").await;
+
+    lock.commit().await.unwrap();
+    assert_eq!(client.get(&url).await.status, 503);
+    shows("waiting", "retry-all").await;
+    shows("consumers", "name=billing").await;
+    shows("consumer&name=billing", "pause-consumer").await;
+}
+
 mod slow {
     use super::*;
 

@@ -112,6 +112,13 @@ async fn an_age_counts_from_the_prompt_and_not_from_its_confirmation() {
     incident.running.stop().await;
 }
 
+#[tokio::test]
+async fn the_end_of_lost_claims_cannot_be_an_age() {
+    let accept = "partitions accept-loss billing --created-before 1h";
+    let text = inbox("sqlite::memory:", accept, 2).await;
+    assert!(text.contains("expected a timestamp"), "{text}");
+}
+
 /// Semantic versioning covers these names. You may add fields, but not rename or remove them.
 const FIELDS: &str = include_str!("json-fields.txt");
 

@@ -7,6 +7,7 @@ use inbox_core::Tables;
 
 use crate::admin::{DeadLetterReason, Filter};
 use crate::console::moment::Moment;
+use crate::console::queries::OUTBOX_STATES;
 use crate::wording::parse_duration;
 
 /// Inspects and repairs an inbox through its database. Start with `inbox status`.
@@ -202,8 +203,8 @@ pub(super) enum Partitions {
         consumer: String,
         /// Promise that all lost claims are of messages created before this time, such as 2026-12-24T02:00Z. Later
         /// messages run normally. Defaults to an hour from now, which is always safe
-        #[arg(long, value_name = "TIME")]
-        created_before: Option<Moment>,
+        #[arg(long, value_name = "TIME", value_parser = timestamp)]
+        created_before: Option<SystemTime>,
     },
 }
 
@@ -361,7 +362,7 @@ pub(super) enum Outbox {
     /// List the oldest unsent messages in each state
     List {
         /// Filter by state
-        #[arg(long, value_parser = ["dead", "waiting", "pending", "resending", "delayed"])]
+        #[arg(long, value_parser = OUTBOX_STATES.map(|(name, _)| name))]
         state: Option<String>,
         /// Select messages written at or after this time, such as 1h (ago) or 2026-12-24T02:00Z
         #[arg(long, value_name = "TIME")]
@@ -619,6 +620,14 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
     parse_duration(text)
         .filter(|time| !time.is_zero())
         .ok_or("expected a positive whole number and a unit, such as 5s, 36h or 7d")
+}
+
+/// Rejects an age, because an operator who means "an hour from now" by `1h` would have messages applied twice.
+fn timestamp(text: &str) -> Result<SystemTime, &'static str> {
+    match text.parse() {
+        Ok(Moment::At(time)) => Ok(time),
+        _ => Err("expected a timestamp with a time zone, such as 2026-12-24T02:00Z"),
+    }
 }
 
 fn dead_letter_id(text: &str) -> Result<i64, &'static str> {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, Envelope};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde::Serialize;
 use sqlx::pool::PoolOptions;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Connection, Pool};
@@ -21,11 +20,11 @@ use super::arguments::{
 use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
 use super::watch::watch;
-use crate::admin::{
-    Admin, AdminError, DeadLetterState, Filter, OutboxEntry, Progress, Reassignment,
-};
+use crate::admin::{Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment};
 use crate::console::action::{Action, needs_force};
 use crate::console::dashboard::Dashboard;
+use crate::console::outcome::MAX_ERRORS_SHOWN;
+use crate::console::queries::unsent;
 use crate::console::rows::RowAction;
 use crate::console::table::Cell;
 use crate::console::{format, found, tables};
@@ -34,9 +33,6 @@ use crate::maintenance::{migrate_tables, migration_sql};
 use crate::signal::shutdown_signal;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The maximum number of errors printed for a bulk action.
-const MAX_ERRORS_SHOWN: usize = 10;
 
 type CommandResult = Result<bool, BoxError>;
 
@@ -128,13 +124,6 @@ async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> Com
         }
     });
     Ok(can_start)
-}
-
-#[derive(Serialize)]
-struct Unsent<'a> {
-    state: &'a str,
-    #[serde(flatten)]
-    entry: &'a OutboxEntry,
 }
 
 struct Run<'a, Db: InboxDatabase> {
@@ -258,15 +247,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 limit,
             }) => {
                 let filter = in_period(Filter::new(), since, until, now).limit(limit.limit);
-                let mut unsent = Vec::new();
-                for (name, state) in tables::OUTBOX_STATES {
-                    if only.as_ref().is_none_or(|only| only == name) {
-                        let page = admin.outbox().list(state, &filter).await?;
-                        unsent.extend(page.entries.into_iter().map(|entry| (name, entry)));
-                    }
-                }
-                let entries = unsent.iter().map(|(state, entry)| Unsent { state, entry });
-                output.list("outbox", Vec::from_iter(entries), &tables::outbox(&unsent));
+                let unsent = unsent(admin, only.as_deref(), &filter).await?;
+                output.list("outbox", &unsent, &tables::outbox(&unsent));
                 return Ok(true);
             }
             CliCommand::Consumers(Consumers::List) => {
@@ -398,9 +380,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Partitions(Partitions::AcceptLoss {
                 consumer,
                 created_before,
-            }) => {
-                Action::AcceptLostPartitions(consumer, created_before.map(|time| time.resolve(now)))
-            }
+            }) => Action::AcceptLostPartitions(consumer, created_before),
             CliCommand::Purge { consumer } => {
                 let mut filter = Filter::new();
                 if let Some(consumer) = consumer {

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::output::{Output, grid, list, record, terminal_width};
-use crate::admin::{Admin, AdminError, AuditEntry, ConsumerState, Filter, History, Period, Status};
-use crate::console::focus::{narrowed, status_of};
+use crate::admin::{Admin, AdminError, AuditEntry, Filter, History, Period, Status};
 use crate::console::format::{self, line};
-use crate::console::table::Cell::{self, Empty, Number, Rate, Time};
+use crate::console::queries::{has_open_breaker, narrowed, record_of, status_of};
+use crate::console::table::Cell::{self, Number, Rate, Time};
 use crate::console::table::Table;
 use crate::console::tables;
 use crate::db::InboxDatabase;
@@ -78,14 +78,7 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
     output: &mut Output,
 ) -> Result<(), AdminError> {
     let status = Box::pin(admin.status()).await?;
-    let settings = admin
-        .consumers()
-        .await?
-        .into_iter()
-        .find(|it| it.name == name);
-    let settings = settings.ok_or_else(|| AdminError::ConsumerNotFound {
-        name: name.to_owned(),
-    })?;
+    let settings = record_of(admin, name).await?;
     let consumer = status_of(&settings, &status);
     let status = narrowed(status, name, &consumer);
     let filter = Filter::new().consumer(name).limit(ROWS.into());
@@ -110,12 +103,11 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
         tables::processes(&status),
     ]);
     output.print(details.trim_start());
-    let action = match consumer.state {
-        ConsumerState::Paused => Some("resume"),
-        ConsumerState::BreakerOpen => Some("close-breaker"),
-        _ => None,
-    };
-    if let Some(action) = action {
+    let actions = [
+        settings.paused_at.map(|_| "resume"),
+        has_open_breaker(&status).then_some("close-breaker"),
+    ];
+    for action in actions.into_iter().flatten() {
         output.print(&format!(
             "To continue, run `inbox consumers {action} {name}`."
         ));
@@ -156,14 +148,7 @@ fn timeline(history: &History) -> Table {
             ("p99", tables::handler_time(point.p99)),
             ("failures", Number(point.counts.failures)),
             ("dead letters", Number(point.counts.dead_letters)),
-            (
-                "process starts",
-                if point.starts == 0 {
-                    Empty
-                } else {
-                    Number(point.starts)
-                },
-            ),
+            ("process starts", tables::if_any(point.starts, Number)),
         ]
     });
     Table::new("History (recent, and around process starts)", "", rows)

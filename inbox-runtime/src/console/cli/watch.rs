@@ -13,6 +13,7 @@ use super::output::{escape_json, try_write};
 use super::status::Overview;
 use crate::admin::Admin;
 use crate::console::format::{line, timestamp};
+use crate::console::queries::STATUS_TIMEOUT;
 use crate::db::InboxDatabase;
 
 /// The minimum time that a read may take before the status is shown as unknown.
@@ -37,7 +38,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
     let read = |delay| {
         Box::pin(async move {
             sleep(delay).await;
-            Overview::read(admin).await
+            timeout(STATUS_TIMEOUT, Overview::read(admin)).await
         })
     };
     let (mut reading, patience) = (
@@ -46,11 +47,12 @@ pub(super) async fn watch<Db: InboxDatabase>(
     );
     loop {
         // A slow read continues, because starting over would add load and might never finish.
-        let result = match timeout(patience, &mut reading).await {
-            Ok(result) => {
-                reading = read(interval);
-                result.map_err(|error| with_causes(&error))
-            }
+        let result = timeout(patience, &mut reading).await;
+        if result.is_ok() {
+            reading = read(interval);
+        }
+        let result = match result.flatten() {
+            Ok(result) => result.map_err(|error| with_causes(&error)),
             Err(_) => Err("the database is not responding".to_owned()),
         };
         let time = SystemTime::now();

@@ -63,19 +63,8 @@ fn table_in_form(
     link: Option<(&str, &str)>,
     last: impl Fn(usize) -> Markup,
 ) -> Markup {
-    let is_used = |number: usize| {
-        table
-            .rows
-            .iter()
-            .any(|row| !matches!(row[number], Cell::Empty))
-    };
-    let columns = Vec::from_iter(
-        table
-            .columns
-            .iter()
-            .enumerate()
-            .filter(|(number, _)| is_used(*number)),
-    );
+    let mut columns = Vec::from_iter(table.columns.iter().enumerate());
+    columns.retain(|(number, _)| table.is_used(*number));
     let is_long =
         |column: &str| matches!(column, "failure" | "queue" | "value" | "action" | "result");
     let lasts = Vec::from_iter((0..table.rows.len()).map(last));

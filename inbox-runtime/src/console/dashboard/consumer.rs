@@ -1,6 +1,5 @@
 //! The list of consumers, and the page of one.
 
-use axum::http::StatusCode;
 use maud::{Markup, html};
 
 use super::alerts::alerts;
@@ -8,12 +7,11 @@ use super::components::{button_for, cell, record, section_if_any, table};
 use super::plot::charts;
 use super::request::{PageError, PageRequest, Params};
 use crate::admin::{Admin, ConsumerStatus, Filter, Period, Status};
-use crate::console::focus::{narrowed, status_of};
 use crate::console::format::{line, lines, number, plural};
-use crate::console::table::{Cell, Table};
+use crate::console::queries::{has_open_breaker, narrowed, record_of, status_of};
+use crate::console::table::Cell;
 use crate::console::tables;
 use crate::db::InboxDatabase;
-use crate::observe::AlertKind;
 
 /// Every refresh counts the dead letters and blocked keys, so it stops at this number.
 const MAX_COUNT: u32 = 100;
@@ -21,30 +19,19 @@ const MAX_COUNT: u32 = 100;
 /// Unlike the overview, includes the consumers that have not run in the last hour.
 pub(super) async fn consumers<Db: InboxDatabase>(
     admin: &Admin<Db>,
-    status: &Status,
+    status: Option<&Status>,
 ) -> Result<(String, Markup), PageError> {
     let records = admin.consumers().await?;
-    let rows = records.iter().map(|record| {
-        let consumer = status_of(record, status);
-        [
-            ("consumer", Cell::text(&record.name)),
-            ("state", tables::consumer_state(consumer.state)),
-            ("processes", Cell::Number(consumer.processes)),
-            (
-                "backlog",
-                tables::backlog(consumer.backlog, consumer.is_backlog_partial),
-            ),
-            ("sources", Cell::text(consumer.sources.join(", "))),
-            (
-                "last error",
-                consumer
-                    .last_error
-                    .map_or(Cell::Empty, |it| Cell::Time(it.at)),
-            ),
-            ("paused by", record.paused_by.as_ref().into()),
-        ]
-    });
-    let list = Table::new("Consumers", "No inbox has started on these tables.", rows);
+    let list = match status.cloned() {
+        Some(mut status) => {
+            let all = records
+                .iter()
+                .map(|it| (it.name.clone(), status_of(it, &status)));
+            status.consumers = all.collect();
+            tables::consumers(&status)
+        }
+        None => tables::consumer_records(&records),
+    };
     let content = html! {
         div.heading { h1 { (list.title) } }
         (table(&list, None, |_| html! {}))
@@ -55,25 +42,25 @@ pub(super) async fn consumers<Db: InboxDatabase>(
 pub(super) async fn consumer<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
-    status: &Status,
+    status: Option<&Status>,
 ) -> Result<(String, Markup), PageError> {
     let name = request.params.get("name").unwrap_or_default();
-    let Some(found) = admin
-        .consumers()
-        .await?
-        .into_iter()
-        .find(|it| it.name == name)
-    else {
-        let text = "no inbox has run a consumer with this name";
-        return Err(PageError(StatusCode::NOT_FOUND, text.to_owned()));
+    let found = record_of(admin, name).await?;
+    let actions = |may_close_breaker: bool| {
+        html! {
+            @if may_close_breaker { (button_for(request, "Close breaker…", "close-breaker", Some(name))) }
+            @match found.paused_at {
+                Some(_) => (button_for(request, "Resume", "resume-consumer", Some(name))),
+                None => (button_for(request, "Pause", "pause-consumer", Some(name))),
+            }
+        }
+    };
+    let Some(status) = status else {
+        let heading = html! { div.heading { h1 { (line(name)) } (actions(true)) } };
+        return Ok((line(name), heading));
     };
     let consumer = status_of(&found, status);
     let status = &narrowed(status.clone(), name, &consumer);
-    // The state does not tell about a source's breaker, or about that of a paused consumer.
-    let has_open_breaker = status
-        .alerts
-        .iter()
-        .any(|alert| matches!(alert.kind, AlertKind::BreakerOpen | AlertKind::SourceHeld));
     let (links, history) = (
         links(admin, name).await?,
         history(admin, request, name).await?,
@@ -82,11 +69,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
         div.consumer {
             div.heading {
                 h1 { (line(name)) " " (whole(&tables::consumer_state(consumer.state))) }
-                @if has_open_breaker { (button_for(request, "Close breaker…", "close-breaker", Some(name))) }
-                @match found.paused_at {
-                    Some(_) => (button_for(request, "Resume", "resume-consumer", Some(name))),
-                    None => (button_for(request, "Pause", "pause-consumer", Some(name))),
-                }
+                (actions(has_open_breaker(status)))
             }
             (alerts(request, status, |_| true))
             (figures(&consumer))
@@ -110,18 +93,16 @@ fn whole(value: &Cell) -> Markup {
 }
 
 fn figures(consumer: &ConsumerStatus) -> Markup {
-    // A process that does not report may still be working.
-    let rate = match consumer.processes {
-        0 => Cell::Empty,
-        _ => Cell::Rate(consumer.per_second),
-    };
     let figures = [
         (
             "backlog",
             tables::backlog(consumer.backlog, consumer.is_backlog_partial),
         ),
         ("catch-up", tables::catch_up(consumer.catch_up)),
-        ("processed per second", rate),
+        (
+            "processed per second",
+            tables::throughput(consumer.per_second, consumer.processes),
+        ),
         ("workers busy", tables::busy(consumer)),
         ("median handler time", tables::handler_time(consumer.median)),
         ("p99 handler time", tables::handler_time(consumer.p99)),

@@ -11,6 +11,7 @@ mod request;
 mod router;
 mod security;
 mod sparkline;
+mod status;
 mod submit;
 mod views;
 

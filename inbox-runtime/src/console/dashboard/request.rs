@@ -127,7 +127,7 @@ pub(super) fn microseconds(time: SystemTime) -> u128 {
 pub(super) struct PageRequest<'a> {
     pub(super) params: Params,
     pub(super) installation: String,
-    /// The last status that could be read, for the navigation.
+    /// The status for the navigation, which shows every view if it is unknown.
     pub(super) status: Option<&'a Status>,
     /// The operator's name, or `None` for a read-only visitor.
     pub(super) by: Option<&'a str>,
@@ -136,14 +136,15 @@ pub(super) struct PageRequest<'a> {
 }
 
 /// The status and message of an error page.
+#[derive(Clone)]
 pub(super) struct PageError(pub(super) StatusCode, pub(super) String);
 
 impl From<AdminError> for PageError {
     fn from(error: AdminError) -> Self {
         let status = match error {
-            AdminError::DeadLetterNotFound { .. } | AdminError::NotWaiting { .. } => {
-                StatusCode::NOT_FOUND
-            }
+            AdminError::DeadLetterNotFound { .. }
+            | AdminError::NotWaiting { .. }
+            | AdminError::ConsumerNotFound { .. } => StatusCode::NOT_FOUND,
             AdminError::UnsupportedFilter { .. } | AdminError::NoConsumer => {
                 StatusCode::BAD_REQUEST
             }

@@ -13,14 +13,14 @@ use axum::response::{Html, IntoResponse as _, Response};
 use axum::routing::get;
 use maud::html;
 use tokio::net::TcpListener;
-use tokio::sync::Mutex;
 
 use super::frame::frame;
 use super::request::{PageError, PageRequest, Params};
 use super::security::{Token, is_loopback_host};
+use super::status::SharedStatus;
 use super::submit::change;
 use super::views::show;
-use crate::admin::{Admin, Status};
+use crate::admin::Admin;
 use crate::console::format::line;
 use crate::db::InboxDatabase;
 
@@ -58,8 +58,7 @@ type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 pub struct Dashboard<Db: InboxDatabase> {
     admin: Admin<Db>,
     authorize: Box<Authorize>,
-    /// Lets an error page name the installation while its database is down.
-    last_status: Mutex<Option<Arc<Status>>>,
+    status: SharedStatus,
 }
 
 impl<Db: InboxDatabase> Dashboard<Db> {
@@ -69,7 +68,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         Self {
             admin,
             authorize: Box::new(|_| None),
-            last_status: Mutex::default(),
+            status: SharedStatus::default(),
         }
     }
 
@@ -176,27 +175,23 @@ impl<Db: InboxDatabase> Dashboard<Db> {
             _ if request.method == Method::POST => None,
             Some("style") => return file("text/css", STYLE),
             Some("script") => return file("text/javascript", SCRIPT),
-            _ => Some(Box::pin(self.admin.status()).await.map(Arc::new)),
+            _ => Some(self.status.for_page(&self.admin, &params).await),
         };
-        if let Some(Ok(status)) = &status {
-            *self.last_status.lock().await = Some(Arc::clone(status));
-        }
-        let last = self.last_status.lock().await.clone();
+        let last = self.status.last().await;
         let page_request = PageRequest {
             params,
             installation: last
                 .as_ref()
                 .map_or_else(|| self.admin.address(), |it| it.installation.clone()),
-            status: last.as_deref(),
+            status: last.as_deref().filter(|_| !matches!(status, Some(Err(_)))),
             by: by.as_deref(),
             token: by.is_some().then_some(&*token.text),
         };
         let response = match status {
             None => self.submit(&request, body, &page_request, &token).await,
-            Some(Ok(status)) => show(&self.admin, &page_request, &status)
+            Some(status) => show(&self.admin, &page_request, status.as_deref())
                 .await
                 .map(|page| Html(page.0).into_response()),
-            Some(Err(error)) => Err(error.into()),
         };
         token.protect(response.unwrap_or_else(|PageError(status, message)| {
             let content = html! {

@@ -4,6 +4,7 @@ use maud::{Markup, html};
 
 use crate::admin::MessageCounts;
 use crate::console::format::number;
+use crate::console::tables::errors;
 
 const HEIGHT: f64 = 40.0;
 
@@ -12,13 +13,8 @@ const MIN_HEIGHT: f64 = 2.0;
 
 const KINDS: [&str; 3] = ["processed", "duplicates", "failures"];
 
-/// Includes dead letters in the failures, because a message can be dead-lettered without a failed attempt.
 fn parts(minute: &MessageCounts) -> [u64; 3] {
-    [
-        minute.processed,
-        minute.duplicates,
-        minute.failures.max(minute.dead_letters),
-    ]
+    [minute.processed, minute.duplicates, errors(minute)]
 }
 
 pub(super) fn sparkline(minutes: &[MessageCounts]) -> Markup {

@@ -12,13 +12,12 @@ use super::request::{PageError, PageRequest, Params, microseconds};
 use crate::admin::{Admin, AdminError};
 use crate::console::action::Action;
 use crate::console::format::line;
+use crate::console::outcome::MAX_ERRORS_SHOWN;
 use crate::console::rows::RowAction;
 use crate::db::InboxDatabase;
 
 /// How long the browser waits for an action. A slower one continues in the background.
 const MAX_WAIT: Duration = Duration::from_secs(3);
-
-const MAX_ERRORS_SHOWN: usize = 10;
 
 /// `form` also contains the query parameters.
 pub(super) async fn change<Db: InboxDatabase>(

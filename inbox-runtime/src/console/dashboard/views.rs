@@ -14,6 +14,7 @@ use super::request::{PageError, PageRequest, Params};
 use crate::admin::{Admin, DeadLetterReason, Filter, Status, WaitingEntry, WaitingState};
 use crate::console::action::needs_force;
 use crate::console::format::{self, line, lines};
+use crate::console::queries::{Unsent, unsent};
 use crate::console::table::Cell;
 use crate::console::tables;
 use crate::db::InboxDatabase;
@@ -45,18 +46,19 @@ type View = Result<(String, Markup), PageError>;
 pub(super) async fn show<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
-    status: &Status,
+    status: Result<&Status, &PageError>,
 ) -> Result<Markup, PageError> {
+    let required = || status.map_err(PageError::clone);
     let (title, content) = match (request.params.get("view"), request.params.number("id")?) {
-        (None | Some("overview"), _) => overview(admin, request, status).await?,
-        (Some("system"), _) => system(admin, request, status.clone()).await?,
+        (None | Some("overview"), _) => overview(admin, request, required()?).await?,
+        (Some("system"), _) => system(admin, request, required()?.clone()).await?,
         (Some("dead-letters"), None) => dead_letters(admin, request).await?,
         (Some("dead-letters"), Some(id)) => dead_letter(admin, request, id).await?,
         (Some("causes"), _) => causes(admin, request).await?,
         (Some("waiting"), None) => waiting(admin, request).await?,
         (Some("waiting"), Some(id)) => waiting_message(admin, request, id).await?,
-        (Some("consumers"), _) => consumers(admin, status).await?,
-        (Some("consumer"), _) => Box::pin(consumer(admin, request, status)).await?,
+        (Some("consumers"), _) => consumers(admin, status.ok()).await?,
+        (Some("consumer"), _) => Box::pin(consumer(admin, request, status.ok())).await?,
         (Some("find"), _) => find(admin, request).await?,
         (Some("outbox"), _) => outbox(admin, request).await?,
         _ => {
@@ -83,7 +85,10 @@ pub(super) async fn show<Db: InboxDatabase>(
                 }
             }
         }
-        @if is_list { (resolved_here(request, status)) }
+        @match status {
+            Ok(status) => { @if is_list { (resolved_here(request, status)) } }
+            Err(error) => p.banner.bad role="alert" { "Alerts and backlogs are unknown: " (line(&error.1)) },
+        }
         (content)
     };
     // Grouping and finding scan tables, and the page of a waiting message disappears when the message runs.
@@ -298,14 +303,8 @@ fn run_button(request: &PageRequest<'_>, entry: &WaitingEntry) -> Markup {
 }
 
 async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
-    let (size, mut unsent) = (admin.outbox().size().await?, Vec::new());
-    for (name, state) in tables::OUTBOX_STATES {
-        let page = admin
-            .outbox()
-            .list(state, &Filter::new().limit(ROWS))
-            .await?;
-        unsent.extend(page.entries.into_iter().map(|entry| (name, entry)));
-    }
+    let size = admin.outbox().size().await?;
+    let unsent = unsent(admin, None, &Filter::new().limit(ROWS)).await?;
     let counts = [
         ("dead", size.dead),
         ("waiting", size.waiting),
@@ -326,7 +325,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
         }
         @let actions = [("Retry selected", "outbox-retry"), ("Discard selected…", "outbox-discard")];
         (selectable(request, "unsent", &actions, &tables::outbox(&unsent), None, |row| {
-            let (state, entry) = &unsent[row];
+            let Unsent { state, entry } = &unsent[row];
             html! {
                 @if *state == "dead" { (button(request, "Retry", "outbox-retry", Some(entry.id))) }
                 (button(request, "Discard…", "outbox-discard", Some(entry.id)))
