@@ -64,7 +64,7 @@ async fn book(
     State(version): State<Version>,
 ) -> Result<(), HandlerError> {
     if order.amount_cents < 0 && version == Version::First {
-        return Err(HandlerError::reject("the amount must not be negative"));
+        return Err(HandlerError::reject("refunds are not supported"));
     }
     sqlx::query("INSERT INTO ledger (order_id, account, amount_cents) VALUES (?, ?, ?)")
         .bind(id.as_str())
