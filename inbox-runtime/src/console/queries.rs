@@ -7,7 +7,7 @@ use crate::admin::{
     OutboxState, Status,
 };
 use crate::db::InboxDatabase;
-use crate::observe::AlertKind;
+use crate::observe::{Alert, AlertKind};
 
 /// When a repeated read of the status starts over. After a failover, its connection may never respond.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_mins(1);
@@ -66,16 +66,19 @@ pub(super) fn status_of(record: &ConsumerRecord, status: &Status) -> ConsumerSta
     consumer
 }
 
+/// Returns `true` if an alert is about a consumer or one of its sources.
+pub(super) fn concerns(alert: &Alert, name: &str, consumer: &ConsumerStatus) -> bool {
+    match (&alert.subject.consumer, &alert.subject.source) {
+        (Some(subject), _) => subject == name,
+        (None, source) => source
+            .as_ref()
+            .is_some_and(|it| consumer.sources.contains(it)),
+    }
+}
+
 /// Keeps only the alerts, sources and processes of one consumer.
 pub(super) fn narrowed(mut status: Status, name: &str, consumer: &ConsumerStatus) -> Status {
-    status.alerts.retain(
-        |alert| match (&alert.subject.consumer, &alert.subject.source) {
-            (Some(subject), _) => subject == name,
-            (None, source) => source
-                .as_ref()
-                .is_some_and(|it| consumer.sources.contains(it)),
-        },
-    );
+    status.alerts.retain(|it| concerns(it, name, consumer));
     status
         .sources
         .retain(|source, _| consumer.sources.contains(source));

@@ -6,7 +6,7 @@ use inbox_core::Envelope;
 use serde::Serialize;
 
 use super::format;
-use super::queries::Unsent;
+use super::queries::{Unsent, concerns};
 use super::table::Cell::{self, Bytes, Count, Empty, Figure, Id, Number, Rate, Span, State, Time};
 use super::table::Table;
 use crate::admin::{
@@ -14,6 +14,7 @@ use crate::admin::{
     DeadLetterEntry, DeadLetterReason, MessageCounts, Partition, ProcessState, Status, StoredEntry,
     StoredMessage, TableStats, Unfinished, WaitingEntry, WaitingState,
 };
+use crate::observe::AlertKind;
 
 /// The minimum age of a table's oldest row for a growth estimate.
 const MIN_SPAN: Duration = Duration::from_mins(10);
@@ -34,8 +35,8 @@ pub(super) fn unfinished(found: &Unfinished) -> Table {
         ("dead letters", if_any(found.dead_letters, Count)),
         ("waiting", if_any(found.waiting, Count)),
         (
-            "oldest waiting",
-            unless_none(found.waiting, found.oldest_waiting),
+            "longest overdue",
+            unless_none(found.oldest_waiting.as_secs(), found.oldest_waiting),
         ),
         ("blocked keys", if_any(found.blocked_keys, Count)),
         ("outbox unsent", if_any(unsent, Count)),
@@ -55,7 +56,7 @@ pub(super) fn consumers(status: &Status) -> Table {
                 if name.is_empty() {
                     Empty
                 } else {
-                    consumer_state(consumer.state)
+                    consumer_state(status, name, consumer)
                 },
             ),
             (
@@ -73,8 +74,17 @@ pub(super) fn consumers(status: &Status) -> Table {
     Table::new("Consumers", "No inbox has reported in the last hour.", rows)
 }
 
-pub(super) const fn consumer_state(state: ConsumerState) -> Cell {
-    match state {
+/// A running consumer shows its worst problem, because it may be processing nothing.
+pub(super) fn consumer_state(status: &Status, name: &str, consumer: &ConsumerStatus) -> Cell {
+    let has = |kind| {
+        let mut alerts = status.alerts.iter();
+        alerts.any(|it| it.kind == kind && concerns(it, name, consumer))
+    };
+    match consumer.state {
+        ConsumerState::Running if has(AlertKind::SourceDown) => State("source down", false),
+        ConsumerState::Running if has(AlertKind::Failing) => State("failing", false),
+        ConsumerState::Running if has(AlertKind::BlockedKeys) => State("blocked keys", false),
+        ConsumerState::Running if has(AlertKind::DeadLetters) => State("dead letters", false),
         ConsumerState::Running => State("running", true),
         ConsumerState::Behind => State("behind", false),
         ConsumerState::Paused => State("paused", false),

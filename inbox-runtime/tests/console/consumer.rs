@@ -30,7 +30,8 @@ async fn a_consumers_page_has_only_its_own_rows_and_the_actions_that_apply() {
     for (text, expected) in [
         (">2 dead letters<", [true, true]),
         (">2 blocked keys<", [false, true]),
-        (">orders<", [true, false]),
+        (">blocked keys</span>", [false, true]),
+        (">orders</td>", [true, false]),
         ("pause-consumer", [true, true]),
         ("resume-consumer", [false, false]),
         ("close-breaker", [false, false]),

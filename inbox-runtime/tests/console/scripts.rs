@@ -174,9 +174,10 @@ async fn two_commands_of_100_columns_explain_a_stuck_key() {
     assert!(status.starts_with("Installation: "), "{status}");
     assert!(status.contains("blocked keys: invoices (for "), "{status}");
     assert!(
-        status.contains("`inbox consumers show invoices`"),
+        status.contains("), see `inbox consumers show invoices`"),
         "{status}"
     );
+    assert!(status.contains("see `inbox outbox list`"), "{status}");
     assert!(!status.contains("Audit log"), "{status}");
 
     let page = inbox(url, "consumers show invoices", 0).await;

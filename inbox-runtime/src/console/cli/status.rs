@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::output::{Output, grid, list, record, terminal_width};
-use crate::admin::{Admin, AdminError, AuditEntry, Filter, History, Period, Status};
+use crate::admin::{Admin, AdminError, AuditEntry, Filter, History, Period, ProcessState, Status};
 use crate::console::format::{self, line};
 use crate::console::queries::{has_open_breaker, narrowed, record_of, status_of};
 use crate::console::table::Cell::{self, Number, Rate, Time};
 use crate::console::table::Table;
 use crate::console::tables;
 use crate::db::InboxDatabase;
+use crate::observe::{Alert, AlertKind};
 
 /// The width of output that does not go to a terminal.
 const DEFAULT_WIDTH: u16 = 100;
@@ -35,41 +36,40 @@ impl Overview {
     }
 
     pub(super) fn to_text(&self) -> String {
-        let (status, rows) = (&self.status, &self.status.unfinished);
-        let mut text = heading(status, "Nothing needs attention.")
-            + &sections([
-                tables::consumers(status),
-                tables::sources(status),
-                tables::unfinished(rows),
-                tables::unused_subscriptions(status),
-                tables::processes(status),
-                tables::audit_log(&self.audit_log),
-            ]);
-        let mut names = BTreeSet::from_iter(
-            status
-                .alerts
-                .iter()
-                .filter_map(|it| it.subject.consumer.as_ref()),
-        );
-        names.retain(|name| status.consumers.contains_key(*name));
-        let lists = [
-            (rows.dead_letters, "dead-letters causes"),
-            (rows.waiting, "waiting list"),
-            (rows.blocked_keys, "blocked list"),
-            (rows.outbox.dead + rows.outbox.waiting, "outbox list"),
-        ];
-        let pages = names
-            .iter()
-            .map(|name| format!("consumers show {}", line(name)));
-        let lists = lists
-            .into_iter()
-            .filter(|(count, _)| *count > 0)
-            .map(|(_, command)| command.to_owned());
-        for command in pages.chain(lists) {
-            text += &format!("\nFor details, run `inbox {command}`.");
-        }
-        text
+        let mut status = self.status.clone();
+        // Every deploy leaves stopped processes behind.
+        status
+            .processes
+            .retain(|it| it.state != ProcessState::Stopped);
+        heading(&status, "Nothing needs attention.", |alert| {
+            command_for(alert, &status)
+        }) + &sections([
+            tables::consumers(&status),
+            tables::sources(&status),
+            tables::unfinished(&status.unfinished),
+            tables::unused_subscriptions(&status),
+            tables::processes(&status),
+            tables::audit_log(&self.audit_log),
+        ])
     }
+}
+
+/// Returns the command that shows more about an alert.
+fn command_for(alert: &Alert, status: &Status) -> Option<String> {
+    use AlertKind as K;
+    let command = match (alert.kind, &alert.subject.consumer) {
+        (K::OutboxDeadLetters | K::OutboxBehind | K::RelayFailed, _) => "outbox list",
+        (K::MessageUnmatched | K::MessageOverdue | K::MessageDelayed | K::MessageBlocking, _) => {
+            "waiting list"
+        }
+        (_, Some(name)) if !name.is_empty() && status.consumers.contains_key(name) => {
+            return Some(format!("consumers show {}", line(name)));
+        }
+        (K::DeadLetters, _) => "dead-letters causes",
+        (K::BlockedKeys, _) => "blocked list",
+        _ => return None,
+    };
+    Some(command.to_owned())
 }
 
 pub(super) async fn show_consumer<Db: InboxDatabase>(
@@ -87,8 +87,11 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
     let blocked = admin.messages().blocked(&filter).await?.entries;
 
     output.print(
-        &(heading(&status, "No alert names this consumer or its sources.")
-            + &sections([tables::consumers(&status)])),
+        &(heading(
+            &status,
+            "No alert names this consumer or its sources.",
+            |_| None,
+        ) + &sections([tables::consumers(&status)])),
     );
     if let Some(error) = &consumer.last_error {
         let row = [("when", Time(error.at)), ("error", Cell::text(&error.text))];
@@ -146,7 +149,7 @@ fn timeline(history: &History) -> Table {
             ),
             ("median", tables::handler_time(point.median)),
             ("p99", tables::handler_time(point.p99)),
-            ("failures", Number(point.counts.failures)),
+            ("failed attempts", Number(point.counts.failures)),
             ("dead letters", Number(point.counts.dead_letters)),
             ("process starts", tables::if_any(point.starts, Number)),
         ]
@@ -155,16 +158,19 @@ fn timeline(history: &History) -> Table {
 }
 
 /// Names the installation, and lists the alerts.
-fn heading(status: &Status, when_none: &str) -> String {
+fn heading(status: &Status, when_none: &str, command: impl Fn(&Alert) -> Option<String>) -> String {
     let mut alerts = grid(Some(width()));
     for alert in &status.alerts {
         let age = format::alert_age(alert)
             .map(|age| format!(" ({age})"))
             .unwrap_or_default();
+        let hint = command(alert)
+            .map(|it| format!(", see `inbox {it}`"))
+            .unwrap_or_default();
         alerts.add_row([
             "-".to_owned(),
             format!(
-                "{}{age}\n{}",
+                "{}{age}{hint}\n{}",
                 format::alert_title(alert),
                 line(&alert.to_string())
             ),

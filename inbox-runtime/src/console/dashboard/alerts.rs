@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 
-use super::components::button_for;
+use super::components::{button_for, with_code};
 use super::request::{PageRequest, Params};
 use crate::admin::Status;
 use crate::console::format::{alert_age, alert_title, line, timestamp};
@@ -115,9 +115,7 @@ fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert) -> Markup {
                 (alert_title(alert))
             }
             div.note {
-                @for (position, text) in line(&alert.to_string()).split('`').enumerate() {
-                    @if position % 2 == 1 { code { (text) } } @else { (text) }
-                }
+                (with_code(&line(&alert.to_string())))
                 @if alert.kind == AlertKind::MessagesMissed {
                     (button_for(request, "Clear…", "clear-missed", alert.subject.source.as_deref()))
                 }

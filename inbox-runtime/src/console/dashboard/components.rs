@@ -18,6 +18,15 @@ pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
     }
 }
 
+/// Renders the parts of a text that are in backticks as code.
+pub(super) fn with_code(text: &str) -> Markup {
+    html! {
+        @for (position, part) in text.split('`').enumerate() {
+            @if position % 2 == 1 { code { (part) } } @else { (part) }
+        }
+    }
+}
+
 /// Renders a table. `link` names a column of ids and the view that shows one. `last` renders each row's final cell.
 pub(super) fn table(
     table: &Table,
@@ -97,6 +106,7 @@ fn table_in_form(
                                         (Cell::Text(name), _) if *column == "consumer" && name != consumer_name("") => {
                                             a href=(Params::view("consumer").with("name", name).link()) { (value.truncated()) }
                                         }
+                                        (Cell::Text(_), _) if *column == "queue" => (with_code(&value.truncated())),
                                         _ => (cell(value, &value.truncated())),
                                     }
                                 }

@@ -68,7 +68,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
     let content = html! {
         div.consumer {
             div.heading {
-                h1 { (line(name)) " " (whole(&tables::consumer_state(consumer.state))) }
+                h1 { (line(name)) " " (whole(&tables::consumer_state(status, name, &consumer))) }
                 (actions(has_open_breaker(status)))
             }
             (alerts(request, status, |_| true))
@@ -81,6 +81,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
             (history)
             (section_if_any(&tables::subscriptions(status, &consumer)))
             (section_if_any(&tables::sources(status)))
+            (section_if_any(&tables::processes(status).without("sources up")))
             h2 { "Settings" }
             (record(&tables::consumer_records(&[found])))
         }
@@ -133,7 +134,6 @@ async fn links<Db: InboxDatabase>(admin: &Admin<Db>, name: &str) -> Result<Marku
             @for (count, noun, view) in counts.into_iter().filter(|(count, ..)| *count > 0) {
                 a href=(link(view)) { (number(count)) @if count >= u64::from(MAX_COUNT) { "+" } " " (noun) (plural(count)) }
             }
-            a href=(link("system")) { "Processes" }
         }
     })
 }

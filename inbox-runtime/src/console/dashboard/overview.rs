@@ -55,10 +55,15 @@ fn tiles(status: &Status) -> Markup {
             .filter(|it| it.state == state)
             .count() as u64
     };
+    let (running, silent) = (
+        processes(ProcessState::Running),
+        processes(ProcessState::Silent),
+    );
+    let noun = |count, one, many| if count == 1 { one } else { many };
     let figures = [
         (
-            "processes running",
-            processes(ProcessState::Running),
+            noun(running, "process running", "processes running"),
+            running,
             "system",
         ),
         ("waiting in the database", rows.waiting, "waiting"),
@@ -69,12 +74,20 @@ fn tiles(status: &Status) -> Markup {
         ),
     ];
     let problems = [
-        ("dead letters", rows.dead_letters, "dead-letters"),
-        ("blocked keys", rows.blocked_keys, "waiting"),
+        (
+            noun(rows.dead_letters, "dead letter", "dead letters"),
+            rows.dead_letters,
+            "dead-letters",
+        ),
+        (
+            noun(rows.blocked_keys, "blocked key", "blocked keys"),
+            rows.blocked_keys,
+            "waiting",
+        ),
         ("dead in the outbox", outbox.dead, "outbox"),
         (
-            "processes silent",
-            processes(ProcessState::Silent),
+            noun(silent, "process silent", "processes silent"),
+            silent,
             "system",
         ),
     ];
