@@ -178,7 +178,9 @@ impl Orders {
                     });
                     if line.is_none() {
                         to_be_kept = false;
-                        if order.as_ref().ok().map(|order| order.amount_cents) != expected.amount {
+                        // A refund is invalid here, but `--dashboard` may have booked it.
+                        let booked = expected.amount.filter(|cents| *cents >= 0);
+                        if order.as_ref().ok().map(|order| order.amount_cents) != booked {
                             conflict = Some(expected.describe(id));
                         }
                     }
