@@ -57,9 +57,14 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .iter()
         .filter(|it| it.hooks.dead_letter.is_some());
     let hooked = Vec::from_iter(hooked.map(|it| it.spec.consumer));
-    let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let subscribers =
-        candidates.map(|candidate| register(&config, &consumers, &hooked, &alerts, candidate));
+    // A handler's workers depend on the other handlers, which are about to be moved out.
+    let workers = Vec::from_iter(config.specs().map(|spec| config.workers_of(spec.consumer)));
+    let candidates = std::mem::take(&mut config.handlers)
+        .into_iter()
+        .zip(workers);
+    let subscribers = candidates.map(|(candidate, workers)| {
+        register(&config, &consumers, &hooked, &alerts, candidate, workers)
+    });
     let subscribers: Vec<_> = subscribers.collect::<Option<_>>()?;
     let handlers = Vec::from_iter(subscribers.iter().map(|it| Arc::clone(&it.handler)));
     let route_of = |(name, source)| route(&config, name, source, &subscribers, &alerts);
@@ -275,6 +280,7 @@ fn register<Db: InboxDatabase>(
     hooked: &[&str],
     alerts: &Alerts,
     candidate: Candidate<Db>,
+    workers: usize,
 ) -> Option<Arc<Subscriber<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
     let begin = |lock_timeout| Begin {
@@ -282,7 +288,6 @@ fn register<Db: InboxDatabase>(
         lock_timeout,
         idle_timeout: spec.timeout.saturating_add(IDLE_MARGIN),
     };
-    let workers = config.workers_of(spec.consumer);
     let calls = config.calls_of(&spec);
     let mut counters = Counters::new(alerts.about(Subject::handler(&spec)));
     counters.activity.workers = Workers {

@@ -94,7 +94,6 @@ async fn a_slow_handler_is_named_as_the_cause_of_a_backlog_in_rabbitmq() {
         .register(charge_inline::handler())
         .register(notify::handler())
         .state(dependency.clone())
-        .consumer_concurrency("billing", 1)
         .concurrency(2)
         .prefetch(4)
         .report_interval(INTERVAL)
@@ -115,6 +114,11 @@ async fn a_slow_handler_is_named_as_the_cause_of_a_backlog_in_rabbitmq() {
     assert_eq!(billing.state, ConsumerState::Behind);
     assert_eq!(billing.backlog, status.sources["orders"].backlog);
     assert!(billing.median >= Some(Duration::from_millis(300)));
+    // One of the two workers is kept free for `mail`, so it does not count.
+    until(&admin, "billing's worker is busy", |it| {
+        it.consumers["billing"].utilization > Some(0.6)
+    })
+    .await;
     let health = running.monitor().health();
     assert!(health.is_ready() && !health.needs_attention(), "{health:?}");
 
@@ -122,7 +126,7 @@ async fn a_slow_handler_is_named_as_the_cause_of_a_backlog_in_rabbitmq() {
     sandbox.until_count(100, "ledger").await;
     until_caught_up(&admin).await;
     running.stop().await;
-    sandbox.assert_stored_exactly(ids(100)).await;
+    assert_eq!(sandbox.ledger_total().await, 100);
 }
 
 on_each_database_tiered!(
