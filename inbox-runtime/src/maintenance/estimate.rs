@@ -24,6 +24,9 @@ const MIN_RATE: f64 = 1.0 / 60.0;
 /// The most that an idle source can count without having work: transaction markers, or retries that wait in memory.
 const MAX_IDLE_COUNT: u64 = 1_000;
 
+/// A backlog that shrinks this many times more slowly than messages finish is only fluctuating.
+const MAX_SLOWDOWN: u32 = 20;
+
 /// How long an alert's start is remembered while the backlog is unknown, as during a deploy.
 const MAX_INTERRUPTION: Duration = Duration::from_mins(10);
 
@@ -40,7 +43,7 @@ pub enum CatchUp {
     /// The backlog will be gone in about this time.
     #[serde(rename = "catching_up", with = "crate::serde_time")]
     In(Duration),
-    /// The backlog is not shrinking.
+    /// The backlog is not shrinking, or by less than 5% of the throughput.
     NotCatchingUp,
 }
 
@@ -93,12 +96,18 @@ pub(crate) struct Load {
 impl Load {
     pub(super) fn new(sources: &[Backlog], due: Backlog, limits: Option<Limits>) -> Self {
         let all = || sources.iter().chain([&due]);
+        // If no message finished within a short window, that only proves a rate of less than one per window.
+        let min_rate = limits.map_or(0.0, |it| it.window.as_secs_f64().recip());
+        let wait = |it: &Backlog| {
+            let per_second = it.per_second.max(min_rate);
+            Backlog { per_second, ..*it }.wait()
+        };
         Self {
             known: all().filter_map(|it| it.count).fold(0, u64::saturating_add),
             unknown: all().filter(|it| it.count.is_none()).count(),
             due: due.count,
             is_capped: due.count >= Some(OutboxSize::MAX_COUNT),
-            wait: all().map(Backlog::wait).max().unwrap_or_default(),
+            wait: all().map(wait).max().unwrap_or_default(),
             limits,
         }
     }
@@ -225,14 +234,17 @@ impl Trend {
             return CatchUp::Unknown;
         };
         let observed = elapsed(start, end);
-        match before.saturating_sub(now) {
+        let drained = before.saturating_sub(now);
+        let estimate = seconds(observed.as_secs_f64() * now as f64 / drained as f64);
+        if observed < window / 4 {
             // Samples that are close together may come from the same report.
-            _ if observed < window / 4 => CatchUp::Unknown,
-            0 => CatchUp::NotCatchingUp,
-            _ if load.is_partial() => CatchUp::Unknown,
-            drained => CatchUp::In(seconds(
-                observed.as_secs_f64() * now as f64 / drained as f64,
-            )),
+            CatchUp::Unknown
+        } else if estimate / MAX_SLOWDOWN > load.wait {
+            CatchUp::NotCatchingUp
+        } else if load.is_partial() {
+            CatchUp::Unknown
+        } else {
+            CatchUp::In(estimate)
         }
     }
 }

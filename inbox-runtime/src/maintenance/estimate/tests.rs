@@ -133,3 +133,17 @@ fn the_growth_during_downtime_does_not_hide_that_it_is_catching_up() {
     }
     assert_eq!(trend.catch_up(), In(seconds(200.0)));
 }
+
+#[test]
+fn a_dip_of_one_message_is_not_catching_up() {
+    let load = |second| inline(busy(20_000 - second / 60, 2.0));
+    assert_eq!(after(60, load).1, NotCatchingUp);
+}
+
+#[test]
+fn a_short_window_without_a_finished_message_is_not_a_stall() {
+    let window = Duration::from_secs(2);
+    let limits = LIMITS.map(|it| Limits { window, ..it });
+    let load = |_| Load::new(&[busy(30, 0.0)], busy(0, 0.0), limits);
+    assert_eq!(after(10, load).0, None);
+}
