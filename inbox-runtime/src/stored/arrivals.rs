@@ -40,7 +40,7 @@ impl<Db: InboxDatabase> Placement<Db> {
             .ordering_key(job.received.envelope(), Some(&id), &subscriber);
         if let (Some(by), None) = (handler.spec.order_by, &key) {
             let text = match job.route.format.unreadable(job.received.envelope(), by) {
-                Some(why) => format!("the ordering key cannot be read from the payload: {why}"),
+                Some(why) => format!("the ordering key `{by}` cannot be read: {why}"),
                 None => format!(
                     "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
                      producer or the option, or replay it to run it outside any order"
