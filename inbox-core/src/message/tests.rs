@@ -394,7 +394,7 @@ fn a_decoding_error_names_the_field_but_no_value() {
     struct Order {
         paid: bool,
         count: Option<Count>,
-        parts: Vec<Order>,
+        parts: Vec<Self>,
         by_name: BTreeMap<String, Payment>,
         by_card: BTreeMap<u16, bool>,
     }

@@ -156,7 +156,7 @@ async fn pages_and_prompts_name_the_installation_without_its_credentials() {
         .state(World::default())
         .namespace("staging");
     let running = service
-        .report_interval(Duration::from_millis(50))
+        .report_interval(Duration::from_millis(100))
         .start()
         .await;
     let pool = sandbox.another_pool(2).await;
