@@ -34,12 +34,11 @@ async fn skip(time: Duration) {
 /// Returns the alerts that are left in a minute unless their cause recurs. Reads them by another runtime's clock.
 pub(crate) fn in_a_minute(monitor: &Monitor) -> Vec<Alert> {
     #[tokio::main(flavor = "current_thread")]
-    async fn read(monitor: Monitor) -> Vec<Alert> {
+    async fn read(monitor: &Monitor) -> Vec<Alert> {
         skip(MINUTE).await;
         monitor.health().alerts
     }
-    let monitor = monitor.clone();
-    std::thread::spawn(|| read(monitor)).join().unwrap()
+    std::thread::scope(|scope| scope.spawn(|| read(monitor)).join().unwrap())
 }
 
 fn service<Db: TestDatabase>(sandbox: &Sandbox<Db>, script: Script) -> InboxBuilder<Db> {
