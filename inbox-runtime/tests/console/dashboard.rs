@@ -283,7 +283,7 @@ mod slow {
 
         browser.go(&url).await;
         browser.click("dead letters: billing", "").await;
-        browser.click("Open", "the account acc-").await;
+        browser.click("Open", "the account * is closed").await;
         browser.select("bad-1").await;
         browser.click("Replay selected", "").await;
         sandbox

@@ -404,7 +404,7 @@ mod slow {
         incident.world.fix();
         browser.click("Causes", "").await;
         browser.enter("tenant", "acme").await;
-        browser.sees("\t1\t").await;
+        browser.sees("\n1\t").await;
         browser.click("Open", "billing").await;
         browser.sees("1 dead letter").await;
         browser.sees("Cause: the account * is closed").await;

@@ -195,7 +195,7 @@ on_each_database_tiered!(
                 .inbox()
                 .register(charge::handler())
                 .state(dependency.clone());
-            inbox.concurrency(2).fast_polls().report_interval(interval)
+            inbox.concurrency(1).fast_polls().report_interval(interval)
         };
         let short_lived = inbox(Duration::from_mins(1)).start().await;
         sandbox.deliver(order("m-0")).await;
