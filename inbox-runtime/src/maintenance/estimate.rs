@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::elapsed;
+use super::reports::{Limits, elapsed};
 use crate::db::{OutboxSize, Report};
 use crate::observe::BacklogStats;
 
@@ -67,15 +67,6 @@ impl Backlog {
             _ => Duration::ZERO,
         }
     }
-}
-
-/// A process's settings for the estimates.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Limits {
-    pub(crate) behind_threshold: Duration,
-    /// The time over which rates are averaged. The alert waits as long, because until then the rate of a burst includes
-    /// the idle time before it.
-    pub(crate) window: Duration,
 }
 
 /// All of a consumer's backlogs at one moment.

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant, SystemTime};
 use inbox_core::__private::ErrorClass;
 use tokio_util::sync::CancellationToken;
 
-use super::estimate::{Limits, Trends};
+use super::estimate::Trends;
 use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
-use super::reports::{ProcessReport, TablesReport, elapsed};
+use super::reports::{Limits, ProcessReport, TablesReport, elapsed};
 use super::snapshot::Snapshot;
 use crate::connection::{Checkout, read, with_timeout};
 use crate::context::Context;

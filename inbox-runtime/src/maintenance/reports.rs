@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::estimate::Limits;
 use crate::db::{Report, Subscriptions, TableSize, Timestamped, Unfinished};
 use crate::observe::{Alert, Counts, Histogram, LastError};
 use crate::settings::Subscription;
@@ -131,6 +130,15 @@ impl Totals {
         self.counts.add(more.counts);
         self.handler_times.add(&more.handler_times);
     }
+}
+
+/// A process's settings for the estimates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) behind_threshold: Duration,
+    /// The time over which rates are averaged. The alert waits as long, because until then the rate of a burst includes
+    /// the idle time before it.
+    pub(crate) window: Duration,
 }
 
 /// The outcomes of a consumer's messages over a period of time.
