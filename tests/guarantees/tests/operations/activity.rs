@@ -84,7 +84,9 @@ async fn a_slow_and_then_stuck_call_shows_before_any_message_succeeds() {
 
     sandbox.publish(order("m-1"));
     eventually("the error and the busy worker", || async {
-        let billing = &admin.status().await.unwrap().consumers["billing"];
+        let Some(billing) = admin.status().await.unwrap().consumers.remove("billing") else {
+            return false;
+        };
         let error = billing.last_error.as_ref();
         error.is_some_and(|it| it.text.contains("the bank is slow"))
             && billing.utilization > Some(0.5)

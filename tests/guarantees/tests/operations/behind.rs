@@ -126,7 +126,11 @@ async fn a_slow_handler_is_named_as_the_cause_of_a_backlog_in_rabbitmq() {
     sandbox.until_count(100, "ledger").await;
     until_caught_up(&admin).await;
     running.stop().await;
-    assert_eq!(sandbox.ledger_total().await, 100);
+    let (mut booked, mut sent) = (sandbox.ledger().await, Vec::from_iter(ids(100)));
+    booked.sort();
+    sent.sort();
+    assert_eq!(booked, sent);
+    sandbox.assert_balanced().await;
 }
 
 on_each_database_tiered!(
