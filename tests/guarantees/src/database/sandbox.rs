@@ -255,7 +255,8 @@ impl<Db: TestDatabase> Sandbox<Db> {
         self.assert_balanced().await;
     }
 
-    async fn assert_balanced(&self) {
+    /// Asserts that the balance matches the ledger.
+    pub async fn assert_balanced(&self) {
         let difference = "SELECT balance - (SELECT COALESCE(sum(amount), 0) FROM ledger WHERE account = 'acc-1') \
                           FROM accounts WHERE id = 'acc-1'";
         let difference = self.number(difference).await;
