@@ -3,9 +3,8 @@
 use futures_core::future::BoxFuture;
 use futures_core::stream::BoxStream;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, future, stream};
-use sqlx::{Either, Execute, Executor, SqlStr};
-use sqlx_core::describe::Describe;
-use sqlx_core::error::BoxDynError;
+use sqlx::error::BoxDynError;
+use sqlx::{Describe, Either, Execute, Executor, SqlStr};
 
 use crate::database::Database;
 use crate::fault::StatementFault;

@@ -6,9 +6,9 @@ use std::ops::{Deref, DerefMut};
 
 use futures_core::future::BoxFuture;
 use sqlx::{Acquire, Transaction};
-use sqlx_core::transaction::TransactionManager as _;
 
 use crate::database::Database;
+use crate::driver;
 use crate::tx::{CommitBelongsToTheRuntime, Tx};
 
 impl<Db: Database> Tx<Db> {
@@ -47,7 +47,7 @@ impl<Db: Database> Tx<Db> {
     /// ```
     pub async fn as_sqlx(&mut self) -> Result<SqlxTx<'_, Db>, sqlx::Error> {
         let mut transaction = Acquire::begin(self).await?;
-        Db::TransactionManager::commit(&mut transaction).await?;
+        driver::commit::<Db>(&mut transaction).await?;
         Ok(SqlxTx(ManuallyDrop::new(transaction)))
     }
 

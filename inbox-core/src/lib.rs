@@ -18,6 +18,7 @@ pub mod __private;
 mod broker;
 mod database;
 mod derived;
+mod driver;
 mod error;
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
 mod executor;

@@ -14,10 +14,10 @@ use sea_orm::{
 use sea_query_sqlx::SqlxValues;
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, IntoArguments};
-use sqlx_core::transaction::TransactionManager as _;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::database::Database;
+use crate::driver;
 use crate::tx::Tx;
 
 impl<Db: Database> Tx<Db> {
@@ -143,7 +143,7 @@ where
 
     async fn begin(&self) -> Result<Self::Transaction, DbErr> {
         let mut shared = self.lock().await?;
-        Db::TransactionManager::begin(shared.tx, None)
+        driver::begin::<Db>(shared.tx, None)
             .await
             .map_err(exec_error)?;
         shared.depth += 1;
@@ -212,9 +212,7 @@ where
 impl<Db: Database> TransactionSession for SeaOrmTx<'_, Db, true> {
     async fn commit(self) -> Result<(), DbErr> {
         let mut shared = self.lock().await?;
-        Db::TransactionManager::commit(shared.tx)
-            .await
-            .map_err(exec_error)?;
+        driver::commit::<Db>(shared.tx).await.map_err(exec_error)?;
         shared.depth -= 1;
         Ok(())
     }
@@ -223,7 +221,7 @@ impl<Db: Database> TransactionSession for SeaOrmTx<'_, Db, true> {
         let mut shared = self.shared.lock().await;
         // Includes the inner savepoints that an error has left open.
         while shared.depth >= self.depth {
-            Db::TransactionManager::rollback(shared.tx)
+            driver::rollback::<Db>(shared.tx)
                 .await
                 .map_err(exec_error)?;
             shared.depth -= 1;

@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
-use sqlx_core::transaction::TransactionManager;
 
 use crate::database::Database;
 use crate::database::errors::ErrorClass;
+use crate::driver;
 use crate::fault::StatementFault;
 use crate::message::ConsumerName;
 use crate::outgoing::{Cause, HandlerOutbox, RunningCall, Target};
@@ -86,7 +86,7 @@ impl<Db: Database> Tx<Db> {
         let target = Arc::new(Target::new::<Db>(&Tables::default()));
         // Until BEGIN returns, the driver does not know that it has a transaction to roll back.
         let mut tx = Self::new(pool.acquire().await?, OnDrop::Close, target);
-        Db::TransactionManager::begin(&mut tx.conn, None).await?;
+        driver::begin::<Db>(&mut tx.conn, None).await?;
         tx.on_drop = OnDrop::RollBack;
         Ok(tx)
     }
@@ -115,7 +115,7 @@ impl<Db: Database> Tx<Db> {
     /// # Ok(()) }
     /// ```
     pub async fn savepoint(&mut self) -> Result<Savepoint<'_, Db>, sqlx::Error> {
-        Db::TransactionManager::begin(&mut self.conn, None).await?;
+        driver::begin::<Db>(&mut self.conn, None).await?;
         let published = self.outbox.causes().mark();
         Ok(Savepoint {
             published,
@@ -155,7 +155,7 @@ impl<Db: Database> Tx<Db> {
     /// Returns the fault if a test wants the next statement to fail. Statements in a savepoint are skipped, because a
     /// handler may recover from their errors.
     pub(crate) fn due_fault(&self) -> Option<Arc<StatementFault>> {
-        let is_outermost = || Db::TransactionManager::get_transaction_depth(&self.conn) <= 1;
+        let is_outermost = || driver::depth::<Db>(&self.conn) <= 1;
         let fault = self.fault.as_ref();
         fault
             .filter(|fault| is_outermost() && fault.is_due())
@@ -184,8 +184,8 @@ impl<Db: Database> Drop for Tx<Db> {
             OnDrop::RollBack => {
                 // Roll back once per level, because leaked savepoints may still be open. Read the depth first, because
                 // not every driver decrements it immediately.
-                for _ in 0..Db::TransactionManager::get_transaction_depth(&self.conn) {
-                    Db::TransactionManager::start_rollback(&mut self.conn);
+                for _ in 0..driver::depth::<Db>(&self.conn) {
+                    driver::start_rollback::<Db>(&mut self.conn);
                 }
             }
             OnDrop::Close => self.conn.close_on_drop(),
@@ -339,7 +339,7 @@ impl<Db: Database> Savepoint<'_, Db> {
     ///
     /// This method is not cancel safe. See [`Tx::savepoint`].
     pub async fn release(mut self) -> Result<(), sqlx::Error> {
-        Db::TransactionManager::commit(&mut self.tx.conn).await?;
+        driver::commit::<Db>(&mut self.tx.conn).await?;
         self.open = false;
         Ok(())
     }
@@ -354,7 +354,7 @@ impl<Db: Database> Savepoint<'_, Db> {
     ///
     /// This method is not cancel safe. See [`Tx::savepoint`].
     pub async fn rollback(mut self) -> Result<(), sqlx::Error> {
-        Db::TransactionManager::rollback(&mut self.tx.conn).await?;
+        driver::rollback::<Db>(&mut self.tx.conn).await?;
         self.tx.outbox.causes().rewind(self.published);
         self.open = false;
         Ok(())
@@ -364,7 +364,7 @@ impl<Db: Database> Savepoint<'_, Db> {
 impl<Db: Database> Drop for Savepoint<'_, Db> {
     fn drop(&mut self) {
         if self.open {
-            Db::TransactionManager::start_rollback(&mut self.tx.conn);
+            driver::start_rollback::<Db>(&mut self.tx.conn);
             self.tx.outbox.causes().rewind(self.published);
         }
     }

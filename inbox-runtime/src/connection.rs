@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 pub(crate) use crate::db::ConnectionGuard;
 use futures_util::future::BoxFuture;
+use inbox_core::__private::driver;
 use sqlx::{Connection as _, Database, Pool};
-use sqlx_core::transaction::TransactionManager as _;
 
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
 
@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Checkout<Db> {
         let mut conn = ConnectionGuard::new(pool.acquire().await?);
         let is_pinned = Db::is_behind_pooler(statements);
         if is_pinned {
-            Db::TransactionManager::begin(&mut conn.conn, None).await?;
+            driver::begin::<Db>(&mut conn.conn, None).await?;
         }
         Ok(Self { conn, is_pinned })
     }
@@ -84,7 +84,7 @@ impl<Db: InboxDatabase> Checkout<Db> {
 
     pub(crate) async fn finish(mut self) -> sqlx::Result<()> {
         if self.is_pinned {
-            Db::TransactionManager::commit(self.get()).await?;
+            driver::commit::<Db>(self.get()).await?;
         }
         self.conn.done();
         Ok(())

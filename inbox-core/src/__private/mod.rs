@@ -29,3 +29,8 @@ pub use crate::message::{
 pub use crate::outgoing::{Cause, RunningCall, Target};
 pub use crate::publish::application_writes;
 pub use crate::tx::WorkerTx;
+
+/// Changes the driver's transaction depth.
+pub mod driver {
+    pub use crate::driver::{begin, commit, depth, rollback, start_rollback};
+}

@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use inbox_core::__private::driver;
 use smallvec::SmallVec;
 use sqlx::{Column as _, Database, Either};
-use sqlx_core::transaction::TransactionManager;
 use tokio::task::futures::TaskLocalFuture;
 
 use super::time::{from_micros, microseconds};
@@ -444,7 +444,7 @@ pub(in crate::db) async fn begin_counted<Db: Database>(
     text: impl Into<String>,
 ) -> sqlx::Result<()> {
     let text = sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text.into()));
-    Db::TransactionManager::begin(conn, Some(text)).await
+    driver::begin::<Db>(conn, Some(text)).await
 }
 
 /// Rolls back to the driver's transaction depth `depth`. A depth of 1 keeps the outer transaction open.
@@ -452,15 +452,15 @@ pub(in crate::db) async fn unwind_to<Db: Database>(
     conn: &mut Db::Connection,
     depth: usize,
 ) -> sqlx::Result<()> {
-    while Db::TransactionManager::get_transaction_depth(conn) > depth {
-        Db::TransactionManager::rollback(conn).await?;
+    while driver::depth::<Db>(conn) > depth {
+        driver::rollback::<Db>(conn).await?;
     }
     Ok(())
 }
 
 /// Returns the driver's depth unless it is 1. A savepoint that was left open raises it, and a failed one lowers it.
 pub(in crate::db) fn unbalanced_depth<Db: Database>(conn: &Db::Connection) -> Option<usize> {
-    let depth = Db::TransactionManager::get_transaction_depth(conn);
+    let depth = driver::depth::<Db>(conn);
     (depth != 1).then_some(depth)
 }
 

@@ -21,7 +21,7 @@ pub(super) struct Interrupt {
 impl Interrupt {
     /// Kills the session. If this fails, the session's timeouts end it later.
     pub(super) async fn run(self) {
-        let _ = sqlx_core::rt::timeout(INTERRUPT_TIMEOUT, self.kill()).await;
+        let _ = tokio::time::timeout(INTERRUPT_TIMEOUT, self.kill()).await;
     }
 
     async fn kill(self) -> sqlx::Result<()> {

@@ -30,7 +30,7 @@ impl Interrupt {
     pub(super) fn run(&self) -> Option<BoxFuture<'static, ()>> {
         let terminating = terminate(self.pool.clone(), self.target?);
         Some(Box::pin(async {
-            let _ = sqlx_core::rt::timeout(INTERRUPT_TIMEOUT, terminating).await;
+            let _ = tokio::time::timeout(INTERRUPT_TIMEOUT, terminating).await;
         }))
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::__private::WorkerTx;
-use sqlx::{Database, Sqlite, SqliteConnection, SqlitePool};
-use sqlx_core::transaction::TransactionManager as _;
+use inbox_core::__private::driver;
+use sqlx::{Sqlite, SqliteConnection, SqlitePool};
 
 use super::dialect::Statements;
 use crate::db::database::{Backend, Sessions};
@@ -117,7 +117,7 @@ impl Sessions for Sqlite {
         let (conn, state) = (backend.tx.conn(), &backend.state);
         // If this future is dropped, the session is dropped too.
         state.flags.may_commit.store(true, Ordering::Release);
-        let committed = <Self as Database>::TransactionManager::commit(conn).await;
+        let committed = driver::commit::<Self>(conn).await;
         state.revoke_commit();
         committed
     }

@@ -597,8 +597,9 @@ impl<Db: InboxDatabase> Drop for Session<Db> {
         // After a reset there is nothing left that could be interrupted.
         if !self.is_interrupted
             && let Some(interruption) = Db::interrupt(&self.backend.state)
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            sqlx_core::rt::spawn(interruption);
+            runtime.spawn(interruption);
         }
     }
 }

@@ -1,0 +1,41 @@
+//! The only module that uses `sqlx-core`, which is exempt from semantic versioning.
+//!
+//! sqlx's `Transaction` borrows or owns its connection, and always sends its own BEGIN and COMMIT. The inbox needs
+//! neither, so it keeps the driver's transaction depth correct through these functions instead.
+
+use std::future::Future;
+
+use sqlx::{Database, SqlStr};
+use sqlx_core::transaction::TransactionManager;
+
+/// Begins a transaction with `statement`, or with the driver's BEGIN. Inside a transaction, creates a savepoint.
+pub fn begin<Db: Database>(
+    conn: &mut Db::Connection,
+    statement: Option<SqlStr>,
+) -> impl Future<Output = sqlx::Result<()>> + Send {
+    Db::TransactionManager::begin(conn, statement)
+}
+
+/// Releases the innermost savepoint, or commits if there is none.
+pub fn commit<Db: Database>(
+    conn: &mut Db::Connection,
+) -> impl Future<Output = sqlx::Result<()>> + Send {
+    Db::TransactionManager::commit(conn)
+}
+
+/// Rolls back to the innermost savepoint, or the whole transaction if there is none.
+pub fn rollback<Db: Database>(
+    conn: &mut Db::Connection,
+) -> impl Future<Output = sqlx::Result<()>> + Send {
+    Db::TransactionManager::rollback(conn)
+}
+
+/// Queues a [`rollback`], which runs before the connection's next statement.
+pub fn start_rollback<Db: Database>(conn: &mut Db::Connection) {
+    Db::TransactionManager::start_rollback(conn);
+}
+
+/// Returns 0 outside a transaction, 1 inside one, and 1 more for each open savepoint.
+pub fn depth<Db: Database>(conn: &Db::Connection) -> usize {
+    Db::TransactionManager::get_transaction_depth(conn)
+}
