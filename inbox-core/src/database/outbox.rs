@@ -31,7 +31,7 @@ pub struct OutboxRow<'a> {
 impl OutboxRow<'_> {
     /// Returns the INSERT, given the SQL for its values. The last one is the due time, or NULL without a delay.
     pub(super) fn insert_sql(&self, values: &str) -> String {
-        let status = self.delay_microseconds.map_or("pending", |_| "delayed");
+        let status = self.delay_microseconds.map_or("pending", |_| "scheduled");
         format!(
             "INSERT INTO {} (message_id, destination, ordering_key, headers, payload, caused_by, tenant, \
              next_attempt_at, status) VALUES ({values}, '{status}')",

@@ -175,11 +175,11 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 
 -- Published messages, which the relay sends to the broker in the order of `id`. `status` is one of:
 --
---   pending  not tried yet
---   delayed  scheduled by the publisher for next_attempt_at
---   waiting  for a retry, or behind an earlier row with the same blocked_key
---   dead     failed permanently; stays until an operator retries or discards it
---   sent     confirmed by the broker, and kept until the purge
+--   pending    not tried yet
+--   scheduled  published with a delay, until next_attempt_at
+--   waiting    for a retry, or behind an earlier row with the same blocked_key
+--   dead       failed permanently; stays until an operator retries or discards it
+--   sent       confirmed by the broker, and kept until the purge
 --
 -- A resend sets `resent_at`. Until it ends, the status is `resending`, and `sent_at` is moved to `first_sent_at`.
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.

@@ -15,7 +15,7 @@ WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
--- Reads delayed and failed messages that are due. {since} is the condition at which the scan starts.
+-- Reads scheduled and failed messages that are due. {since} is the condition at which the scan starts.
 -- {except} is empty, or a condition that skips some destinations.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     TIMESTAMPDIFF(MICROSECOND, unroutable_since, UTC_TIMESTAMP(6)) AS unroutable_for,
@@ -55,14 +55,14 @@ WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 -- Postpones messages by {delay} microseconds and blocks their ordering keys. `created_at` moves so that a requested
 -- delay does not count as lag. It comes first, because the server assigns from left to right.
 UPDATE {outbox}
-SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+SET created_at = CASE WHEN status = 'scheduled' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND
 WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 
 -- name: record_retry
 -- Like `record_postponed`, and counts the failure $1.
 UPDATE {outbox}
-SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+SET created_at = CASE WHEN status = 'scheduled' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key, next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {delay} MICROSECOND,
     attempts = attempts + 1, failure = $1,
     unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, UTC_TIMESTAMP(6)) END

@@ -19,7 +19,7 @@ WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sen
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
--- Reads delayed and failed messages that are due. {since} is the condition at which the scan starts.
+-- Reads scheduled and failed messages that are due. {since} is the condition at which the scan starts.
 -- {except} is empty, or a condition that skips some destinations.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
@@ -58,7 +58,7 @@ WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 -- Postpones messages by {delay} microseconds and blocks their ordering keys. `created_at` moves so that a requested
 -- delay does not count as lag.
 UPDATE {outbox}
-SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+SET created_at = CASE WHEN status = 'scheduled' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = statement_timestamp() + {delay} * interval '1 microsecond'
 WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
@@ -66,7 +66,7 @@ WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 -- name: record_retry
 -- Like `record_postponed`, and counts the failure $1.
 UPDATE {outbox}
-SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+SET created_at = CASE WHEN status = 'scheduled' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = statement_timestamp() + {delay} * interval '1 microsecond',
     attempts = attempts + 1, failure = $1,

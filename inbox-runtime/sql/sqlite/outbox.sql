@@ -15,7 +15,7 @@ WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
--- Reads delayed and failed messages that are due. {except} is empty, or a condition that skips some destinations.
+-- Reads scheduled and failed messages that are due. {except} is empty, or a condition that skips some destinations.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
@@ -57,7 +57,7 @@ WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 -- Postpones messages by {delay} microseconds and blocks their ordering keys. `created_at` moves so that a requested
 -- delay does not count as lag.
 UPDATE {outbox}
-SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+SET created_at = CASE WHEN status = 'scheduled' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {delay} / 1e6))
 WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
@@ -65,7 +65,7 @@ WHERE id IN ({ids}) AND resent_at IS NULL AND COALESCE(status, '') <> 'sent';
 -- name: record_retry
 -- Like `record_postponed`, and counts the failure $1.
 UPDATE {outbox}
-SET created_at = CASE WHEN status = 'delayed' THEN next_attempt_at ELSE created_at END,
+SET created_at = CASE WHEN status = 'scheduled' THEN next_attempt_at ELSE created_at END,
     status = 'waiting', blocked_key = ordering_key,
     next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {delay} / 1e6)),
     attempts = attempts + 1, failure = $1,

@@ -112,7 +112,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
         Ok(self.unsent_ids(destination).await?.len() as u64)
     }
 
-    /// Makes a dead or delayed message due immediately.
+    /// Makes a dead or scheduled message due immediately.
     ///
     /// This includes a message that is waiting for its next attempt. A relay sends the message at its next poll,
     /// followed by any messages that it was blocking.
@@ -124,7 +124,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// Returns [`AdminError::NotInOutbox`] if there is no such message, or an error if a statement fails.
     pub async fn retry(&self, id: i64, by: &str) -> Result<(), AdminError> {
         let work = async {
-            let wanted = "dead or delayed message";
+            let wanted = "dead or scheduled message";
             match self.retry_ids(&[id]).await? {
                 0 => Err(AdminError::NotInOutbox { id, wanted }),
                 _ => Ok(()),
@@ -454,10 +454,10 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Returns the ids of the unsent messages for a destination, oldest first.
     async fn unsent_ids(&self, destination: &str) -> Result<Vec<i64>, AdminError> {
-        use OutboxState::{Dead, Delayed, Pending, Resending, Waiting};
+        use OutboxState::{Dead, Pending, Resending, Scheduled, Waiting};
         let mut ids = BTreeSet::new();
         // A relay moves messages through the states in this order, so none is missed.
-        for state in [Delayed, Pending, Waiting, Resending, Dead] {
+        for state in [Scheduled, Pending, Waiting, Resending, Dead] {
             ids.extend(self.ids(state, Some(destination)).await?);
         }
         Ok(Vec::from_iter(ids))

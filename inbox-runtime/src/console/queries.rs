@@ -18,7 +18,7 @@ pub(super) const OUTBOX_STATES: [(&str, OutboxState); 5] = [
     ("waiting", OutboxState::Waiting),
     ("pending", OutboxState::Pending),
     ("resending", OutboxState::Resending),
-    ("delayed", OutboxState::Delayed),
+    ("scheduled", OutboxState::Scheduled),
 ];
 
 #[derive(serde::Serialize)]

@@ -373,7 +373,7 @@ pub(super) enum Outbox {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Retry dead or delayed messages now, or all dead letters
+    /// Retry dead or scheduled messages now, or all dead letters
     Retry(IdsOrAll),
     /// Change the destination of unsent messages, keeping their ids and order
     Redirect { from: String, to: String },

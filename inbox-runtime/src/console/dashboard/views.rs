@@ -310,7 +310,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
         ("waiting", size.waiting),
         ("pending", size.pending),
         ("resending", size.resending),
-        ("delayed", size.delayed),
+        ("scheduled", size.scheduled),
     ];
     let content = html! {
         div.heading {

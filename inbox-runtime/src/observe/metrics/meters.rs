@@ -176,7 +176,7 @@ pub(crate) fn record_table_stats<'a>(
     gauge(m::OUTBOX_LAG, &[]).set(outbox.lag.as_secs_f64());
     for (state, messages) in [
         ("pending", outbox.pending),
-        ("delayed", outbox.delayed),
+        ("scheduled", outbox.scheduled),
         ("waiting", outbox.waiting),
         ("dead", outbox.dead),
         ("resending", outbox.resending),

@@ -135,7 +135,7 @@ on_each_database_tiered!(
         tx.commit().await.unwrap();
         let (first, second) = (Db::in_seconds(-20), Db::in_seconds(-10));
         for (rows, due) in [
-            ("status = 'delayed'", second),
+            ("status = 'scheduled'", second),
             ("destination = 'silent'", first),
         ] {
             producer
@@ -150,7 +150,7 @@ on_each_database_tiered!(
         producer.until_rows(4, "status = 'sent'").await;
         let untouched = producer
             .sandbox
-            .count("inbox_outbox WHERE status = 'delayed'")
+            .count("inbox_outbox WHERE status = 'scheduled'")
             .await;
         assert!(untouched > 0, "the relay went through the backlog first");
 
@@ -202,7 +202,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_delayed_message_waits_for_its_time_and_holds_up_nothing() {
+    async fn a_scheduled_message_waits_for_its_time_and_holds_up_nothing() {
         let producer = Producer::<Db>::new().await;
         let running = producer.relay().start().await;
         let mut tx = producer.sandbox.pool.begin().await.unwrap();
@@ -225,7 +225,7 @@ on_each_database_tiered!(
         producer.post.fail(|_| Some(Fault::Refused));
         let (written, due) = (Db::in_seconds(-3600), Db::in_seconds(-1));
         let sql = format!(
-            "UPDATE inbox_outbox SET created_at = {written}, next_attempt_at = {due} WHERE status = 'delayed'"
+            "UPDATE inbox_outbox SET created_at = {written}, next_attempt_at = {due} WHERE status = 'scheduled'"
         );
         producer.sandbox.run(&sql).await;
         producer.until_rows(1, "status = 'waiting'").await;
@@ -244,8 +244,8 @@ on_each_database_tiered!(
         let days = 20 * 24 * 3600;
         for (id, (changes, after)) in (first..).zip([
             ("status = 'waiting', blocked_key = ordering_key", 1),
-            ("status = 'delayed'", 1),
-            ("status = 'delayed'", 3600),
+            ("status = 'scheduled'", 1),
+            ("status = 'scheduled'", 3600),
         ]) {
             let (written, due) = (Db::in_seconds(days), Db::in_seconds(days + after));
             let sql = format!(
@@ -332,7 +332,7 @@ on_each_database_tiered!(
         let status = monitor.relay().unwrap();
         let size = status.outbox;
         assert_eq!(
-            [size.pending, size.delayed, size.waiting, size.dead],
+            [size.pending, size.scheduled, size.waiting, size.dead],
             [0, 1, 2, 0]
         );
         assert!((590..1200).contains(&size.lag.as_secs()), "{size:?}");
@@ -347,7 +347,7 @@ on_each_database_tiered!(
 
         let due = Db::in_seconds(-600);
         let overdue =
-            format!("UPDATE inbox_outbox SET next_attempt_at = {due} WHERE status = 'delayed'");
+            format!("UPDATE inbox_outbox SET next_attempt_at = {due} WHERE status = 'scheduled'");
         producer.sandbox.run(&overdue).await;
         until_listed(&producer.sandbox, 1, AlertKind::OutboxBehind).await;
     }

@@ -4,7 +4,7 @@
 //!  write ─► pending ─────────────────────────────────────┬─► sent
 //!    │         │ it failed, or its key is blocked        │
 //!    ▼         ▼                                         │
-//!  delayed ─► waiting ── next_attempt_at is reached ─────┘
+//! scheduled ► waiting ── next_attempt_at is reached ─────┘
 //!              ▲  │ it failed permanently
 //!        retry │  ▼
 //!              dead

@@ -38,7 +38,7 @@ pub struct OutboxEntry {
     pub destination: String,
     /// The ordering key whose later messages wait for this one.
     pub blocked_key: Option<String>,
-    /// When the message was written. If a delayed message has had to wait further, this is when its delay ended.
+    /// When the message was written. If a scheduled message has had to wait further, this is when its delay ended.
     #[serde(with = "crate::serde_time")]
     pub created_at: SystemTime,
     /// The number of failed attempts.

@@ -27,7 +27,7 @@ pub enum OutboxState {
     /// No relay has tried to send the message yet.
     Pending,
     /// The message was published with a delay.
-    Delayed,
+    Scheduled,
     /// The message is waiting for a retry, or for an earlier message with the same ordering key.
     Waiting,
     /// The message failed permanently, and stays until an operator retries or discards it.
@@ -44,7 +44,7 @@ impl OutboxState {
     pub(super) fn oldest_first(self, and: &str) -> String {
         let status = match self {
             Self::Pending => "pending",
-            Self::Delayed => "delayed",
+            Self::Scheduled => "scheduled",
             Self::Waiting => "waiting",
             Self::Dead => "dead",
             Self::Resending => "resending",
@@ -120,7 +120,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     }
 }
 
-/// Returns the condition that a delayed or failed row is due.
+/// Returns the condition that a scheduled or failed row is due.
 pub(super) fn is_due<Db: Dialect>() -> String {
     Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
 }

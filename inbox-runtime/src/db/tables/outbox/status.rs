@@ -13,7 +13,7 @@ use crate::db::tables::position::{Position, due_time};
 pub(crate) struct OutboxPosition {
     /// The lowest id of a pending row. It stays zero unless the database can list the outbox's writers.
     pub(crate) pending: i64,
-    /// The position among the delayed and failed rows.
+    /// The position among the scheduled and failed rows.
     pub(crate) due: Position,
 }
 
@@ -22,7 +22,7 @@ pub(crate) struct OutboxPosition {
 pub(crate) struct OutboxStatus {
     /// The id of the first new message.
     pub(crate) first_pending: Option<i64>,
-    /// The position of the first delayed or failed message that is due.
+    /// The position of the first scheduled or failed message that is due.
     pub(crate) first_due: Option<Position>,
     /// Whether any message is waiting to be resent.
     pub(crate) has_resends: bool,
@@ -49,7 +49,7 @@ pub struct OutboxSize {
     /// Messages that no relay has tried to send yet.
     pub pending: u64,
     /// Messages that were published with a delay.
-    pub delayed: u64,
+    pub scheduled: u64,
     /// Messages that are waiting for a retry, or for an earlier message with the same ordering key.
     pub waiting: u64,
     /// Messages that failed permanently.
@@ -113,10 +113,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     /// Counts the unsent messages.
     pub(crate) async fn size(&mut self) -> sqlx::Result<OutboxSize> {
-        use OutboxState::{Dead, Delayed, Pending, Resending, Waiting};
+        use OutboxState::{Dead, Pending, Resending, Scheduled, Waiting};
         let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
-        let [pending, delayed, waiting, dead, resending] =
-            [Pending, Delayed, Waiting, Dead, Resending]
+        let [pending, scheduled, waiting, dead, resending] =
+            [Pending, Scheduled, Waiting, Dead, Resending]
                 .map(|state| count_up_to(OutboxSize::MAX_COUNT, &rows(state)));
         // A large resend takes long, which is no lag while the broker confirms its messages.
         let since =
@@ -130,7 +130,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             is_due::<Db>()
         );
         let select = format!(
-            "SELECT {pending} AS pending_rows, {delayed} AS delayed_rows, {waiting} AS waiting_rows, \
+            "SELECT {pending} AS pending_rows, {scheduled} AS scheduled_rows, {waiting} AS waiting_rows, \
              {dead} AS dead_rows, {pending_age} AS pending_age, {waiting_age} AS waiting_age, \
              {resending} AS resending_rows, {resending_age} AS resending_age, {due_age} AS due_age"
         );
@@ -141,7 +141,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         }
         Ok(OutboxSize {
             pending: row.integer("pending_rows")?,
-            delayed: row.integer("delayed_rows")?,
+            scheduled: row.integer("scheduled_rows")?,
             waiting: row.integer("waiting_rows")?,
             dead: row.integer("dead_rows")?,
             resending: row.integer("resending_rows")?,

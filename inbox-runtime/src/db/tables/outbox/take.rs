@@ -47,7 +47,7 @@ pub(crate) struct OutboxMessage {
     pub(crate) key: Option<String>,
     /// The message, or an error if its stored headers were corrupted.
     pub(crate) envelope: Result<Envelope, InvalidDocument>,
-    /// Whether the row was `pending`, rather than delayed or waiting.
+    /// Whether the row was `pending`, rather than scheduled or waiting.
     pub(crate) is_new: bool,
     /// The row's `resent_at` in microseconds, if an operator has asked to send it again.
     pub(crate) resend: Option<i64>,
@@ -134,7 +134,7 @@ impl Round {
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// Reads the oldest pending messages and, if `with_due` is set, the delayed and failed ones that are due. For each
+    /// Reads the oldest pending messages and, if `with_due` is set, the scheduled and failed ones that are due. For each
     /// ordering key, it returns the next messages in order. Resent messages come last.
     ///
     /// Due messages for the `skipped` destinations are not read. New ones are, because they must block their keys.
