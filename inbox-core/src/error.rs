@@ -69,6 +69,7 @@ struct Marked {
 /// assert_eq!(HandlerError::reject("the amount is negative").action(), ErrorAction::Reject);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ErrorAction {
     /// Counts an attempt, and retries according to the retry policy.
     Retry,

@@ -143,11 +143,7 @@ async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError
     let orders = Filter::new().consumer("invoices");
     let inbox = worker(&books.pool, RIGHT).build().await?;
 
-    let request = ReplayRequest {
-        id: "tax-19",
-        by: "grace",
-        reason: "the German rate was wrong",
-    };
+    let request = ReplayRequest::new("tax-19", "grace", "the German rate was wrong");
     println!(
         "\nFriday: {}.",
         admin.messages().replay(&orders, request, |_| {}).await?

@@ -257,11 +257,20 @@ impl fmt::Display for Purpose {
 ///
 /// Each delivery has a [`SettleToken`](crate::SettleToken), which the inbox uses to ack or nack it. When an assignment
 /// ends, its tokens are revoked. They cannot be used with another assignment.
+#[non_exhaustive]
 pub struct Assignment {
     /// The stream of deliveries.
     pub deliveries: Box<dyn Deliveries>,
     /// The handle that settles them.
     pub settle: Arc<dyn Settle>,
+}
+
+impl Assignment {
+    /// Creates an assignment from its two halves.
+    #[must_use]
+    pub fn new(deliveries: Box<dyn Deliveries>, settle: Arc<dyn Settle>) -> Self {
+        Self { deliveries, settle }
+    }
 }
 
 impl fmt::Debug for Assignment {

@@ -251,7 +251,7 @@ impl Action {
             }
             Self::Reassign(change) => total(messages.reassign(change, by).await?, "reassigned"),
             Self::ReplayProcessed { filter, id, reason } => {
-                let request = ReplayRequest { id, by, reason };
+                let request = ReplayRequest::new(id, by, reason);
                 let report = messages.replay(filter, request, progress).await?;
                 Outcome::new(report.queued, report.to_string())
             }

@@ -113,10 +113,10 @@ fn interpret_error<Db: InboxDatabase>(
 /// Describes an error that user code returned, according to the application's rules for its error types.
 pub(super) fn failure_of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerError) -> Failure {
     let kind = match cx.classifiers.action(error) {
-        ErrorAction::Retry => FailureKind::Handler(None),
         ErrorAction::RetryAfter(delay) => FailureKind::Handler(Some(delay)),
         ErrorAction::Postpone(delay) => FailureKind::Postponed(delay),
         ErrorAction::Reject => FailureKind::Rejected,
+        _ => FailureKind::Handler(None),
     };
     Failure::new(kind, error.inner())
 }

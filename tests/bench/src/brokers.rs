@@ -230,13 +230,11 @@ impl<S: Source> Source for Counted<S> {
 
     async fn open(&self, prefetch: NonZeroUsize) -> std::result::Result<Assignment, SourceError> {
         let assignment = self.source.open(prefetch).await?;
-        Ok(Assignment {
-            settle: Arc::new(CountedSettle {
-                settle: assignment.settle,
-                acks: Arc::clone(&self.acks),
-            }),
-            ..assignment
-        })
+        let settle = Arc::new(CountedSettle {
+            settle: assignment.settle,
+            acks: Arc::clone(&self.acks),
+        });
+        Ok(Assignment::new(assignment.deliveries, settle))
     }
 }
 

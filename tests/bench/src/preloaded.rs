@@ -91,10 +91,10 @@ impl Source for Preloaded {
     }
 
     async fn open(&self, _prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
-        Ok(Assignment {
-            deliveries: Box::new(InOrder(self.work.subscribe())),
-            settle: Arc::clone(&self.acks) as Arc<dyn Settle>,
-        })
+        Ok(Assignment::new(
+            Box::new(InOrder(self.work.subscribe())),
+            Arc::clone(&self.acks) as Arc<dyn Settle>,
+        ))
     }
 }
 

@@ -54,21 +54,21 @@ impl<S: Source> Source for LosesAck<S> {
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
         let assignment = self.source.open(prefetch).await?;
         let token = Arc::<OnceLock<u64>>::default();
-        Ok(Assignment {
-            deliveries: Box::new(LosesAckDeliveries {
+        Ok(Assignment::new(
+            Box::new(LosesAckDeliveries {
                 deliveries: assignment.deliveries,
                 id_places: self.source.id_places(),
                 message: self.message,
                 token: Arc::clone(&token),
                 lost: Arc::clone(&self.lost),
             }),
-            settle: Arc::new(LosesAckSettle {
+            Arc::new(LosesAckSettle {
                 settle: assignment.settle,
                 token,
                 lost: Arc::clone(&self.lost),
                 is_gone: AtomicBool::new(false),
             }),
-        })
+        ))
     }
 }
 

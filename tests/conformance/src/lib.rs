@@ -61,7 +61,7 @@
 //!             stopped: AtomicBool::new(false),
 //!         });
 //!         let deliveries = Box::new(TinyDeliveries(Arc::clone(&subscription)));
-//!         Ok(Assignment { deliveries, settle: subscription })
+//!         Ok(Assignment::new(deliveries, subscription))
 //!     }
 //! }
 //!

@@ -59,7 +59,9 @@ impl<R: Rig> Queue<R> {
     ) -> Result<Opened, BoxError> {
         let prefetch = NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN);
         let mut deadline = TimeLimit::new(R::TIMEOUT);
-        let Assignment { deliveries, settle } = loop {
+        let Assignment {
+            deliveries, settle, ..
+        } = loop {
             let opening = TimeLimit::new(R::TIMEOUT).wait_for(source.open(prefetch));
             match opening.await.ok_or("the source did not open in time")? {
                 Ok(assignment) => break assignment,

@@ -227,19 +227,19 @@ impl<S: Source> Source for Recorded<S> {
         self.record.add(Event::Opened(opened.is_ok()));
         let assignment = opened?;
         let names = Names::default();
-        Ok(Assignment {
-            deliveries: Box::new(RecordedDeliveries {
+        Ok(Assignment::new(
+            Box::new(RecordedDeliveries {
                 deliveries: assignment.deliveries,
                 id_places: self.source.id_places(),
                 names: Arc::clone(&names),
                 record: self.record.clone(),
             }),
-            settle: Arc::new(RecordedSettle {
+            Arc::new(RecordedSettle {
                 settle: assignment.settle,
                 names,
                 record: self.record.clone(),
             }),
-        })
+        ))
     }
 }
 

@@ -96,12 +96,12 @@ impl Source for Prepared {
     }
 
     async fn open(&self, _prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
-        Ok(Assignment {
-            deliveries: Box::new(InOrder(std::mem::take(
+        Ok(Assignment::new(
+            Box::new(InOrder(std::mem::take(
                 &mut self.deliveries.lock().unwrap(),
             ))),
-            settle: Arc::clone(&self.acks) as Arc<dyn Settle>,
-        })
+            Arc::clone(&self.acks) as Arc<dyn Settle>,
+        ))
     }
 }
 

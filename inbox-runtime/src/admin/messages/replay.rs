@@ -75,7 +75,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// use inbox_runtime::admin::{Filter, ReplayRequest};
     ///
     /// let filter = Filter::new().consumer("billing").since(deployed_at);
-    /// let request = ReplayRequest { id: "ticket-4711", by: "ada", reason: "the VAT was wrong" };
+    /// let request = ReplayRequest::new("ticket-4711", "ada", "the VAT was wrong");
     /// inbox.admin().messages().replay(&filter, request, |progress| println!("{progress}")).await?;
     /// # Ok(()) }
     /// ```

@@ -24,10 +24,7 @@ pub(super) fn open(cursor: Cursor, prefetch: NonZeroUsize, now: Timestamp) -> As
         is_stopped: false,
         settler: Arc::clone(&settler),
     };
-    Assignment {
-        deliveries: Box::new(ticker),
-        settle: settler,
-    }
+    Assignment::new(Box::new(ticker), settler)
 }
 
 struct Ticker {
@@ -136,6 +133,7 @@ mod tests {
         let Assignment {
             mut deliveries,
             settle,
+            ..
         } = open(cursor, NonZeroUsize::MIN, opened_at);
         let mut delivery = deliveries.next().await.unwrap().unwrap();
         for (id, is_redelivered, disposition) in [

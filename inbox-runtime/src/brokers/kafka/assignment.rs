@@ -35,10 +35,10 @@ pub(super) async fn new(options: Options) -> Result<Assignment, SourceError> {
     let session = subscribed
         .await
         .map_err(|_| SourceError::new("the Kafka consumer thread exited unexpectedly"))??;
-    Ok(Assignment {
-        deliveries: Box::new(KafkaDeliveries(Arc::clone(&session))),
-        settle: session,
-    })
+    Ok(Assignment::new(
+        Box::new(KafkaDeliveries(Arc::clone(&session))),
+        session,
+    ))
 }
 
 /// The state shared by both halves of an assignment. Dropping it leaves the group.

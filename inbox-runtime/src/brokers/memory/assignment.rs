@@ -14,10 +14,7 @@ use super::queue::Next;
 
 pub(super) fn new(broker: MemoryBroker, queue: String, id: u32) -> Assignment {
     let session = Arc::new(Session { broker, queue, id });
-    Assignment {
-        deliveries: Box::new(MemoryDeliveries(Arc::clone(&session))),
-        settle: session,
-    }
+    Assignment::new(Box::new(MemoryDeliveries(Arc::clone(&session))), session)
 }
 
 /// The state shared by both halves of an assignment. Dropping it requeues all unsettled deliveries.

@@ -32,14 +32,14 @@ pub(crate) fn open<B: PullBroker>(
     let (sender, fetched) = mpsc::unbounded_channel();
     let fetcher = fetch(Arc::clone(&broker), Arc::clone(&state), options, sender);
     let settler = Arc::new(Settler { broker, state });
-    Assignment {
-        deliveries: Box::new(Receiver {
+    Assignment::new(
+        Box::new(Receiver {
             settler: Arc::clone(&settler),
             fetched,
             fetcher: Some(tokio::spawn(fetcher)),
         }),
-        settle: settler,
-    }
+        settler,
+    )
 }
 
 /// Keeps the prefetch full until the assignment stops.

@@ -53,16 +53,16 @@ pub(super) fn new(
         channel,
         _connection: connection,
     });
-    Assignment {
-        deliveries: Box::new(RabbitMqDeliveries {
+    Assignment::new(
+        Box::new(RabbitMqDeliveries {
             consumer,
             session: Arc::clone(&session),
             counts_deliveries,
             renewing: None,
             end: None,
         }),
-        settle: session,
-    }
+        session,
+    )
 }
 
 #[async_trait]

@@ -79,10 +79,7 @@ impl Requests {
             requests: Arc::clone(self),
             slots: Arc::new(Semaphore::new(prefetch.get().min(Semaphore::MAX_PERMITS))),
         });
-        Assignment {
-            deliveries: Box::new(WebhookDeliveries(Arc::clone(&session))),
-            settle: session,
-        }
+        Assignment::new(Box::new(WebhookDeliveries(Arc::clone(&session))), session)
     }
 }
 

@@ -84,12 +84,12 @@ impl Source for OneByOne {
     async fn open(&self, _prefetch: NonZeroUsize) -> std::result::Result<Assignment, SourceError> {
         let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
         let messages = messages.take();
-        Ok(Assignment {
-            deliveries: Box::new(Arriving(
+        Ok(Assignment::new(
+            Box::new(Arriving(
                 messages.ok_or_else(|| SourceError::new("the source is already open"))?,
             )),
-            settle: Arc::new(AckTimes(self.acks.clone())),
-        })
+            Arc::new(AckTimes(self.acks.clone())),
+        ))
     }
 }
 

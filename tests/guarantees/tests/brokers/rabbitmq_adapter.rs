@@ -645,7 +645,9 @@ async fn a_dropped_assignment_leaves_no_connection_and_no_message_behind() {
     assert_eq!(id(&taken), "a");
     until_connections(&queue, 1).await;
     // The delivery can be settled as long as one half of the assignment exists.
-    let Assignment { deliveries, settle } = assignment;
+    let Assignment {
+        deliveries, settle, ..
+    } = assignment;
     drop(deliveries);
     let answers = settle.settle(vec![(taken.token, Disposition::Ack)]).await;
     assert!(answers[0].is_ok());

@@ -153,11 +153,7 @@ on_each_database!(
             with.build().await.unwrap(),
             Filter::new().consumer("billing"),
         );
-        let request = inbox_runtime::admin::ReplayRequest {
-            id: "again",
-            by: "ada",
-            reason: "a test",
-        };
+        let request = inbox_runtime::admin::ReplayRequest::new("again", "ada", "a test");
         let admin = with.admin();
         admin
             .messages()

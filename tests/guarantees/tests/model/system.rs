@@ -316,11 +316,8 @@ impl<Db: TestDatabase> System<Db> {
                 }
             }
             Rerun(_) => {
-                let request = ReplayRequest {
-                    id: &unique("ticket"),
-                    by: "ada",
-                    reason: "the VAT was wrong",
-                };
+                let ticket = unique("ticket");
+                let request = ReplayRequest::new(&ticket, "ada", "the VAT was wrong");
                 let filter = filter.consumer(consumer);
                 return Ok(messages.replay(&filter, request, drop).await?.queued > 0);
             }

@@ -19,11 +19,7 @@ use tokio::sync::Notify;
 
 const DAY: i64 = 24 * 60 * 60;
 const FAIL: [Step; 1] = [Step::Fail("the account is closed")];
-const REQUEST: ReplayRequest<'_> = ReplayRequest {
-    id: "fix-1",
-    by: "ada",
-    reason: "the VAT was wrong",
-};
+const REQUEST: ReplayRequest<'_> = ReplayRequest::new("fix-1", "ada", "the VAT was wrong");
 
 async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db>) {
     let sandbox = Db::fresh(8).await;
@@ -346,10 +342,7 @@ on_each_database_tiered!(
             .messages()
             .replay(
                 &filter,
-                ReplayRequest {
-                    by: "bob",
-                    ..REQUEST
-                },
+                ReplayRequest::new(REQUEST.id, "bob", REQUEST.reason),
                 |_| {},
             )
             .await

@@ -128,11 +128,7 @@ on_each_database!(
         assert_eq!(sent(&producer).await, (1, 1));
 
         let (admin, all) = (admin(&producer).await, Filter::new().consumer("billing"));
-        let request = |id| ReplayRequest {
-            id,
-            by: "ada",
-            reason: "the VAT was wrong",
-        };
+        let request = |id| ReplayRequest::new(id, "ada", "the VAT was wrong");
         admin
             .messages()
             .replay(&all, request("first"), |_| {})

@@ -368,11 +368,7 @@ on_each_database_tiered!(
             .await
             .unwrap();
 
-        let request = ReplayRequest {
-            id: "ticket-7",
-            by: "ada",
-            reason: "the VAT was wrong",
-        };
+        let request = ReplayRequest::new("ticket-7", "ada", "the VAT was wrong");
         admin
             .messages()
             .replay(&Filter::new().all_consumers(), request, |_| {})

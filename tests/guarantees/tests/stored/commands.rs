@@ -25,11 +25,7 @@ on_each_database!(
             admin.messages(),
             Filter::new().message_ids(["a-1"]),
         );
-        let request = |id| ReplayRequest {
-            id,
-            by: "ada",
-            reason: "the VAT was wrong",
-        };
+        let request = |id| ReplayRequest::new(id, "ada", "the VAT was wrong");
         for error in [
             messages
                 .replay(&unscoped, request("none"), drop)

@@ -25,11 +25,7 @@ on_each_database_tiered!(
         fleet.store(ORDERED, &["b-2"]).await;
 
         let admin = fleet.sandbox.admin().await;
-        let request = ReplayRequest {
-            id: "fix",
-            by: "ada",
-            reason: "a bug",
-        };
+        let request = ReplayRequest::new("fix", "ada", "a bug");
         admin
             .messages()
             .replay(&Filter::new().all_consumers(), request, |_| {})

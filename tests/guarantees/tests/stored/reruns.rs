@@ -24,11 +24,7 @@ async fn opened<Db: TestDatabase>() -> (Fleet<Db>, Admin<Db>) {
 }
 
 async fn rerun<Db: TestDatabase>(admin: &Admin<Db>, id: &str) -> u64 {
-    let request = ReplayRequest {
-        id,
-        by: "ada",
-        reason: "the VAT was wrong",
-    };
+    let request = ReplayRequest::new(id, "ada", "the VAT was wrong");
     let (messages, billing) = (admin.messages(), Filter::new().consumer("billing"));
     messages
         .replay(&billing, request, drop)

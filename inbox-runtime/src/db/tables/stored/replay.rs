@@ -19,9 +19,10 @@ use crate::db::values::failure_text::FailureText;
 /// ```
 /// use inbox_runtime::admin::ReplayRequest;
 ///
-/// let request = ReplayRequest { id: "ticket-4711", by: "ada", reason: "the VAT was wrong" };
+/// let request = ReplayRequest::new("ticket-4711", "ada", "the VAT was wrong");
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReplayRequest<'a> {
     /// An id of your choice, such as a ticket number, of at most 255 bytes. No message is replayed twice under one id.
     pub id: &'a str,
@@ -29,6 +30,14 @@ pub struct ReplayRequest<'a> {
     pub by: &'a str,
     /// The reason for the replay, of at most 4,000 bytes.
     pub reason: &'a str,
+}
+
+impl<'a> ReplayRequest<'a> {
+    /// Creates a request.
+    #[must_use]
+    pub const fn new(id: &'a str, by: &'a str, reason: &'a str) -> Self {
+        Self { id, by, reason }
+    }
 }
 
 /// The progress of a replay of stored messages, from its row in `inbox_audit`.

@@ -130,7 +130,9 @@ impl Source for WrongSource {
             Fault::DeliversTooMuch => prefetch.saturating_add(1),
             _ => prefetch,
         };
-        let Assignment { deliveries, settle } = self.source.open(prefetch).await?;
+        let Assignment {
+            deliveries, settle, ..
+        } = self.source.open(prefetch).await?;
         if self.fault == Fault::NeverReclaims {
             // The broker continues to treat the deliveries as in flight.
             std::mem::forget(Arc::clone(&settle));
@@ -144,13 +146,13 @@ impl Source for WrongSource {
             deliveries: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
         });
-        Ok(Assignment {
-            deliveries: Box::new(WrongDeliveries {
+        Ok(Assignment::new(
+            Box::new(WrongDeliveries {
                 deliveries,
                 shared: Arc::clone(&shared),
             }),
-            settle: shared,
-        })
+            shared,
+        ))
     }
 }
 

@@ -420,11 +420,7 @@ async fn claims_survive_their_distribution_until_they_expire() {
     cluster.deliver(&[("b", "m-1")]).await;
     assert_eq!(cluster.sandbox.count("bookings").await, 4);
 
-    let request = ReplayRequest {
-        id: "fix-1",
-        by: "ada",
-        reason: "the VAT was wrong",
-    };
+    let request = ReplayRequest::new("fix-1", "ada", "the VAT was wrong");
     let (messages, archive) = (admin.messages(), Filter::new().consumer("archive"));
     messages.replay(&archive, request, drop).await.unwrap();
     cluster.deliver(&[("b", "m-1")]).await;

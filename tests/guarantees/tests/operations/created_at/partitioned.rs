@@ -193,11 +193,7 @@ async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
     let timeline = Timeline::daily().await;
     let _running = timeline.inbox().register(stored::handler()).start().await;
     timeline.deliver([timeline.old("m-1")]).await;
-    let request = ReplayRequest {
-        id: "ticket-7",
-        by: "ada",
-        reason: "the VAT was wrong",
-    };
+    let request = ReplayRequest::new("ticket-7", "ada", "the VAT was wrong");
     timeline
         .admin
         .messages()
