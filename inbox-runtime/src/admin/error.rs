@@ -101,7 +101,7 @@ pub enum AdminError {
         /// The id of the dead letter.
         id: i64,
         /// The [reason](super::DeadLetterEntry::reason) why the message was dead-lettered.
-        reason: String,
+        reason: super::DeadLetterReason,
         /// Why a replay is not safe.
         explanation: &'static str,
     },

@@ -45,10 +45,11 @@ pub use status::{ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]
 pub use crate::db::{
-    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, DeadLetterState,
-    Filter, MessageRecord, OutboxEntry, OutboxSize, OutboxState, Partition, Reassignment,
-    RecordKind, ReplayRecord, ReplayRequest, ResendReport, StoredDeadLetter, StoredEntry,
-    StoredMessage, Unfinished, UnknownReason, WaitingEntry, WaitingState,
+    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterId, DeadLetterReason,
+    DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId, OutboxSize, OutboxState,
+    Partition, Reassignment, RecordKind, ReplayRecord, ReplayRequest, ResendReport,
+    StoredDeadLetter, StoredEntry, StoredMessage, Unfinished, UnknownReason, WaitingEntry,
+    WaitingId, WaitingState,
 };
 pub use crate::maintenance::estimate::CatchUp;
 pub use crate::maintenance::reports::MessageCounts;

@@ -9,7 +9,8 @@ use super::transaction::BATCH_PAUSE;
 use super::validate::{check_filter, check_text};
 use super::{Admin, AdminError, Filter, Page, Progress};
 use crate::db::{
-    FailureText, InboxDatabase, OutboxEntry, OutboxRows, OutboxSize, OutboxState, ResendReport,
+    FailureText, InboxDatabase, OutboxEntry, OutboxId, OutboxRows, OutboxSize, OutboxState,
+    ResendReport,
 };
 
 /// The number of messages changed per transaction.
@@ -90,7 +91,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
             })
         });
         Ok(Page::new(reading.await?, filter.page_size(), |entry| {
-            entry.id
+            entry.id.0
         }))
     }
 
@@ -99,7 +100,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Errors
     ///
     /// Returns an error if the query fails or the stored headers are invalid.
-    pub async fn get(&self, id: i64) -> Result<Option<Envelope>, AdminError> {
+    pub async fn get(&self, id: impl Into<OutboxId>) -> Result<Option<Envelope>, AdminError> {
+        let OutboxId(id) = id.into();
         self.read(move |rows| Box::pin(rows.message(id))).await
     }
 
@@ -122,7 +124,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::NotInOutbox`] if there is no such message, or an error if a statement fails.
-    pub async fn retry(&self, id: i64, by: &str) -> Result<(), AdminError> {
+    pub async fn retry(&self, id: impl Into<OutboxId>, by: &str) -> Result<(), AdminError> {
+        let OutboxId(id) = id.into();
         let work = async {
             let wanted = "dead or scheduled message";
             match self.retry_ids(&[id]).await? {
@@ -197,7 +200,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     ///
     /// Returns [`AdminError::NotInOutbox`] if there is no such message. Also returns an error if a relay keeps the
     /// outbox locked for too long, or if a statement fails.
-    pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
+    pub async fn discard(&self, id: impl Into<OutboxId>, by: &str) -> Result<(), AdminError> {
+        let OutboxId(id) = id.into();
         let work = async {
             let writing = self.admin.write(SUBJECT, move |session, _| {
                 Box::pin(async move { session.outbox().discard(id).await })
@@ -475,7 +479,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
                 .await?;
             let matches =
                 |entry: &&OutboxEntry| destination.is_none_or(|name| entry.destination == name);
-            ids.extend(page.entries.iter().filter(matches).map(|entry| entry.id));
+            ids.extend(page.entries.iter().filter(matches).map(|entry| entry.id.0));
             next = page.next;
         }
         Ok(ids)

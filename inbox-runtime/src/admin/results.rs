@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::AdminError;
+use crate::db::DeadLetterId;
 
 /// One page of a list.
 ///
@@ -89,7 +90,7 @@ pub struct BulkReport {
     /// [late](super::DeadLetterReason::Late).
     pub skipped: u64,
     /// The id and the error of each dead letter that could not be changed.
-    pub errors: Vec<(i64, AdminError)>,
+    pub errors: Vec<(DeadLetterId, AdminError)>,
 }
 
 impl fmt::Display for BulkReport {

@@ -346,8 +346,7 @@ impl Action {
 
 /// Returns `true` if the reason of an open dead letter rules out a normal replay.
 pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
-    let reason = entry.reason.parse::<DeadLetterReason>();
-    reason.is_ok_and(|reason| reason.keeps_claim() || reason == DeadLetterReason::Late)
+    entry.reason.keeps_claim() || entry.reason == DeadLetterReason::Late
 }
 
 /// Returns a clause that names the other consumers that a pause stops, if there are any.

@@ -333,12 +333,12 @@ pub(super) fn audit_log(entries: &[AuditEntry]) -> Table {
 pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
     let rows = entries.iter().map(|entry| {
         [
-            ("id", Id(entry.id)),
+            ("id", Id(entry.id.0)),
             ("failed", Time(entry.last_failed_at)),
             ("consumer", entry.consumer.as_ref().into()),
             ("tenant", entry.tenant.as_ref().into()),
             ("message id", entry.message_id.as_ref().into()),
-            ("reason", Cell::text(&entry.reason)),
+            ("reason", Cell::text(entry.reason.as_str())),
             ("failure", Cell::text(&entry.failure)),
         ]
     });
@@ -353,7 +353,7 @@ pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
             ("first failed", Time(cause.first_failed_at)),
             ("last failed", Time(cause.last_failed_at)),
             ("consumer", cause.consumer.as_ref().into()),
-            ("reason", Cell::text(&cause.reason)),
+            ("reason", Cell::text(cause.reason.as_str())),
             ("failure", Cell::text(&cause.pattern)),
         ]
     });
@@ -375,9 +375,9 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
         (false, None) => Cell::text("replayed"),
     };
     let row = [
-        ("id", Id(entry.id)),
+        ("id", Id(entry.id.0)),
         ("state", state),
-        ("reason", Cell::text(&entry.reason)),
+        ("reason", Cell::text(entry.reason.as_str())),
         ("consumer", entry.consumer.as_ref().into()),
         ("source", Cell::text(&entry.source)),
         ("tenant", entry.tenant.as_ref().into()),
@@ -398,43 +398,43 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
 /// Returns advice on how to resolve a dead letter.
 pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
     use DeadLetterReason as R;
-    match entry.reason.parse() {
-        Ok(R::InvalidId) => {
+    match entry.reason {
+        R::InvalidId => {
             "If the message has an id in another place, fix the handler's `id` option and replay it. Otherwise, \
              resend the message with an id and discard this dead letter."
         }
-        Ok(R::UnknownType) if entry.message_type.is_none() => {
+        R::UnknownType if entry.message_type.is_none() => {
             "The source found no message type. The guide's chapter on producers shows where to set it for each \
              broker. Resend the message with a type, then discard this dead letter."
         }
-        Ok(R::UnknownType) => "Deploy a handler for this message type, then replay the message.",
-        Ok(R::Undecodable) if entry.consumer.is_none() => {
+        R::UnknownType => "Deploy a handler for this message type, then replay the message.",
+        R::Undecodable if entry.consumer.is_none() => {
             "If the payload is damaged, resend the message and discard this dead letter. If it is not meant to be \
              JSON, list the place of its type first in the source's `message_type`, then replay it."
         }
-        Ok(R::Blocked) => {
+        R::Blocked => {
             "Another dead letter has the same message id. Discard the wrong one and replay the other."
         }
-        Ok(R::HandlerCommitted) => {
+        R::HandlerCommitted => {
             "The handler may have committed only some of its writes. Check the data, then force a replay or discard \
              the message."
         }
-        Ok(R::Collision) => {
+        R::Collision => {
             "A different message with the same id was processed. Fix the producer, then force a replay or discard \
              this message."
         }
-        Ok(R::Late) => {
+        R::Late => {
             "This message is too old to be checked for duplicates. If your data shows that it was never processed, \
              force a replay. Otherwise, discard it."
         }
-        Ok(R::InvalidTenant) => {
+        R::InvalidTenant => {
             "Correct the builder's `tenant` and replay, or have the producer resend it with a tenant and discard this."
         }
-        Ok(R::InvalidCreatedAt) => {
+        R::InvalidCreatedAt => {
             "Fix the handler's `created_at` option and replay the message, or resend it with a valid time and discard \
              this dead letter. A forced replay runs it without a time, so a corrected copy may be applied as well."
         }
-        Ok(R::Canceled) => "Replay the message to run it now, or discard it.",
+        R::Canceled => "Replay the message to run it now, or discard it.",
         _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",
     }
 }
@@ -475,7 +475,7 @@ pub(super) fn headers(envelope: &Envelope) -> Table {
 pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
     let rows = entries.iter().map(|entry| {
         [
-            ("id", Id(entry.id)),
+            ("id", Id(entry.id.0)),
             ("state", waiting_state(entry)),
             ("consumer", Cell::text(&entry.consumer)),
             ("tenant", entry.tenant.as_ref().into()),
@@ -492,7 +492,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
 pub(super) fn waiting_message(message: &StoredMessage) -> Table {
     let entry = &message.entry;
     let row = [
-        ("id", Id(entry.id)),
+        ("id", Id(entry.id.0)),
         ("state", waiting_state(entry)),
         ("consumer", Cell::text(&entry.consumer)),
         ("source", Cell::text(&message.source)),
@@ -537,13 +537,16 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
     let rows = keys.iter().map(|key| {
         let letter = key.dead_letter.as_ref();
         [
-            ("head", Id(key.head)),
+            ("head", Id(key.head.0)),
             ("consumer", Cell::text(&key.consumer)),
             ("tenant", key.tenant.as_ref().into()),
             ("ordering key", Cell::text(&key.ordering_key)),
             ("message id", Cell::text(&key.message_id)),
             ("waiting", Number(key.waiting)),
-            ("dead letter", letter.map_or(Empty, |letter| Id(letter.id))),
+            (
+                "dead letter",
+                letter.map_or(Empty, |letter| Id(letter.id.0)),
+            ),
             ("failure", letter.map(|letter| &letter.failure).into()),
         ]
     });
@@ -570,7 +573,7 @@ pub(super) fn outbox(entries: &[Unsent]) -> Table {
             _ => Cell::text(*state),
         };
         [
-            ("id", Id(entry.id)),
+            ("id", Id(entry.id.0)),
             ("state", state),
             ("written", Time(entry.created_at)),
             ("destination", Cell::text(&entry.destination)),

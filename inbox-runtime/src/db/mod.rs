@@ -87,6 +87,7 @@ pub use values::failure_text::FailureText;
 pub(crate) use values::local::{Destination, Destinations, TakenTypes};
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
+pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};
 pub(crate) use values::tenant::UNKNOWN_TENANT;
 pub(crate) use values::unidentified::{Recipients, Unidentified};
 pub use worker::commit::{CommitOutcome, CommitRequest};

@@ -368,7 +368,7 @@ async fn a_message_that_is_leased_at_the_same_time_is_not_dead_lettered() {
     running.stop().await;
     let id = waiting_id(&sandbox.url, "acme", "far")
         .await
-        .parse()
+        .parse::<i64>()
         .unwrap();
     let admin = sandbox.admin().await;
     let mut worker = sandbox.pool.begin().await.unwrap();

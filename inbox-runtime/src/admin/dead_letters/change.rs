@@ -246,11 +246,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 /// Names the rerun that a replay continues or starts if its message was processed. Returns `None` if such a message
 /// must not run.
 fn rerun_name(entry: &DeadLetterEntry, force: Force) -> Option<String> {
-    let unfinished = match entry.reason.parse() {
+    let unfinished = match entry.reason {
         // For these reasons, force only accepts that a claim may have been missed. One that is found still counts.
-        Ok(DeadLetterReason::Late | DeadLetterReason::InvalidCreatedAt) => return None,
+        DeadLetterReason::Late | DeadLetterReason::InvalidCreatedAt => return None,
         // If that was a rerun, it has taken effect.
-        Ok(DeadLetterReason::HandlerCommitted) => None,
+        DeadLetterReason::HandlerCommitted => None,
         _ => entry.rerun.clone().filter(|_| entry.is_open()),
     };
     let new = (force == Force::Yes).then(|| format!("dead-letter:{}:{}", entry.id, entry.replays));
@@ -271,10 +271,10 @@ async fn was_processed<Db: InboxDatabase>(
 
 /// Rejects a normal replay of a dead letter whose message has a claim, and any replay of one without a payload.
 fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> {
-    match entry.reason.parse::<DeadLetterReason>() {
-        _ if entry.discarded_at.is_some() => Err(AdminError::DeadLetterNotFound { id: entry.id }),
-        _ if entry.is_erased => Err(AdminError::Erased { id: entry.id }),
-        Ok(reason) if reason.keeps_claim() && entry.is_open() && force == Force::No => {
+    match entry.reason {
+        _ if entry.discarded_at.is_some() => Err(AdminError::DeadLetterNotFound { id: entry.id.0 }),
+        _ if entry.is_erased => Err(AdminError::Erased { id: entry.id.0 }),
+        reason if reason.keeps_claim() && entry.is_open() && force == Force::No => {
             let explanation = if reason == DeadLetterReason::HandlerCommitted {
                 "its handler committed the transaction, so some or all of its writes may already exist"
             } else {
@@ -297,7 +297,7 @@ async fn risk_of_repeating<Db: InboxDatabase>(
     if !entry.is_open() {
         return Ok(Some("it was already replayed, and may have been processed"));
     }
-    if entry.reason == DeadLetterReason::Late.as_str() {
+    if entry.reason == DeadLetterReason::Late {
         return Ok(Some(
             "it arrived after the retention, so a copy may have been processed and forgotten",
         ));
@@ -317,8 +317,8 @@ async fn risk_of_repeating<Db: InboxDatabase>(
             // A format may find a type where there was none, or where the transform failed.
             let known_type = entry.message_type.as_deref().filter(|_| {
                 !matches!(
-                    entry.reason.parse(),
-                    Ok(DeadLetterReason::Rejected | DeadLetterReason::Canceled)
+                    entry.reason,
+                    DeadLetterReason::Rejected | DeadLetterReason::Canceled
                 )
             });
             entries.any(|it| {
@@ -345,8 +345,8 @@ async fn risk_of_repeating<Db: InboxDatabase>(
 
 fn needs_force(entry: &DeadLetterEntry, explanation: &'static str) -> AdminError {
     AdminError::NeedsForce {
-        id: entry.id,
-        reason: entry.reason.clone(),
+        id: entry.id.0,
+        reason: entry.reason,
         explanation,
     }
 }
@@ -357,11 +357,11 @@ fn subject(id: i64) -> String {
 
 fn log(entry: &DeadLetterEntry, by: &str, event: &'static str) {
     tracing::info!(
-        dead_letter = entry.id,
+        dead_letter = entry.id.0,
         consumer = entry.consumer,
         message_id = entry.message_id,
         tenant = entry.tenant,
-        reason = entry.reason,
+        reason = entry.reason.as_str(),
         by,
         "{event}"
     );

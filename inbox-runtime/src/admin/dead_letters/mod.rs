@@ -7,8 +7,8 @@ use std::fmt;
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
 use crate::db::{
-    ClaimKey, DeadLetterCause, DeadLetterEntry, DeadLetterReason, DeadLetterRows, InboxDatabase,
-    StatisticsRows, StoredDeadLetter,
+    ClaimKey, DeadLetterCause, DeadLetterEntry, DeadLetterId, DeadLetterReason, DeadLetterRows,
+    InboxDatabase, StatisticsRows, StoredDeadLetter,
 };
 pub(super) use change::Force;
 use change::Record;
@@ -124,7 +124,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Box::pin(DeadLetterRows::<Db>::new(conn, statements).list(filter))
         });
         Ok(Page::new(reading.await?, filter.page_size(), |entry| {
-            entry.id
+            entry.id.0
         }))
     }
 
@@ -193,7 +193,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::DeadLetterNotFound`], or an error if the query fails.
-    pub async fn get(&self, id: i64) -> Result<StoredDeadLetter, AdminError> {
+    pub async fn get(&self, id: impl Into<DeadLetterId>) -> Result<StoredDeadLetter, AdminError> {
+        let DeadLetterId(id) = id.into();
         let reading = self.admin.read(|conn, statements| {
             Box::pin(DeadLetterRows::<Db>::new(conn, statements).read(id))
         });
@@ -254,7 +255,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// Returns [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns
     /// an error if the dead letter does not exist or a statement fails.
-    pub async fn replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
+    pub async fn replay(
+        &self,
+        id: impl Into<DeadLetterId>,
+        by: &str,
+    ) -> Result<ReplayOutcome, AdminError> {
+        let DeadLetterId(id) = id.into();
         let action = format!("replay dead letter {id}");
         let work = self.replay_one(id, by, Force::No);
         self.admin
@@ -281,7 +287,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Errors
     ///
     /// Returns the same errors as [`replay`](Self::replay), except for [`AdminError::NeedsForce`].
-    pub async fn force_replay(&self, id: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
+    pub async fn force_replay(
+        &self,
+        id: impl Into<DeadLetterId>,
+        by: &str,
+    ) -> Result<ReplayOutcome, AdminError> {
+        let DeadLetterId(id) = id.into();
         let action = format!("force-replay dead letter {id}");
         let work = self.replay_one(id, by, Force::Yes);
         self.admin
@@ -303,7 +314,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// Returns [`AdminError::DeadLetterNotFound`] if the dead letter does not exist, [`AdminError::Changed`] if it is
     /// replayed or its message fails again during the call, or an error if a statement fails.
-    pub async fn discard(&self, id: i64, by: &str) -> Result<(), AdminError> {
+    pub async fn discard(&self, id: impl Into<DeadLetterId>, by: &str) -> Result<(), AdminError> {
+        let DeadLetterId(id) = id.into();
         self.discard_audited(id, by, Record::Keep).await
     }
 
@@ -324,7 +336,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// admin.dead_letters().forget(7, "ada").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn forget(&self, id: i64, by: &str) -> Result<(), AdminError> {
+    pub async fn forget(&self, id: impl Into<DeadLetterId>, by: &str) -> Result<(), AdminError> {
+        let DeadLetterId(id) = id.into();
         self.discard_audited(id, by, Record::Forget).await
     }
 
@@ -414,8 +427,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let replay = |entry: DeadLetterEntry| async move {
             let may_force = entry.is_open() && ClaimKey::of_forced_replay(&entry).is_none();
             let force = if may_force { force } else { Force::No };
-            Ok(entry.reason != DeadLetterReason::Late.as_str()
-                && self.replay_one(entry.id, by, force).await? == ReplayOutcome::Queued)
+            Ok(entry.reason != DeadLetterReason::Late
+                && self.replay_one(entry.id.0, by, force).await? == ReplayOutcome::Queued)
         };
         let action = match force {
             Force::No => format!("replay dead letters ({filter})"),
@@ -487,7 +500,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let filter = &self.admin.resolve_ids(filter).await?;
         let discard = |entry: DeadLetterEntry| async move {
             match self
-                .discard_one(entry.id, by, Some(entry.is_open()), record)
+                .discard_one(entry.id.0, by, Some(entry.is_open()), record)
                 .await
             {
                 // Forgetting a message deletes all of its records at once.
@@ -523,7 +536,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             let page = self.list(&filter).await?;
             next = page
                 .next
-                .filter(|id| *id < newest.id)
+                .filter(|id| *id < newest.id.0)
                 .map(|id| filter.after(id));
             for entry in page.entries {
                 if entry.id > newest.id {

@@ -8,6 +8,7 @@ use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
 use crate::db::{
     BlockedKey, InboxDatabase, Reassignment, Scan, StoredEntry, StoredMessage, WaitingEntry,
+    WaitingId,
 };
 pub use replay::ReplayReport;
 
@@ -96,7 +97,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::NotWaiting`], or an error if the query fails.
-    pub async fn get(&self, id: i64) -> Result<StoredMessage, AdminError> {
+    pub async fn get(&self, id: impl Into<WaitingId>) -> Result<StoredMessage, AdminError> {
+        let WaitingId(id) = id.into();
         let reading = self
             .admin
             .read_messages(move |rows, _| Box::pin(rows.read_waiting(id)));
@@ -125,7 +127,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn dead_letter(&self, id: i64, by: &str) -> Result<(), AdminError> {
+    pub async fn dead_letter(&self, id: impl Into<WaitingId>, by: &str) -> Result<(), AdminError> {
+        let WaitingId(id) = id.into();
         let subject = &format!("waiting message {id}");
         let work = async {
             let message = &self.get(id).await?;
@@ -300,7 +303,7 @@ impl<Db: InboxDatabase> Messages<Db> {
             .admin
             .read_messages(|rows, _| Box::pin(rows.blocked(filter)))
             .await?;
-        Ok(Page::new(keys, filter.page_size(), |key| key.head))
+        Ok(Page::new(keys, filter.page_size(), |key| key.head.0))
     }
 
     /// [Replays](super::DeadLetters::replay) the dead letter of a blocked key's [`head`](BlockedKey::head).
@@ -315,13 +318,18 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, and [`AdminError::NoDeadLetter`] if it has no
     /// open dead letter. Also returns the errors of [`DeadLetters::replay`](super::DeadLetters::replay).
-    pub async fn resume(&self, head: i64, by: &str) -> Result<ReplayOutcome, AdminError> {
+    pub async fn resume(
+        &self,
+        head: impl Into<WaitingId>,
+        by: &str,
+    ) -> Result<ReplayOutcome, AdminError> {
+        let WaitingId(head) = head.into();
         let work = async {
             let letter = self.blocked_by(head).await?.dead_letter;
             let letter = letter.ok_or(AdminError::NoDeadLetter { head })?;
             self.admin
                 .dead_letters()
-                .replay_one(letter.id, by, Force::No)
+                .replay_one(letter.id.0, by, Force::No)
                 .await
         };
         let action = format!("resume the ordering key blocked by message {head}");
@@ -340,7 +348,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, so calling this twice never skips a second
     /// message. Also returns an error if a statement fails.
-    pub async fn skip(&self, head: i64, by: &str) -> Result<(), AdminError> {
+    pub async fn skip(&self, head: impl Into<WaitingId>, by: &str) -> Result<(), AdminError> {
+        let WaitingId(head) = head.into();
         let work = async {
             let (key, subject) = (
                 &self.blocked_by(head).await?,
@@ -367,7 +376,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         let filter = Filter::new().after(head.saturating_sub(1)).limit(1);
         let found = self.blocked(&filter).await?.entries.pop();
         found
-            .filter(|key| key.head == head)
+            .filter(|key| key.head.0 == head)
             .ok_or(AdminError::NotBlocked { head })
     }
 

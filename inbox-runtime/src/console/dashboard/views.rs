@@ -215,7 +215,7 @@ async fn dead_letter<Db: InboxDatabase>(
         .envelope()
         .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
     let is_processed = admin.dead_letters().is_processed(entry).await?;
-    let has_invalid_time = entry.reason == DeadLetterReason::InvalidCreatedAt.as_str();
+    let has_invalid_time = entry.reason == DeadLetterReason::InvalidCreatedAt;
     let content = html! {
         div.heading {
             h1 { (title) }
@@ -255,7 +255,7 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
             h2 { (heads.title) }
             @let actions = [("Resume selected", "resume"), ("Skip selected…", "skip")];
             (selectable(request, "keys", &actions, &heads, Some(("dead letter", "dead-letters")), |row| {
-                let head = Some(blocked.entries[row].head);
+                let head = Some(blocked.entries[row].head.0);
                 html! { (button(request, "Resume", "resume", head)) (button(request, "Skip…", "skip", head)) }
             }))
             @if let Some(next) = blocked.next { p.pages { a href=(request.params.without("done").with("after", next).link()) { "More" } } }
@@ -296,8 +296,8 @@ async fn waiting_message<Db: InboxDatabase>(
 
 fn run_button(request: &PageRequest<'_>, entry: &WaitingEntry) -> Markup {
     match entry.state {
-        WaitingState::Delayed => button(request, "Retry now", "retry-now", Some(entry.id)),
-        WaitingState::Scheduled => button(request, "Run now…", "retry-now", Some(entry.id)),
+        WaitingState::Delayed => button(request, "Retry now", "retry-now", Some(entry.id.0)),
+        WaitingState::Scheduled => button(request, "Run now…", "retry-now", Some(entry.id.0)),
         WaitingState::Due | WaitingState::Blocked => html! {},
     }
 }
@@ -327,8 +327,8 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
         (selectable(request, "unsent", &actions, &tables::outbox(&unsent), None, |row| {
             let Unsent { state, entry } = &unsent[row];
             html! {
-                @if *state == "dead" { (button(request, "Retry", "outbox-retry", Some(entry.id))) }
-                (button(request, "Discard…", "outbox-discard", Some(entry.id)))
+                @if *state == "dead" { (button(request, "Retry", "outbox-retry", Some(entry.id.0))) }
+                (button(request, "Discard…", "outbox-discard", Some(entry.id.0)))
             }
         }))
         @if counts.iter().any(|(_, count)| *count > ROWS.into()) { p.note { "Showing the oldest " (ROWS) " in each state." } }

@@ -156,8 +156,7 @@ impl<'a> ClaimKey<'a> {
 
     /// Returns the claim key of a dead letter's message, or `None` if its consumer, id or creation time is unknown.
     pub(crate) fn of_dead_letter(entry: &'a DeadLetterEntry) -> Option<Self> {
-        Self::of_forced_replay(entry)
-            .filter(|_| entry.reason != DeadLetterReason::InvalidCreatedAt.as_str())
+        Self::of_forced_replay(entry).filter(|_| entry.reason != DeadLetterReason::InvalidCreatedAt)
     }
 
     /// Like [`of_dead_letter`](Self::of_dead_letter), but an invalid creation time counts as none.

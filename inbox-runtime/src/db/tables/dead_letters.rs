@@ -15,6 +15,7 @@ use crate::db::values::dead_letter::{
     StoredDeadLetter, cause,
 };
 use crate::db::values::failure_text::storable;
+use crate::db::values::row_id::DeadLetterId;
 use crate::db::values::tenant::without_tenant;
 
 /// The condition that a dead letter waits for an operator.
@@ -191,7 +192,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             Ok(DeadLetterCause {
                 id: row.text("cause")?,
                 consumer: row.optional_text("consumer_name")?,
-                reason: row.text("reason")?,
+                reason: DeadLetterReason::from_column(&row.text("reason")?),
                 pattern: cause::pattern(&row.text("failure")?),
                 count: row.integer("letters")?,
                 first_failed_at: row.time("first_micros")?,
@@ -342,14 +343,14 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         row.optional_text("message_id")?,
         row.optional_text("tenant")?,
     );
-    let reason = row.text("reason")?;
+    let reason = DeadLetterReason::from_column(&row.text("reason")?);
     let valid_id = stored_id
         .as_deref()
-        .filter(|_| reason != DeadLetterReason::InvalidId.as_str())
-        .filter(|_| reason != DeadLetterReason::InvalidTenant.as_str())
+        .filter(|_| reason != DeadLetterReason::InvalidId)
+        .filter(|_| reason != DeadLetterReason::InvalidTenant)
         .and_then(|id| MessageId::from_stored(StoredId::from_encoded(id)).ok());
     Ok(DeadLetterEntry {
-        id: row.integer("id")?,
+        id: DeadLetterId(row.integer("id")?),
         source: row.text("source")?,
         consumer: row.optional_text("consumer_name")?,
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),

@@ -88,8 +88,8 @@ impl Filter {
     /// let filter = Filter::new().id(42);
     /// ```
     #[must_use]
-    pub const fn id(mut self, id: i64) -> Self {
-        self.id = Some(id);
+    pub fn id(mut self, id: impl Into<i64>) -> Self {
+        self.id = Some(id.into());
         self
     }
 
@@ -327,8 +327,8 @@ impl Filter {
     /// # }
     /// ```
     #[must_use]
-    pub const fn after(mut self, id: i64) -> Self {
-        self.after = Some(id);
+    pub fn after(mut self, id: impl Into<i64>) -> Self {
+        self.after = Some(id.into());
         self
     }
 

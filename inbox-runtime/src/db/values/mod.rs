@@ -6,5 +6,6 @@ pub(super) mod failure_text;
 pub(super) mod local;
 pub(super) mod owner;
 pub(super) mod periods;
+pub(super) mod row_id;
 pub(super) mod tenant;
 pub(super) mod unidentified;

@@ -63,7 +63,7 @@ async fn until_idle<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
 async fn letter<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
     let letters = sandbox.admin().await.dead_letters();
     let page = letters.list(&Filter::new()).await;
-    page.unwrap().entries[0].id
+    page.unwrap().entries[0].id.into()
 }
 
 async fn discard<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {

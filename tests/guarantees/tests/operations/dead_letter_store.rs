@@ -128,7 +128,7 @@ async fn purge_after_the_retention<Db: TestDatabase>(sandbox: &Sandbox<Db>, admi
 }
 
 fn ids(page: &Page<DeadLetterEntry>) -> Vec<i64> {
-    page.entries.iter().map(|entry| entry.id).collect()
+    page.entries.iter().map(|entry| entry.id.into()).collect()
 }
 
 on_each_database_tiered!(
@@ -238,7 +238,10 @@ on_each_database_tiered!(
         assert_eq!(dead_letters.count(&new()).await.unwrap(), 118);
         let replayed = of(new().state(DeadLetterState::Replayed)).await;
         assert_eq!(
-            replayed.iter().map(|entry| entry.id).collect::<Vec<_>>(),
+            replayed
+                .iter()
+                .map(|entry| i64::from(entry.id))
+                .collect::<Vec<_>>(),
             newest_first[..1]
         );
         assert_eq!(of(new().state(DeadLetterState::All)).await.len(), 119);
@@ -320,10 +323,7 @@ on_each_database_tiered!(
             entry.last_failed_at,
             SystemTime::UNIX_EPOCH - Duration::from_millis(500)
         );
-        assert_eq!(
-            entry.reason.parse(),
-            Ok(DeadLetterReason::AttemptsExhausted)
-        );
+        assert_eq!(entry.reason, DeadLetterReason::AttemptsExhausted);
         assert_eq!(entry.consumer.as_deref(), Some("billing"));
         assert_eq!(entry.source, "orders");
         assert_eq!(entry.message_type.as_deref(), Some("OrderPlaced"));
@@ -575,7 +575,7 @@ on_each_database_tiered!(
             );
             let entry = dead_letters.get(id).await.unwrap().entry;
             assert!(entry.is_open());
-            assert_eq!(entry.reason, "attempts_exhausted");
+            assert_eq!(entry.reason, DeadLetterReason::AttemptsExhausted);
             assert_eq!(
                 (entry.replays, entry.replayed_by.as_deref()),
                 (replays, Some("ada"))
@@ -889,7 +889,7 @@ on_each_database_tiered!(
         assert_eq!((report.changed, report.skipped), (50, 1));
         assert_eq!((seen.len(), &*seen[51]), (52, "52 of 52"));
         assert!(
-            matches!(report.errors[..], [(id, AdminError::NeedsForce { .. })] if id == all[9]),
+            matches!(report.errors[..], [(id, AdminError::NeedsForce { .. })] if id == all[9].into()),
             "{report:?}"
         );
         let queued = waiting(&sandbox).await;
@@ -1114,7 +1114,7 @@ on_each_database_tiered!(
         sandbox.until_count(0, "inbox_messages").await;
         assert_eq!(
             ids(&dead_letters.list(&Filter::new()).await.unwrap()),
-            [entry.id]
+            [i64::from(entry.id)]
         );
         running.stop().await;
 

@@ -134,7 +134,7 @@ on_each_database_tiered!(
                 (&*entry.failure, entry.replays),
                 ("the account is closed", replays)
             );
-            letter = entry.id;
+            letter = entry.id.into();
             set(&sandbox, "b", "lost_leases = 3").await;
             assert_eq!(
                 admin.messages().resume(stopped.head, "ada").await.unwrap(),

@@ -50,7 +50,7 @@ async fn is_processed<Db: TestDatabase>(admin: &Admin<Db>) -> bool {
 async fn open_letter<Db: TestDatabase>(admin: &Admin<Db>) -> i64 {
     let page = admin.dead_letters().list(&Filter::new()).await.unwrap();
     assert_eq!(page.entries.len(), 1, "{page:?}");
-    page.entries[0].id
+    page.entries[0].id.into()
 }
 
 fn collision() -> Envelope {

@@ -9,6 +9,7 @@ use super::rows::{OutboxRows, OutboxState};
 use crate::db::driver::dialect::{Dialect, as_micros, has_id};
 use crate::db::driver::query::{Query, Row, changed};
 use crate::db::tables::filter::Filter;
+use crate::db::values::row_id::OutboxId;
 use crate::db::values::tenant::without_tenant;
 
 /// An unsent outbox message, without its payload.
@@ -29,7 +30,7 @@ use crate::db::values::tenant::without_tenant;
 #[non_exhaustive]
 pub struct OutboxEntry {
     /// The row id, which identifies the message in operator actions. Later messages have higher ids.
-    pub id: i64,
+    pub id: OutboxId,
     /// The message id that it is published with.
     pub message_id: String,
     /// The message's tenant, if it has one.
@@ -54,7 +55,7 @@ impl OutboxEntry {
             row.optional_text("tenant")?,
         );
         Ok(Self {
-            id: row.integer("id")?,
+            id: OutboxId(row.integer("id")?),
             message_id: row.text("message_id")?,
             destination: row.text("destination")?,
             blocked_key: blocked_key.map(|key| without_tenant(&key, tenant.as_deref())),

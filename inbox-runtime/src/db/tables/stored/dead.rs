@@ -14,6 +14,7 @@ use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::tables::dead_letters::{DeadLetterRows, IS_OPEN_LETTER};
 use crate::db::tables::filter::Filter;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
+use crate::db::values::row_id::WaitingId;
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
 
 /// An ordering key whose messages wait behind a dead letter.
@@ -32,7 +33,7 @@ use crate::db::values::tenant::{id_and_tenant, without_tenant};
 #[non_exhaustive]
 pub struct BlockedKey {
     /// The row id of the *head*, which is the stored message that blocks the key.
-    pub head: i64,
+    pub head: WaitingId,
     /// The consumer.
     pub consumer: String,
     /// The tenant that the key belongs to, if any.
@@ -80,7 +81,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             let key = ClaimKey::new(&consumer, StoredId::from_encoded(&stored_id));
             let (message_id, tenant) = id_and_tenant(&stored_id);
             keys.push(BlockedKey {
-                head: row.integer("id")?,
+                head: WaitingId(row.integer("id")?),
                 dead_letter: self.open_letter(key).await?,
                 waiting: self.count_waiting(&consumer, &ordering_key).await?,
                 consumer,
@@ -123,7 +124,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             }
             Some(_) => return Ok(false),
         };
-        let letter = DeadLetterRows::<Db>::new(self.conn, self.statements).read(entry.id);
+        let letter = DeadLetterRows::<Db>::new(self.conn, self.statements).read(entry.id.0);
         let letter = letter.await?.ok_or(sqlx::Error::RowNotFound)?;
         let park = key
             .query::<Db>(Db::sql(self.statements).park.text())

@@ -76,7 +76,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let letters = &Db::table_names(self.statements).dead_letters;
-        let origin = Origin::Replayed(entry.id);
+        let origin = Origin::Replayed(entry.id.0);
         let select = origin.query::<Db>(format!(
             "SELECT id FROM {table} WHERE origin = $1 AND origin_id = $2 LIMIT 1"
         ));

@@ -12,6 +12,7 @@ use crate::db::driver::query::{Query, Row};
 use crate::db::tables::claim::KEY_COLUMNS;
 use crate::db::tables::filter::Filter;
 use crate::db::values::content::Received;
+use crate::db::values::row_id::WaitingId;
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
 use crate::db::values::unidentified::{UNIDENTIFIED, Unidentified};
 
@@ -33,7 +34,7 @@ pub(super) const IS_WAITING: &str = "status IN ('pending', 'waiting')";
 #[non_exhaustive]
 pub struct WaitingEntry {
     /// The row id, for [`Filter::id`].
-    pub id: i64,
+    pub id: WaitingId,
     /// The reason why the message is waiting.
     pub state: WaitingState,
     /// The consumer.
@@ -159,7 +160,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
     let tenant = tenant.flatten();
     let ordering_key = row.optional_text("ordering_key")?;
     Ok(WaitingEntry {
-        id: row.integer("id")?,
+        id: WaitingId(row.integer("id")?),
         state: WaitingState::parse(&row.text("state")?),
         consumer: row.text("consumer_name")?,
         message_id,

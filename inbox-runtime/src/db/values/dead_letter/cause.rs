@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use sha2::{Digest as _, Sha256};
 
 use super::letter::DeadLetter;
+use super::reason::DeadLetterReason;
 use crate::db::driver::dialect::Hex;
 
 /// A group of dead letters with the same consumer, reason and error pattern.
@@ -25,8 +26,8 @@ pub struct DeadLetterCause {
     pub id: String,
     /// The consumer, or `None` if no consumer handles the messages.
     pub consumer: Option<String>,
-    /// The [`DeadLetterReason`](crate::db::DeadLetterReason) as a string.
-    pub reason: String,
+    /// Why the messages were dead-lettered.
+    pub reason: DeadLetterReason,
     /// The error text, with `*` for each word that contains a digit or `@`.
     pub pattern: String,
     /// The number of dead letters.

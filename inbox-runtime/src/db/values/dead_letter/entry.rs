@@ -6,6 +6,9 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use inbox_core::{Envelope, InvalidDocument, MessageId};
 
+use super::DeadLetterReason;
+use crate::db::values::row_id::DeadLetterId;
+
 /// A dead letter without its payload and headers.
 ///
 /// # Examples
@@ -22,7 +25,7 @@ use inbox_core::{Envelope, InvalidDocument, MessageId};
 #[non_exhaustive]
 pub struct DeadLetterEntry {
     /// The id of the dead letter. Later entries have higher ids.
-    pub id: i64,
+    pub id: DeadLetterId,
     /// The source that delivered the message.
     pub source: String,
     /// The consumer that dead-lettered the message, or `None` if no consumer handles it.
@@ -38,8 +41,8 @@ pub struct DeadLetterEntry {
     pub message_type: Option<String>,
     /// The name that the handler had when the message failed.
     pub handler: Option<String>,
-    /// The [`DeadLetterReason`](crate::db::DeadLetterReason) as a string. A newer version may write other values.
-    pub reason: String,
+    /// Why the message was dead-lettered.
+    pub reason: DeadLetterReason,
     /// The error text.
     pub failure: String,
     /// The number of failed attempts.
@@ -102,7 +105,7 @@ pub struct StoredDeadLetter {
     pub entry: DeadLetterEntry,
     /// The payload, byte for byte.
     pub payload: Bytes,
-    /// The headers and properties, in the format of [`Envelope::to_document`].
+    /// The headers and properties as they are stored. Use [`envelope`](Self::envelope) to read them.
     pub document: String,
 }
 

@@ -47,10 +47,12 @@ pub enum DeadLetterReason {
     Late,
     /// An operator [dead-lettered](crate::admin::Messages::dead_letter) the message while it was waiting.
     Canceled,
+    /// A newer version wrote a reason that this version does not know.
+    Unknown,
 }
 
 impl DeadLetterReason {
-    /// All reasons.
+    /// All reasons that this version writes.
     pub const ALL: &[Self] = &[
         Self::InvalidId,
         Self::InvalidTenant,
@@ -86,7 +88,12 @@ impl DeadLetterReason {
             Self::InvalidCreatedAt => "invalid_created_at",
             Self::Late => "late",
             Self::Canceled => "canceled",
+            Self::Unknown => "unknown",
         }
+    }
+
+    pub(in crate::db) fn from_column(text: &str) -> Self {
+        text.parse().unwrap_or(Self::Unknown)
     }
 
     /// Returns `true` if an entry with this reason keeps its claim.
@@ -125,6 +132,12 @@ impl fmt::Display for DeadLetterReason {
     }
 }
 
+impl serde::Serialize for DeadLetterReason {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -134,6 +147,10 @@ mod tests {
         for reason in DeadLetterReason::ALL.iter().copied() {
             assert_eq!(reason.as_str().parse(), Ok(reason));
         }
+        assert_eq!(
+            DeadLetterReason::from_column("poison"),
+            DeadLetterReason::Unknown
+        );
         let error = "poison"
             .parse::<DeadLetterReason>()
             .unwrap_err()
