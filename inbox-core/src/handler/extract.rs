@@ -77,17 +77,12 @@ impl<T: SharedState> FromDelivery for State<T> {
     }
 
     fn from_delivery(incoming: &Incoming<'_>) -> Result<Self, ExtractError> {
-        incoming
-            .state()
-            .get::<T>()
-            .cloned()
-            .map(Self)
-            .ok_or_else(|| {
-                ExtractError::misconfigured(format!(
-                    "no state of type `{}`; add `.state(value)` to the builder",
-                    type_name::<T>()
-                ))
-            })
+        incoming.state::<T>().cloned().map(Self).ok_or_else(|| {
+            ExtractError::misconfigured(format!(
+                "no state of type `{}`; add `.state(value)` to the builder",
+                type_name::<T>()
+            ))
+        })
     }
 }
 
@@ -225,7 +220,7 @@ impl FromDelivery for IdempotencyKey {
 
 impl From<&Incoming<'_>> for IdempotencyKey {
     fn from(incoming: &Incoming<'_>) -> Self {
-        let (consumer, id) = (incoming.consumer().as_str(), incoming.id());
+        let (consumer, id) = (incoming.consumer(), incoming.id());
         Self {
             tenant: id.tenant().map(str::to_owned),
             ..Self::new(incoming.namespace(), consumer, id.as_str())

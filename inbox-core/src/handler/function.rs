@@ -23,8 +23,8 @@ pub type HandlerFuture<'a> =
 
 /// A message handler that the inbox can call.
 ///
-/// [`macro@crate::inbox_handler`] creates a [`HandlerFn`], which implements this trait. Implement it yourself to write
-/// a handler without the attribute.
+/// [`macro@crate::inbox_handler`] creates a [`HandlerFn`], which implements this trait. Only our own tests implement it
+/// by hand.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an inbox handler",
     label = "expected `name::handler()`",

@@ -1,10 +1,12 @@
 //! The view of a message that decoders and extractors get.
 
+use std::any::Any;
 use std::borrow::Cow;
+use std::sync::LazyLock;
 
 use super::outcome::DecodeError;
 use super::state::StateMap;
-use crate::message::{ConsumerName, Envelope, MessageId};
+use crate::message::{Envelope, MessageId};
 
 /// The message being handled and its context, as passed to decoders and extractors.
 ///
@@ -14,30 +16,38 @@ pub struct Incoming<'a> {
     namespace: &'a str,
     envelope: &'a Envelope,
     id: &'a MessageId,
-    consumer: &'a ConsumerName,
+    consumer: &'a str,
     source: &'a str,
     attempt: u32,
     state: &'a StateMap,
 }
 
 impl<'a> Incoming<'a> {
-    /// Creates an `Incoming` from its parts, for example to unit test an extractor.
+    /// Creates the first attempt of a message, to unit test a decoder, an extractor or a dead-letter hook.
+    ///
+    /// The consumer and the source are both named `test`. The namespace is empty, and there is no state.
     ///
     /// # Examples
     ///
     /// ```
     /// # use inbox_core::*;
-    /// let (envelope, state) = (Envelope::new("{}"), StateMap::new());
-    /// let (id, consumer) = (MessageId::new("order-17")?, ConsumerName::new("billing")?);
-    /// let incoming = Incoming::new(&envelope, &id, &consumer, "orders", 1, &state);
+    /// let (envelope, id) = (Envelope::new("{}"), MessageId::new("order-17")?);
+    /// let incoming = Incoming::for_test(&envelope, &id);
     /// assert_eq!(Attempt::from_delivery(&incoming)?, Attempt(1));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[must_use]
+    pub fn for_test(envelope: &'a Envelope, id: &'a MessageId) -> Self {
+        static NO_STATE: LazyLock<StateMap> = LazyLock::new(StateMap::new);
+        Self::new(envelope, id, "test", "test", 1, &NO_STATE)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
     pub const fn new(
         envelope: &'a Envelope,
         id: &'a MessageId,
-        consumer: &'a ConsumerName,
+        consumer: &'a str,
         source: &'a str,
         attempt: u32,
         state: &'a StateMap,
@@ -53,15 +63,7 @@ impl<'a> Incoming<'a> {
         }
     }
 
-    /// Sets the [namespace](Self::namespace). Defaults to an empty string.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # fn example(incoming: inbox_core::Incoming<'_>) {
-    /// assert_eq!(incoming.with_namespace("shop").namespace(), "shop");
-    /// # }
-    /// ```
+    #[doc(hidden)]
     #[must_use]
     pub const fn with_namespace(mut self, namespace: &'a str) -> Self {
         self.namespace = namespace;
@@ -88,7 +90,7 @@ impl<'a> Incoming<'a> {
 
     /// Returns the name of the consumer that is handling the message.
     #[must_use]
-    pub const fn consumer(&self) -> &'a ConsumerName {
+    pub const fn consumer(&self) -> &'a str {
         self.consumer
     }
 
@@ -104,10 +106,10 @@ impl<'a> Incoming<'a> {
         self.attempt
     }
 
-    /// Returns the values that were passed to the builder's `state` method.
+    /// Returns the value of type `T` that was passed to the builder's `state` method, if there is one.
     #[must_use]
-    pub const fn state(&self) -> &'a StateMap {
-        self.state
+    pub fn state<T: Any>(&self) -> Option<&'a T> {
+        self.state.get()
     }
 
     /// Returns the bytes to decode. See [`Envelope::body`].

@@ -9,8 +9,7 @@ use crate::message::Place;
 
 /// The options of a handler, with defaults filled in.
 ///
-/// [`macro@crate::inbox_handler`] creates this from its arguments. Build one yourself only if you implement
-/// [`Handler`](crate::Handler) by hand.
+/// [`macro@crate::inbox_handler`] creates this from its arguments.
 ///
 /// # Examples
 ///

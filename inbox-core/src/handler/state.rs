@@ -42,6 +42,7 @@ impl Requirements {
     }
 
     /// Returns `true` if [`client`](Self::client) was called.
+    #[doc(hidden)]
     #[must_use]
     pub const fn needs_client(&self) -> bool {
         self.needs_client
@@ -53,12 +54,14 @@ impl Requirements {
     }
 
     /// Returns `true` if [`tenant`](Self::tenant) was called.
+    #[doc(hidden)]
     #[must_use]
     pub const fn needs_tenant(&self) -> bool {
         self.needs_tenant
     }
 
     /// Returns the required types that are missing from `state`.
+    #[doc(hidden)]
     #[must_use]
     pub fn missing(&self, state: &StateMap) -> Vec<StateRequirement> {
         self.state

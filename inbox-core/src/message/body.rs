@@ -88,6 +88,7 @@ impl Envelope {
     /// # Errors
     ///
     /// Returns an error if the payload is malformed or nested more than 128 levels deep.
+    #[doc(hidden)]
     pub fn check_json(&self) -> Result<(), UnreadablePayload> {
         if self.payload.is_empty()
             || !self

@@ -62,7 +62,7 @@ impl From<due::Problem> for Problem {
 impl Envelope {
     /// Returns the time at which this message was created, truncated to whole milliseconds.
     ///
-    /// `id` is the result of [`identify`](Self::identify). A time from any other place must be an RFC 3339 time such as
+    /// `id` is the message's id, for [`Place::TimeInId`]. A time from any other place must be an RFC 3339 time such as
     /// `2025-12-24T03:00:00+01:00`, or whole seconds or milliseconds since 1970.
     ///
     /// # Errors

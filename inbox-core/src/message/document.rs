@@ -13,6 +13,7 @@ use super::json::without_values;
 impl Envelope {
     /// Serializes everything except the payload and the deduplication id as JSON. The result is always ASCII, even if
     /// headers contain binary data.
+    #[doc(hidden)]
     #[must_use]
     pub fn to_document(&self) -> String {
         write_document(self, false)
@@ -23,6 +24,7 @@ impl Envelope {
     /// # Errors
     ///
     /// Returns an error if `document` is not in that format.
+    #[doc(hidden)]
     pub fn from_document(
         document: &str,
         payload: impl Into<Bytes>,

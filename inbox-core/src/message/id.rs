@@ -20,7 +20,7 @@ pub const MAX_ID_BYTES: usize = 255;
 
 /// The id under which a message is claimed, and by which its duplicates are recognized.
 ///
-/// An id is a string of 1 to [`MAX_ID_BYTES`] bytes. It cannot be blank, end with U+001F, or contain U+0000, which
+/// An id is a string of 1 to 255 bytes. It cannot be blank, end with U+001F, or contain U+0000, which
 /// PostgreSQL cannot store in text. Ids are compared byte for byte, and are never trimmed or truncated.
 ///
 /// If the message has a [tenant](Self::tenant), two ids are equal only if their tenants are equal too.
@@ -47,7 +47,7 @@ impl MessageId {
     ///
     /// # Errors
     ///
-    /// Returns an error if `id` is empty, blank or longer than [`MAX_ID_BYTES`], contains U+0000, or ends with U+001F.
+    /// Returns an error if `id` is empty, blank or longer than 255 bytes, contains U+0000, or ends with U+001F.
     ///
     /// # Examples
     ///

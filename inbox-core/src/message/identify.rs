@@ -69,6 +69,7 @@ impl Envelope {
     /// # Errors
     ///
     /// Returns an error if the id is missing, invalid, ambiguous or unreadable.
+    #[doc(hidden)]
     pub fn identify(
         &self,
         places: &[Place],
@@ -101,6 +102,7 @@ impl Envelope {
     /// assert_eq!(envelope.tenant_in(&Place::payload("/shop"))?.as_str(), "17");
     /// # Ok::<(), InvalidTenant>(())
     /// ```
+    #[doc(hidden)]
     pub fn tenant_in(&self, place: &Place) -> Result<Tenant, InvalidTenant> {
         let problem = match self
             .without_unsigned()

@@ -240,7 +240,7 @@ impl<'a> Member<'a> {
         Incoming::new(
             self.message.content.envelope,
             self.id,
-            &handler.consumer,
+            handler.consumer.as_str(),
             self.message.source,
             self.earlier().all().max(lost_leases).saturating_add(1),
             &cx.state,

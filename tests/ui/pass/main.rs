@@ -63,7 +63,7 @@ async fn deliver_all<H: Handler<Db = Sqlite>>(
         .collect();
     let incoming: Vec<Incoming<'_>> = messages
         .iter()
-        .map(|(envelope, id)| Incoming::new(envelope, id, &consumer, "orders", 1, state))
+        .map(|(envelope, id)| Incoming::new(envelope, id, consumer.as_str(), "orders", 1, state))
         .collect();
     handler.call(&incoming, &mut tx).await.map(drop)
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, bill, on_each_database, order};
-use inbox_runtime::handler::{ConsumerName, FromDelivery, Incoming, StateMap};
+use inbox_runtime::handler::{FromDelivery, Incoming};
 use inbox_runtime::{
     Attempt, Envelope, HandlerError, Headers, IdempotencyKey, MessageId, State, Tx, inbox_handler,
 };
@@ -136,8 +136,6 @@ fn a_custom_extractor_can_be_tested_directly() {
     }
     let envelope = Envelope::new("{}").header("tenant", "acme");
     let id = MessageId::new("m-1").unwrap();
-    let consumer = ConsumerName::new("billing").unwrap();
-    let state = StateMap::new();
-    let incoming = Incoming::new(&envelope, &id, &consumer, "orders", 1, &state);
+    let incoming = Incoming::for_test(&envelope, &id);
     assert_eq!(Tenant::from_delivery(&incoming).unwrap().0, "acme");
 }
