@@ -2,7 +2,7 @@
 //!
 //! | adapter | feature | use it for |
 //! |---|---|---|
-//! | [`MemoryBroker`] | always enabled | tests, examples, and queues that need not survive a restart |
+//! | [`MemoryBroker`] | `testing` | tests and examples |
 //! | `Cron` | `cron` | scheduled work, without a broker |
 //! | `Kafka` | `kafka` | Apache Kafka consumer groups |
 //! | `Nats` | `nats` | JetStream consumers on NATS 2.9 or newer |
@@ -31,6 +31,7 @@ mod damage;
 mod endpoint;
 #[cfg(feature = "kafka")]
 mod kafka;
+#[cfg(any(test, feature = "testing"))]
 mod memory;
 #[cfg(feature = "nats")]
 mod nats;
@@ -61,6 +62,7 @@ pub use inbox_core::{PublishError, Publisher};
 #[cfg(feature = "kafka")]
 #[cfg_attr(docsrs, doc(cfg(feature = "kafka")))]
 pub use kafka::{Kafka, KafkaPublisher, KafkaSource};
+#[cfg(any(test, feature = "testing"))]
 pub use memory::{Effect, LostAck, MemoryBroker, MemorySource, QueueState, Settled};
 #[cfg(feature = "nats")]
 #[cfg_attr(docsrs, doc(cfg(feature = "nats")))]
