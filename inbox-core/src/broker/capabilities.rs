@@ -31,6 +31,9 @@ pub struct Capabilities {
     pub lease: Option<Duration>,
     /// Whether every delivery reports its [`earlier_deliveries`](crate::Delivery::earlier_deliveries).
     pub counts_deliveries: bool,
+    /// Whether every delivery has a [`broker_id`](crate::Envelope::broker_id()). If not, `build()` rejects
+    /// [`Place::BrokerId`](crate::Place::BrokerId).
+    pub has_broker_ids: bool,
     /// Whether an ack takes effect only after all earlier deliveries are acked, as in a log with one offset per
     /// partition. When such an assignment ends, the broker redelivers everything from the first unacknowledged message.
     pub acks_in_order: bool,
@@ -74,6 +77,7 @@ impl Capabilities {
             settle_setting: None,
             lease: None,
             counts_deliveries: false,
+            has_broker_ids: false,
             acks_in_order: false,
             orders_by_key: false,
             redelivers_in_order: false,
@@ -132,6 +136,13 @@ impl Capabilities {
     #[must_use]
     pub const fn counts_deliveries(mut self, counts: bool) -> Self {
         self.counts_deliveries = counts;
+        self
+    }
+
+    /// Sets whether every delivery has a broker id. Defaults to `false`.
+    #[must_use]
+    pub const fn has_broker_ids(mut self, has: bool) -> Self {
+        self.has_broker_ids = has;
         self
     }
 

@@ -74,8 +74,9 @@ use crate::message::Place;
 /// yield them.
 ///
 /// **Do not alter messages.** Pass on the payload exactly as the producer sent it, even if it is empty. If the id is
-/// missing, do not substitute a delivery tag, an offset or a broker-assigned id, unless the user opted in. If the
-/// client library cannot represent an id, yield an invalid id, never a different valid one.
+/// missing, do not substitute a delivery tag, an offset or a broker-assigned id. An identity that survives
+/// redeliveries belongs in [`Envelope::broker_id`](crate::Envelope::broker_id()). If the client library cannot
+/// represent an id, yield an invalid id, never a different valid one.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a source of messages",
     label = "not a source",

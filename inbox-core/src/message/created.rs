@@ -38,7 +38,7 @@ enum Problem {
     Missing,
     #[error("is missing, because the id does not end with a UUIDv7 or a ULID")]
     NotInId,
-    #[error("is neither an RFC 3339 time nor whole seconds or milliseconds since 1970")]
+    #[error("is neither an RFC 3339 time nor seconds or milliseconds since 1970")]
     Malformed,
     #[error("is a placeholder for an unset time")]
     Unset,
@@ -63,7 +63,7 @@ impl Envelope {
     /// Returns the time at which this message was created, truncated to whole milliseconds.
     ///
     /// `id` is the message's id, for [`Place::TimeInId`]. A time from any other place must be an RFC 3339 time such as
-    /// `2025-12-24T03:00:00+01:00`, or whole seconds or milliseconds since 1970.
+    /// `2025-12-24T03:00:00+01:00`, or seconds or milliseconds since 1970, with or without a fraction.
     ///
     /// # Errors
     ///
@@ -107,7 +107,7 @@ impl Envelope {
 }
 
 fn parse_millis(text: &str) -> Result<u64, Problem> {
-    if let Ok(millis @ MIN_MILLIS..) = text.trim().parse::<u64>() {
+    if let Some(millis @ MIN_MILLIS..) = due::number(text.trim()).map(|number| number as u64) {
         return Ok(millis);
     }
     let since_epoch = due::parse(text)?
@@ -201,6 +201,8 @@ mod tests {
         for (text, expected) in [
             ("2022-02-22T20:22:22.250999+01:00", Ok(THEN + 250)),
             ("1645557742", Ok(THEN)),
+            ("1645557742.987", Ok(THEN + 987)),
+            ("1645557742250.5", Ok(THEN + 250)),
             (" 1645557742250\n", Ok(THEN + 250)),
             ("2022-02-22T20:22:22Z", Ok(THEN + 3_600_000)),
             ("2022-02-22T20:22:22.001Z", Err(Problem::Ahead)),
@@ -221,14 +223,15 @@ mod tests {
     #[test]
     fn every_place_is_read() {
         let id = MessageId::new("017f22e2-79b0-7cc3-98c4-dc0c0c07398f").unwrap();
-        let binary =
-            Envelope::new(r#"{"at": 1645557742000}"#).header("ce-time", "2022-02-22T19:22:22Z");
+        let binary = Envelope::new(r#"{"at": 1645557742000, "s": 1645557742.0}"#)
+            .header("ce-time", "2022-02-22T19:22:22Z");
         let structured =
             Envelope::new(r#"{"time": "2022-02-22T19:22:22Z"}"#).content_type(CLOUD_EVENTS_JSON);
         for (envelope, from) in [
             (&binary, &Place::TimeInId),
             (&binary, &Place::header("CE-Time")),
             (&binary, &Place::payload("/at")),
+            (&binary, &Place::payload("/s")),
             (&binary, &Place::CloudEventTime),
             (&structured, &Place::CloudEventTime),
         ] {

@@ -49,6 +49,10 @@ pub fn write_document(envelope: &Envelope, needs_transform: bool) -> String {
         "published_at": published_at,
         "headers": headers_as_json(&envelope.headers),
     });
+    // Also kept if no rule reads it, because a dead letter may be replayed under a rule that does.
+    if let Some(id) = &envelope.broker_id {
+        document["broker_id"] = json!(id);
+    }
     if !envelope.unsigned_headers.is_empty() {
         document["unsigned"] = json!(envelope.unsigned_headers);
     }
@@ -79,6 +83,7 @@ pub fn read_document(document: &str, payload: Bytes) -> Result<(Envelope, bool),
         .and_then(|at| SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(at)));
     let envelope = Envelope {
         id: read.id,
+        broker_id: read.broker_id,
         deduplication_id: None,
         message_type: read.message_type,
         content_type: read.content_type,
@@ -100,6 +105,7 @@ pub struct InvalidDocument(#[source] UnreadablePayload);
 #[derive(Deserialize)]
 struct Document {
     id: Option<String>,
+    broker_id: Option<String>,
     #[serde(rename = "type")]
     message_type: Option<String>,
     content_type: Option<String>,
@@ -192,16 +198,17 @@ mod tests {
     proptest! {
         #[test]
         fn a_stored_document_round_trips(
-            texts in proptest::collection::vec(proptest::option::of(".*"), 5),
+            texts in proptest::collection::vec(proptest::option::of(".*"), 6),
             micros in proptest::option::of(0_u64..4_000_000_000_000_000),
             headers in proptest::collection::vec((".*", proptest::collection::vec(any::<u8>(), 0..20)), 0..5),
             payload in proptest::collection::vec(any::<u8>(), 0..50),
         ) {
-            let [id, message_type, content_type, correlation_id, key] =
-                <[Option<String>; 5]>::try_from(texts).unwrap();
+            let [id, broker_id, message_type, content_type, correlation_id, key] =
+                <[Option<String>; 6]>::try_from(texts).unwrap();
             let envelope = Envelope {
                 unsigned_headers: Vec::new(),
                 id,
+                broker_id,
                 deduplication_id: None,
                 message_type,
                 content_type,

@@ -18,7 +18,7 @@ pub(super) const MIN_SECONDS: i64 = 1_000_000_000;
 
 /// The error returned when a message's due time is invalid. Its text names the header or pointer, but not the value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{from}` {problem}; send a time like `2026-12-24T02:00:00Z`, or whole seconds since 1970")]
+#[error("`{from}` {problem}; send a time like `2026-12-24T02:00:00Z`, or seconds since 1970")]
 pub struct InvalidTime {
     from: Place,
     problem: Problem,
@@ -45,8 +45,8 @@ pub(super) enum Problem {
 impl Envelope {
     /// Returns the time before which this message must not be processed, or `None` if the value is absent or null.
     ///
-    /// The value must be an RFC 3339 time such as `2026-12-24T03:00:00+01:00`, or whole seconds since 1970, like an
-    /// AMQP timestamp. The values that serializers write for an unset time, `0` and `0001-01-01T00:00:00Z`, count as
+    /// The value must be an RFC 3339 time such as `2026-12-24T03:00:00+01:00`, or seconds since 1970, which may have a
+    /// fraction. The values that serializers write for an unset time, `0` and `0001-01-01T00:00:00Z`, count as
     /// times in the past. The result is never earlier than 1970.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ impl Envelope {
     fn time_in_payload(&self, pointer: &str) -> Result<Option<Cow<'_, str>>, Problem> {
         match self.find(pointer)? {
             None | Some(Found::Null) => Ok(None),
-            Some(Found::Text(text)) => Ok(Some(text.into())),
+            Some(Found::Text(text) | Found::Fraction(text)) => Ok(Some(text.into())),
             Some(Found::Several) => Err(Problem::Several),
             Some(_) => Err(Problem::NoTime),
         }
@@ -103,16 +103,29 @@ impl Envelope {
 
 pub(super) fn parse(text: &str) -> Result<SystemTime, Problem> {
     let text = text.trim();
-    let time = match text.parse::<i64>() {
-        Ok(1..MIN_SECONDS) => return Err(Problem::TooSmall),
-        Ok(seconds) => Timestamp::from_second(seconds.max(0)).map_err(|_| Problem::TooLarge)?,
-        Err(_) => text.parse().map_err(|_| match Pieces::parse(text) {
+    let time = match number(text) {
+        Some(seconds) => from_seconds(seconds)?,
+        None => text.parse().map_err(|_| match Pieces::parse(text) {
             Ok(pieces) if pieces.offset().is_none() => Problem::NoOffset,
             Ok(pieces) if pieces.date().year() == DateTime::MAX.year() => Problem::TooLate,
             _ => Problem::NoTime,
         })?,
     };
     SystemTime::try_from(time.max(Timestamp::UNIX_EPOCH)).map_err(|_| Problem::TooLate)
+}
+
+/// Parses a number in any of JSON's notations.
+pub(super) fn number(text: &str) -> Option<f64> {
+    text.parse().ok().filter(|number: &f64| number.is_finite())
+}
+
+fn from_seconds(seconds: f64) -> Result<Timestamp, Problem> {
+    if seconds > 0.0 && seconds < MIN_SECONDS as f64 {
+        return Err(Problem::TooSmall);
+    }
+    // Without rounding, the nearest float to `.987` would be truncated to 986 milliseconds.
+    let microseconds = (seconds.max(0.0) * 1e6).round();
+    Timestamp::from_microsecond(microseconds as i64).map_err(|_| Problem::TooLarge)
 }
 
 #[cfg(test)]
@@ -135,6 +148,11 @@ mod tests {
             ("2026-12-24t03:00:00.25+01:00", Ok(EVE + 250)),
             ("2026-12-23 21:00:00-05:00", Ok(EVE)),
             (" 1798077600\n", Ok(EVE)),
+            ("1798077600.987", Ok(EVE + 987)),
+            ("1.798077600987E9", Ok(EVE + 987)),
+            ("0.5", Err(Problem::TooSmall)),
+            ("1e300", Err(Problem::TooLarge)),
+            ("NaN", Err(Problem::NoTime)),
             ("0", Ok(0)),
             ("-9223372036854775808", Ok(0)),
             ("0001-01-01T00:00:00Z", Ok(0)),

@@ -30,6 +30,10 @@ use super::headers::Headers;
 pub struct Envelope {
     /// The broker's message id property, such as AMQP's `message-id`. It has not been validated.
     pub id: Option<String>,
+    /// The identity of this stored copy in its broker, which [`Place::BrokerId`](crate::Place::BrokerId) reads.
+    ///
+    /// It never comes from a header, is not changed by a transform, and is not published.
+    pub broker_id: Option<String>,
     /// The id by which a broker that deduplicates may drop copies. Without one, a publisher uses the message id.
     ///
     /// The relay derives it from the message's id, tenant, destination and type, and changes it for each resend by an
@@ -108,6 +112,24 @@ impl Envelope {
         self
     }
 
+    /// Sets the identity that the broker gave the message, which [`Place::BrokerId`](crate::Place::BrokerId) reads.
+    ///
+    /// Adapters set it. Set it yourself in your own consumer loop, or in a test. It must be the same in every delivery,
+    /// and must never be reused, even if the topic is deleted and created again.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # let (topic, partition, offset, timestamp) = ("orders", 3, 17, 1_700_000_000_000_i64);
+    /// let envelope = Envelope::new("{}").broker_id(format!("{topic}:{partition}:{offset}:{timestamp}"));
+    /// ```
+    #[must_use]
+    pub fn broker_id(mut self, id: impl Into<String>) -> Self {
+        self.broker_id = Some(id.into());
+        self
+    }
+
     /// Sets the message type, which selects handlers through their `on` option.
     ///
     /// # Examples
@@ -183,6 +205,7 @@ impl fmt::Debug for Envelope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Envelope")
             .field("id", &self.id)
+            .field("broker_id", &self.broker_id)
             .field("message_type", &self.message_type)
             .field("content_type", &self.content_type)
             .field("correlation_id", &self.correlation_id)

@@ -156,6 +156,7 @@ impl Envelope {
             // The id is not known here. See `created_at`.
             Place::TimeInId => None,
             Place::PayloadHash => Some(Cow::Owned(hashed(&self.payload))),
+            Place::BrokerId => self.broker_id.as_deref().map(Cow::Borrowed),
         })
     }
 
@@ -202,8 +203,10 @@ impl Envelope {
             self.check_id_place(place)?;
             if let Some(mut found) = self.read(place)? {
                 // No producer controls the length of a joined id.
-                if matches!(place, Place::CloudEventId | Place::Parts(_))
-                    && added_bytes + found.len() > MAX_ID_BYTES
+                if matches!(
+                    place,
+                    Place::CloudEventId | Place::Parts(_) | Place::BrokerId
+                ) && added_bytes + found.len() > MAX_ID_BYTES
                 {
                     found = Cow::Owned(hashed(found.as_bytes()));
                 }
@@ -266,6 +269,7 @@ enum Location<'a> {
     Header(&'a str),
     Payload(&'a str),
     PayloadHash,
+    BrokerId,
 }
 
 impl<'a> Location<'a> {
@@ -281,6 +285,7 @@ impl<'a> Location<'a> {
             Place::CloudEventId => Self::CloudEvents,
             Place::Header(name) => Self::Header(name),
             Place::PayloadHash => Self::PayloadHash,
+            Place::BrokerId => Self::BrokerId,
         }
     }
 
@@ -312,7 +317,7 @@ impl<'a> Location<'a> {
             Some(Found::Text(text)) => return Ok(Some(Cow::Owned(text))),
             Some(Found::Several) => return Err(self.ambiguous()),
             Some(Found::Boolean) => "a boolean",
-            Some(Found::Fraction) => "a number with a fraction or an exponent",
+            Some(Found::Fraction(_)) => "a number with a fraction or an exponent",
             Some(Found::Array) => "an array",
             Some(Found::Object) => "an object",
         };
@@ -350,6 +355,7 @@ impl fmt::Display for Location<'_> {
             Self::Header(name) => write!(f, "the header `{name}`"),
             Self::Payload(pointer) => write!(f, "`{pointer}` in the payload"),
             Self::PayloadHash => f.write_str("the hash of the payload"),
+            Self::BrokerId => f.write_str("`Envelope::broker_id`"),
         }
     }
 }

@@ -53,6 +53,21 @@ pub enum Place {
     /// This is for webhooks whose signature covers only the body, and whose body has no id. **Two different messages
     /// with equal payloads count as one**, and a retry whose payload differs counts as a new message.
     PayloadHash,
+    /// The [identity that the broker gave the message](crate::Envelope::broker_id()), for producers that send no id.
+    ///
+    /// This recognizes redeliveries, also after a rewind. **A producer's retry, a resend, a mirrored copy and an SQS
+    /// redrive each count as a new message.** It can only be an id or a part of one, and is hashed like a
+    /// [`CloudEventId`](Self::CloudEventId) if it is too long.
+    ///
+    /// | Source | Identity |
+    /// |---|---|
+    /// | Kafka | `topic:partition:offset:timestamp`, with the record's timestamp in milliseconds |
+    /// | NATS JetStream | `stream:sequence:timestamp`, with the time of storing in nanoseconds |
+    /// | Redis Streams | `stream:entry-id` |
+    /// | SQS | The `MessageId` |
+    ///
+    /// `build()` rejects it for RabbitMQ, webhooks, schedules and local sources, which have no such identity.
+    BrokerId,
     /// The `time` attribute of a CloudEvent, in binary or structured mode. It can only be a creation time.
     CloudEventTime,
     /// The time in the UUIDv7 or ULID with which the message id ends. It can only be a creation time.
@@ -123,6 +138,7 @@ impl fmt::Display for Place {
                 Vec::from_iter(parts.iter().map(Self::to_string)).join("|")
             ),
             Self::PayloadHash => f.write_str("payload_hash"),
+            Self::BrokerId => f.write_str("broker_id"),
         }
     }
 }

@@ -18,7 +18,8 @@ pub(crate) enum Found {
     Text(String),
     Null,
     Boolean,
-    Fraction,
+    /// A number with a fraction or an exponent, as it was written.
+    Fraction(String),
     Array,
     Object,
     /// Duplicate keys have different values. Parsers disagree on which one wins (RFC 8259, section 4).
@@ -35,7 +36,7 @@ impl Found {
             [b'[', ..] => Self::Array,
             b"null" => Self::Null,
             b"true" | b"false" => Self::Boolean,
-            _ if text.contains(['.', 'e', 'E']) => Self::Fraction,
+            _ if text.contains(['.', 'e', 'E']) => Self::Fraction(text.to_owned()),
             _ => Self::Text(text.to_owned()),
         })
     }
@@ -219,7 +220,7 @@ mod tests {
             serde_json::Value::Number(number) if number.is_i64() || number.is_u64() => {
                 Found::Text(number.to_string())
             }
-            serde_json::Value::Number(_) => Found::Fraction,
+            serde_json::Value::Number(number) => Found::Fraction(number.to_string()),
             serde_json::Value::String(text) => Found::Text(text.clone()),
             serde_json::Value::Array(_) => Found::Array,
             serde_json::Value::Object(_) => Found::Object,

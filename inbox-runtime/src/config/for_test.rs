@@ -72,7 +72,9 @@ fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBr
     for (name, source) in &mut config.sources {
         let real = match &source.broker {
             Some(real) => real.capabilities(),
-            None if specs.iter().any(|spec| listens_to(spec, name)) => Capabilities::new(),
+            None if specs.iter().any(|spec| listens_to(spec, name)) => {
+                Capabilities::new().has_broker_ids(source.has_broker_ids())
+            }
             None => continue,
         };
         if real.peer != Peer::Client {
@@ -91,6 +93,7 @@ fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBr
 fn queue(broker: &MemoryBroker, name: &str, real: &Capabilities) -> MemorySource {
     let without_delays = Capabilities::new()
         .counts_nacks(false)
+        .has_broker_ids(real.has_broker_ids)
         .orders_by_key(real.orders_by_key)
         .redelivers_in_order(true)
         .retries_vary(real.retries_vary);

@@ -163,7 +163,8 @@ impl SourceChecks {
         (bytes > payload_limit.bytes).then(|| {
             format!(
                 "source `{}` delivers payloads of up to {bytes} bytes, but {} stores at most {} ({}), so a larger \
-                 one could be neither parked nor dead-lettered; raise that limit, or lower the broker's",
+                 one could be neither parked nor dead-lettered; raise that limit, or lower the broker's \
+                 (for a webhook, `max_body`)",
                 self.source, payload_limit.database, payload_limit.bytes, payload_limit.limited_by
             )
         })

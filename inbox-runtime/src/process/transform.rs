@@ -122,10 +122,13 @@ impl Format {
             if let Some(transform) = self.transforms.first() {
                 // Whatever the transform reads can become part of the identity.
                 let unsigned = take_unsigned(&mut envelope);
+                let broker_id = envelope.broker_id.clone();
                 envelope = transform(envelope)
                     .await
                     .map_err(|error| failure_of(cx, &error))?;
                 restore_unsigned(&mut envelope, unsigned);
+                // The transform may have built a new envelope.
+                envelope.broker_id = broker_id;
             }
             Ok(Box::new(self.resolve(envelope)))
         };

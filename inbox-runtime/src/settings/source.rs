@@ -105,8 +105,9 @@ impl SourceConfig {
     ///
     /// Defaults to [the source's places](crate::guide::sources#message-ids). A handler's `id` option takes precedence.
     ///
-    /// Use only values that the producer keeps the same on every retry. `build()` rejects those that a broker sets, and
-    /// rejects a change until [an operator accepts it](crate::guide::operating#consumer-records).
+    /// Use only values that the producer keeps the same on every retry, or [`Place::BrokerId`] if it sends none.
+    /// `build()` rejects headers that a broker sets. Once a message has been identified, it also rejects a change until
+    /// [an operator accepts it](crate::guide::operating#consumer-records).
     ///
     /// # Examples
     ///
@@ -299,6 +300,14 @@ impl SourceConfig {
         match &self.scope {
             Some(scope) => scope.as_deref(),
             None => (self.peer()? != Peer::Broker).then_some(name),
+        }
+    }
+
+    /// Returns `true` if messages can have a broker id. Without a broker, the caller of `process` sets it.
+    pub(crate) fn has_broker_ids(&self) -> bool {
+        match &self.broker {
+            Some(broker) => broker.capabilities().has_broker_ids,
+            None => !self.is_local,
         }
     }
 

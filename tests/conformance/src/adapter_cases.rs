@@ -101,6 +101,39 @@ pub(crate) async fn unsettled_comes_again<R: Rig>() -> Checked {
     queue.ensure_empty().await
 }
 
+pub(crate) async fn broker_ids<R: Rig>() -> Checked {
+    fn ids_of(taken: &[Taken]) -> BTreeSet<String> {
+        let envelopes = taken.iter().map(|one| &one.delivery.envelope);
+        envelopes.filter_map(|it| it.broker_id.clone()).collect()
+    }
+
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let forged = order("m-1")
+        .header("broker_id", "1")
+        .header("broker-id", "1");
+    for _ in 0..3 {
+        queue.rig.publish(std::slice::from_ref(&forged)).await?;
+    }
+    let mut first = queue.open(3).await?;
+    let taken = first.take(3).await?;
+    let ids = ids_of(&taken);
+    ensure!(
+        ids.len() == 3,
+        "three equal messages have the broker ids {ids:?}"
+    );
+    first.settle_all(taken, NACK).await?;
+    let nacked = first.take(3).await?;
+    ensure_eq!(&ids_of(&nacked), &ids, "the broker ids after a nack");
+    drop((nacked, first));
+
+    let mut second = queue.open(3).await?;
+    let again = second.take(3).await?;
+    ensure_eq!(ids_of(&again), ids, "the broker ids in the next assignment");
+    second.settle_all(again, Disposition::Ack).await?;
+    drop(second);
+    queue.ensure_empty().await
+}
+
 async fn ensure_silent(opened: &mut Opened, why: &str) -> Checked {
     match opened.next_within(QUIET).await? {
         None => Ok(()),

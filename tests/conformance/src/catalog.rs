@@ -23,6 +23,8 @@ macro_rules! __conformance_cases {
                     "A message that is nacked with a delay is redelivered after it, without blocking others.";
                 Counted deliveries_are_counted
                     "The broker's count of earlier deliveries starts at 0 and increases with each delivery.";
+                BrokerIds each_stored_copy_keeps_its_own_broker_id
+                    "Equal messages have different broker ids, which neither a nack nor a new assignment changes.";
                 Depth the_queue_depth_counts_waiting_messages
                     "A source counts all but delayed messages, even while it is closed or its prefetch is full.";
                 Prefetch unsettled_deliveries_never_exceed_the_prefetch

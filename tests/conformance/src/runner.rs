@@ -28,13 +28,16 @@ impl Case {
         }
         let capabilities = match self {
             Self::Lease | Self::Window => R::capabilities(Setup::ShortWindow).await?,
-            Self::Delayed | Self::Counted => R::capabilities(Setup::Shared).await?,
+            Self::Delayed | Self::Counted | Self::BrokerIds => {
+                R::capabilities(Setup::Shared).await?
+            }
             Self::Depth => return adapter_cases::lacks_depth::<R>().await,
             _ => return Ok(None),
         };
         let missing = match self {
             Self::Delayed if capabilities.max_delay.is_none() => "no native delays",
             Self::Counted if !capabilities.counts_deliveries => "no delivery count",
+            Self::BrokerIds if !capabilities.has_broker_ids => "no broker ids",
             Self::Lease if capabilities.lease.is_none() => "no lease that the adapter extends",
             Self::Window if capabilities.settle_window.is_none() => "no settle window",
             _ => return Ok(None),
@@ -52,6 +55,7 @@ impl Case {
             Self::Nacked => adapter_cases::nacked::<R>().await,
             Self::Delayed => adapter_cases::nacked_with_delay::<R>().await,
             Self::Counted => adapter_cases::counted::<R>().await,
+            Self::BrokerIds => adapter_cases::broker_ids::<R>().await,
             Self::Depth => adapter_cases::depth::<R>().await,
             Self::Prefetch => adapter_cases::within_the_prefetch::<R>().await,
             Self::DroppedWaits => adapter_cases::dropped_waits::<R>().await,

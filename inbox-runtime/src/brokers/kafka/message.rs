@@ -1,5 +1,6 @@
 //! Conversions between Kafka records and envelopes.
 
+use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -41,6 +42,7 @@ pub(super) fn envelope(record: &impl Message, ordered_by: OrderedBy) -> Envelope
         }
     }
     envelope.id = property(&envelope.headers, ID);
+    envelope.broker_id = Some(broker_id(record));
     envelope.message_type = property(&envelope.headers, TYPE);
     envelope.content_type = property(&envelope.headers, CONTENT_TYPE);
     envelope.correlation_id = property(&envelope.headers, CORRELATION_ID);
@@ -55,6 +57,17 @@ pub(super) fn envelope(record: &impl Message, ordered_by: OrderedBy) -> Envelope
         _ => None,
     };
     envelope
+}
+
+/// The timestamp tells a recreated topic apart, whose offsets start again. Claims store the result, so its format must
+/// not change.
+fn broker_id(record: &impl Message) -> String {
+    let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
+    let timestamp = record.timestamp().to_millis().unwrap_or(-1);
+    // `format!` would grow the string several times, for every record.
+    let mut id = String::with_capacity(topic.len() + 40);
+    let _ = write!(id, "{topic}:{partition}:{offset}:{timestamp}");
+    id
 }
 
 /// Replaces a header whose name is not UTF-8 with a placeholder. Brokers accept such names, but rdkafka panics on any
@@ -76,7 +89,6 @@ fn key(bytes: &[u8]) -> String {
         _ => {
             let start = char::REPLACEMENT_CHARACTER.to_string();
             bytes.iter().fold(start, |mut hex, byte| {
-                use std::fmt::Write as _;
                 let _ = write!(hex, "{byte:02x}");
                 hex
             })
@@ -223,6 +235,7 @@ mod tests {
     fn a_partition_orders_its_records() {
         let record = record(Some(b""), Some(b"acc-1"), OwnedHeaders::new());
         let read = envelope(&record, OrderedBy::Partition);
+        assert_eq!(read.broker_id.as_deref(), Some("orders:3:17:1000"));
         assert_eq!(read.key.as_deref(), Some("orders/3"));
         assert_eq!(read.headers.get_str(KEY), Some("acc-1"));
     }

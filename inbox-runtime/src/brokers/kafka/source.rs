@@ -368,6 +368,7 @@ impl Source for KafkaSource {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
             .counts_nacks(false)
+            .has_broker_ids(true)
             .acks_in_order(true)
             .orders_by_key(true)
             .redelivers_in_order(true);

@@ -108,6 +108,8 @@ impl MemoryBroker {
 
     /// Adds a message to the end of a queue.
     ///
+    /// The envelope is delivered unchanged, so set its [broker id](Envelope::broker_id()) if a handler needs one.
+    ///
     /// # Examples
     ///
     /// ```
@@ -358,7 +360,9 @@ impl Publisher for MemoryBroker {
         if destination.is_empty() {
             return Err(Unpublished::Unroutable.at(destination));
         }
-        self.put(destination, envelope.clone(), 1, 0, 0);
+        let mut envelope = envelope.clone();
+        envelope.broker_id = None;
+        self.put(destination, envelope, 1, 0, 0);
         Ok(())
     }
 }

@@ -51,6 +51,7 @@ impl MemoryBroker {
             capabilities: Capabilities::new()
                 .max_delay(MAX_DELAY)
                 .counts_nacks(false)
+                .has_broker_ids(true)
                 .orders_by_key(true)
                 .redelivers_in_order(true),
             counts_deliveries: true,

@@ -272,6 +272,9 @@ impl Consumer {
         let headers = headers.unwrap_or_default();
         let mut envelope = message::envelope(&message.subject, message.payload, headers);
         envelope.published_at = delivered.stored_at;
+        envelope.broker_id = delivered
+            .stored_at
+            .and_then(|at| message::broker_id(&self.id.stream, delivered.sequence, at));
         Delivery::new(envelope, next_token())
             .redelivered(delivered.times > 1)
             .earlier_deliveries(Some(delivered.earlier()))

@@ -23,7 +23,7 @@ const CORRELATION_ID: &str = "correlation-id";
 pub(super) struct Delivered {
     /// The number of deliveries, including this one.
     pub(super) times: u64,
-    /// For logs only; never a message id.
+    /// The position in the stream.
     pub(super) sequence: u64,
     /// When the stream stored it.
     pub(super) stored_at: Option<SystemTime>,
@@ -51,6 +51,13 @@ impl Delivered {
     pub(super) fn earlier(self) -> u32 {
         u32::try_from(self.times.saturating_sub(1)).unwrap_or(u32::MAX)
     }
+}
+
+/// The time tells a recreated stream apart, whose sequence starts again. Claims store the result, so its format must
+/// not change.
+pub(super) fn broker_id(stream: &str, sequence: u64, stored_at: SystemTime) -> Option<String> {
+    let nanoseconds = stored_at.duration_since(UNIX_EPOCH).ok()?.as_nanos();
+    Some(format!("{stream}:{sequence}:{nanoseconds}"))
 }
 
 pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Headers) -> Envelope {

@@ -317,6 +317,7 @@ impl Source for JetStreamSource {
             // Nacks count toward `max_deliver`.
             .counts_nacks(true)
             .counts_deliveries(true)
+            .has_broker_ids(true)
             .settle_setting("ack_wait")
             .redelivery_setting("max_age")
             .redelivery_remedy(REDELIVERY_REMEDY)

@@ -78,11 +78,18 @@ async fn scan(
                 break;
             }
             next = sequence + 1;
-            found.extend(envelope(&stored).map(|envelope| Unreadable {
+            let Some(mut envelope) = envelope(&stored) else {
+                continue;
+            };
+            let stored_at = stored["time"].as_str().and_then(|time| time.parse().ok());
+            envelope.broker_id = stored_at.and_then(|at: jiff::Timestamp| {
+                message::broker_id(stream, sequence, at.try_into().ok()?)
+            });
+            found.push(Unreadable {
                 envelope,
                 // The server only uses the stream sequence number.
                 reply: format!("$JS.ACK.{stream}.{consumer}.1.{sequence}.0.0.0").into(),
-            }));
+            });
         }
     }
     Ok(found)

@@ -312,7 +312,10 @@ impl Declaration {
         name: &ShortString,
     ) -> Result<(), SourceError> {
         for (exchange, kind) in &self.exchanges {
-            declare_exchange(channel, exchange, *kind).await?;
+            let name = short(exchange).map_err(SourceError::new)?;
+            declare_exchange(channel, name, *kind, false)
+                .await
+                .map_err(|error| SourceError::new(exchange_not_declared(exchange, &error)))?;
         }
         let arguments = table(&self.arguments())?;
         let options = QueueDeclareOptions {
@@ -322,18 +325,7 @@ impl Declaration {
         channel
             .queue_declare(name.clone(), options, arguments)
             .await
-            .map_err(|error| {
-                let remedy = if is_soft(&error, &AMQPSoftError::PRECONDITIONFAILED) {
-                    ": it exists with other settings, or its arguments conflict; change `declare` to match the queue, \
-                     or remove the call"
-                } else {
-                    ""
-                };
-                SourceError::new(format!(
-                    "the queue `{queue}` cannot be declared ({}){remedy}",
-                    reason(&error)
-                ))
-            })?;
+            .map_err(|error| SourceError::new(not_declared(queue, &error)))?;
         for (exchange, routing_key) in &self.bindings {
             channel
                 .queue_bind(
@@ -359,31 +351,87 @@ impl Declaration {
         }
         Ok(())
     }
+
+    /// Describes the existing queue and exchanges that [`declare`](Self::declare) would fail on. Creates nothing.
+    ///
+    /// `rejection` is the server's error for this declaration of the queue.
+    pub(super) async fn conflicts(
+        &self,
+        connection: &lapin::Connection,
+        queue: &str,
+        rejection: Option<&lapin::Error>,
+    ) -> Result<Vec<String>, SourceError> {
+        let is_conflict = |error: &&lapin::Error| {
+            is_soft(error, &AMQPSoftError::PRECONDITIONFAILED)
+                || is_soft(error, &AMQPSoftError::ACCESSREFUSED)
+        };
+        let of_queue = rejection.filter(is_conflict);
+        let mut conflicts = Vec::from_iter(of_queue.map(|error| not_declared(queue, error)));
+        for (exchange, kind) in &self.exchanges {
+            let name = short(exchange).map_err(SourceError::new)?;
+            // A rejected declaration closes the channel.
+            let channel = connection.create_channel().await.map_err(|error| {
+                SourceError::new(format!(
+                    "the exchange `{exchange}` cannot be checked ({})",
+                    reason(&error)
+                ))
+            })?;
+            if declare_exchange(&channel, name.clone(), *kind, true)
+                .await
+                .is_ok()
+            {
+                let error = declare_exchange(&channel, name, *kind, false).await.err();
+                let error = error.as_ref().filter(is_conflict);
+                conflicts.extend(error.map(|error| exchange_not_declared(exchange, error)));
+            }
+        }
+        Ok(conflicts)
+    }
 }
 
+fn not_declared(queue: &str, error: &lapin::Error) -> String {
+    let remedy = if is_soft(error, &AMQPSoftError::PRECONDITIONFAILED) {
+        ": it exists with other settings, or its arguments conflict; change `declare` to match the queue, or remove \
+         the call"
+    } else if is_soft(error, &AMQPSoftError::ACCESSREFUSED) {
+        ": grant the `configure` permission, or remove the `declare` call"
+    } else {
+        ""
+    };
+    format!(
+        "the queue `{queue}` cannot be declared ({}){remedy}",
+        reason(error)
+    )
+}
+
+fn exchange_not_declared(exchange: &str, error: &lapin::Error) -> String {
+    format!(
+        "the exchange `{exchange}` cannot be declared ({}): if another application owns it, remove the `exchange` \
+         call and use only `bind`",
+        reason(error)
+    )
+}
+
+/// A `passive` declaration only checks that the exchange exists.
 async fn declare_exchange(
     channel: &lapin::Channel,
-    name: &str,
+    name: ShortString,
     kind: ExchangeKind,
-) -> Result<(), SourceError> {
+    passive: bool,
+) -> lapin::Result<()> {
     let kind = match kind {
         ExchangeKind::Topic => lapin::ExchangeKind::Topic,
         ExchangeKind::Direct => lapin::ExchangeKind::Direct,
         ExchangeKind::Fanout => lapin::ExchangeKind::Fanout,
     };
-    let durable = ExchangeDeclareOptions {
+    let options = ExchangeDeclareOptions {
+        passive,
         durable: true,
         ..ExchangeDeclareOptions::default()
     };
-    let exchange = short(name).map_err(SourceError::new)?;
-    let declaring = channel.exchange_declare(exchange, kind, durable, FieldTable::default());
-    declaring.await.map_err(|error| {
-        SourceError::new(format!(
-            "the exchange `{name}` cannot be declared ({}): if another application owns it, remove the `exchange` call \
-             and use only `bind`",
-            reason(&error)
-        ))
-    })
+    channel
+        .exchange_declare(name, kind, options, FieldTable::default())
+        .await
 }
 
 pub(super) fn table(arguments: &Arguments) -> Result<FieldTable, SourceError> {

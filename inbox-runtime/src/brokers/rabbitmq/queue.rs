@@ -35,6 +35,8 @@ pub(super) struct Queue {
     pub(super) exists: bool,
     /// The server's last error, if it did not reveal all settings.
     refusal: Option<String>,
+    /// The server's error for the first guess, if the queue exists.
+    pub(super) rejection: Option<lapin::Error>,
     options: QueueDeclareOptions,
     arguments: Arguments,
 }
@@ -45,6 +47,7 @@ impl Queue {
             name: name.to_owned(),
             exists: false,
             refusal: None,
+            rejection: None,
             options: QueueDeclareOptions {
                 durable: declaration.durable,
                 ..QueueDeclareOptions::default()
@@ -75,6 +78,7 @@ impl Queue {
             };
             // A rejected declaration closes the channel.
             channel = queue.channel(connection).await?;
+            queue.rejection.get_or_insert_with(|| error.clone());
             if queue.correct(&reason(&error)).is_none() {
                 queue.refusal = Some(reason(&error));
                 break;

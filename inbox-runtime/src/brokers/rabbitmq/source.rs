@@ -134,7 +134,7 @@ impl RabbitMqSource {
     /// Declares the queue each time the source is opened, creating it if necessary.
     ///
     /// Pass a [`QueueKind`], or a [`Declaration`] to add arguments and bindings. By default, the queue must already
-    /// exist.
+    /// exist. `build()` fails if the queue or a declared exchange exists with other settings.
     ///
     /// # Examples
     ///
@@ -440,7 +440,14 @@ impl Source for RabbitMqSource {
         if let Some(problem) = self.limit_problem(None, limits) {
             return Ok(broker_info.problems([problem]));
         }
-        let queue = self.read_settings(&self.broker.connect().await?).await?;
+        let connection = self.broker.connect().await?;
+        let queue = self.read_settings(&connection).await?;
+        if let Some(declaration) = &self.declaration {
+            let rejection = queue.rejection.as_ref();
+            broker_info.problems = declaration
+                .conflicts(&connection, &self.queue, rejection)
+                .await?;
+        }
         // Not a warning, because no setting or permission could remove it.
         tracing::info!(
             queue = self.queue,

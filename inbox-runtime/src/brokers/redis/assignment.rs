@@ -147,7 +147,10 @@ impl PullBroker for Consumer {
             read = self.read(limit) => read.map_err(|error| self.describe(&error))?,
         };
         let deliver = |entry: Entry| {
-            let delivery = Delivery::new(entry.envelope(&self.payload_field), next_token())
+            // Claims store this, so its format must not change. An entry's id begins with its time.
+            let broker_id = [&*self.group.stream, &entry.id].join(":");
+            let envelope = entry.envelope(&self.payload_field).broker_id(broker_id);
+            let delivery = Delivery::new(envelope, next_token())
                 .redelivered(entry.earlier_deliveries > 0)
                 .earlier_deliveries(Some(entry.earlier_deliveries));
             (entry.id, delivery)

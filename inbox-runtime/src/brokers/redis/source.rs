@@ -216,6 +216,7 @@ impl Source for RedisSource {
         Capabilities::new()
             .counts_nacks(false)
             .counts_deliveries(true)
+            .has_broker_ids(true)
             .lease(self.group.lease)
             // A consumer reads its own pending entries first, but those of others only after their leases.
             .redelivers_in_order(self.is_named)

@@ -34,7 +34,6 @@ const MAX_ATTRIBUTES: usize = 10;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReadOptions {
     pub(super) keeps_sns_envelopes: bool,
-    pub(super) takes_id_of_sqs: bool,
 }
 
 impl ReadOptions {
@@ -52,9 +51,7 @@ impl ReadOptions {
             (body, attributes) = published;
         }
         let mut envelope = envelope(body, attributes);
-        if self.takes_id_of_sqs {
-            envelope.id = message.message_id;
-        }
+        envelope.broker_id = message.message_id;
         let mut system = message.attributes.unwrap_or_default();
         envelope.key = envelope.key.or(system.remove(&System::MessageGroupId));
         if let Some(id) = system.remove(&System::MessageDeduplicationId) {
@@ -247,9 +244,9 @@ mod tests {
             .body(entry.message_body)
             .set_message_attributes(entry.message_attributes)
             .set_attributes(Some(group.into_iter().collect()));
-        read_options
-            .delivery(message.build(), SettleToken::new(1))
-            .envelope
+        let mut delivery = read_options.delivery(message.build(), SettleToken::new(1));
+        assert_eq!(delivery.envelope.broker_id.take().unwrap(), "made-by-sqs");
+        delivery.envelope
     }
 
     fn sent(envelope: &Envelope) -> SendMessageBatchRequestEntry {
@@ -317,10 +314,9 @@ mod tests {
 
         let on_request = ReadOptions {
             keeps_sns_envelopes: true,
-            takes_id_of_sqs: true,
         };
         for (envelope, read_options, id) in [
-            (Envelope::new(wrapped), on_request, Some("made-by-sqs")),
+            (Envelope::new(wrapped), on_request, None),
             (Envelope::new(wrapped).id("m-1"), by_default, Some("m-1")),
             (
                 Envelope::new(wrapped.replace("Notification", "Other")),

@@ -76,7 +76,8 @@ const MAX_RECEIVES: u32 = 5;
 /// verified, so restrict senders with the queue's access policy.
 ///
 /// If the producer sends no id, leave raw message delivery off and use the header `sns-message-id`. This detects
-/// duplicates from SNS, but not a producer's retries.
+/// duplicates from SNS, but not a producer's retries. [`Place::BrokerId`] detects neither, because it is always the
+/// `MessageId` of SQS.
 ///
 /// # FIFO queues
 ///
@@ -133,25 +134,6 @@ impl Sqs {
 }
 
 impl SqsSource {
-    /// Uses the `MessageId` that SQS assigns as the message id, for producers that send no id.
-    ///
-    /// This only detects redeliveries. A producer's retry, a duplicate from SNS and a message moved back from the
-    /// dead-letter queue each get a new `MessageId`, so they are **processed again**.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
-    /// let orders = sqs.queue(url).id_from_sqs();
-    /// # }
-    /// ```
-    #[must_use]
-    pub const fn id_from_sqs(mut self) -> Self {
-        self.read_options.takes_id_of_sqs = true;
-        self
-    }
-
     /// Passes SNS notifications to handlers with their JSON wrapper. By default, the source unwraps them.
     ///
     /// # Examples
@@ -232,6 +214,7 @@ impl SqsSource {
         let mut capabilities = Capabilities::new()
             .max_delay(MAX_DELAY)
             .counts_deliveries(true)
+            .has_broker_ids(true)
             .orders_by_key(is_fifo(&self.queue.url))
             .redelivers_in_order(is_fifo(&self.queue.url))
             .order_remedy("use a FIFO queue, with the ordering key as the message group id")
@@ -284,15 +267,7 @@ impl Source for SqsSource {
     }
 
     fn id_places(&self) -> Vec<Place> {
-        if self.read_options.takes_id_of_sqs {
-            return vec![Place::IdProperty];
-        }
         vec![Place::CloudEventId, Place::header(MESSAGE_ID)]
-    }
-
-    fn id_origin(&self) -> Option<String> {
-        let is_assigned = self.read_options.takes_id_of_sqs;
-        is_assigned.then(|| "sqs:MessageId".to_owned())
     }
 
     fn queue_name(&self) -> Option<String> {

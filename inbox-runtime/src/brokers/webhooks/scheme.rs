@@ -5,6 +5,9 @@ use axum::response::Response;
 use axum::routing::MethodFilter;
 use inbox_core::{Envelope, Place};
 
+/// The size limit of a request whose sender documents no higher one.
+pub(super) const MAX_BODY: usize = 1 << 20;
+
 /// A sender's way of signing webhooks and of transmitting their id and type.
 ///
 /// Before you implement this trait, check whether [`HmacHeader`](crate::brokers::webhooks::HmacHeader) fits your
@@ -71,6 +74,12 @@ pub trait Scheme: Send + Sync + 'static {
     /// `false` unless you override it.
     fn retries_vary(&self) -> bool {
         false
+    }
+
+    /// Returns the default for [`Webhook::max_body`](crate::brokers::webhooks::Webhook::max_body), which is 1 MiB unless
+    /// you override it. Return the sender's documented limit, if that is higher.
+    fn max_body(&self) -> usize {
+        MAX_BODY
     }
 
     /// Returns the HTTP methods that the sender uses, including that of its handshake. Defaults to POST.

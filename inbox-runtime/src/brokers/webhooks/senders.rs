@@ -311,6 +311,9 @@ impl Scheme for Slack {
 /// The message id is the `X-GitHub-Delivery` header, and the message type is `X-GitHub-Event`, such as `pull_request`.
 /// Handlers also receive the `X-GitHub-Hook-*` and `X-GitHub-Enterprise-Host` headers.
 ///
+/// Events of up to 25 MiB are accepted, which exceeds MariaDB's default `max_allowed_packet`. Raise that, or lower
+/// [`max_body`](crate::brokers::webhooks::Webhook::max_body).
+///
 /// # Examples
 ///
 /// ```
@@ -343,6 +346,11 @@ impl Scheme for GitHub {
 
     fn id_places(&self) -> Vec<Place> {
         vec![Place::header("x-github-delivery")]
+    }
+
+    /// GitHub sends up to 25 MB, and does not retry a rejected event.
+    fn max_body(&self) -> usize {
+        25 << 20
     }
 
     fn describe(&self, request: &Parts, envelope: &mut Envelope) {

@@ -9,7 +9,7 @@ use axum::routing::MethodFilter;
 use inbox_core::{CONTENT_ENCODING, Peer, Place, Purpose};
 
 use super::client::{CALLER, PATH};
-use super::scheme::Scheme;
+use super::scheme::{MAX_BODY, Scheme};
 
 /// axum's router panics if a path has more captures.
 const MAX_CAPTURES: usize = 25;
@@ -41,9 +41,9 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn new(path: String, access: Access) -> Self {
-        let (id_places, methods) = match &access {
-            Access::Sender(scheme) => (scheme.id_places(), scheme.methods()),
-            Access::Client(_) => (vec![Place::IdProperty], MethodFilter::POST),
+        let (id_places, methods, max_body) = match &access {
+            Access::Sender(scheme) => (scheme.id_places(), scheme.methods(), scheme.max_body()),
+            Access::Client(_) => (vec![Place::IdProperty], MethodFilter::POST, MAX_BODY),
         };
         Self {
             path,
@@ -53,7 +53,7 @@ impl Settings {
             methods,
             id_places,
             kept_headers: Vec::new(),
-            max_body: 1 << 20,
+            max_body,
             max_buffered: 64 << 20,
             body_timeout: Duration::from_secs(10),
             deadline: Duration::from_secs(30),

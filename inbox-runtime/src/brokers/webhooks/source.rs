@@ -31,7 +31,7 @@ use crate::brokers::common::sole_reader;
 /// use inbox_runtime::brokers::webhooks::{GitHub, Webhook};
 ///
 /// # fn example(pool: sqlx::PgPool, secret: &str) {
-/// let github = Webhook::new("/github", GitHub::new(secret)).max_body(25 << 20);
+/// let github = Webhook::new("/github", GitHub::new(secret));
 /// let app: axum::Router = axum::Router::new().nest("/hooks", github.router());
 /// let builder = inbox_runtime::Inbox::builder(pool).source("github", github);
 /// # }
@@ -182,7 +182,9 @@ impl Webhook {
         self
     }
 
-    /// Sets the maximum body size in bytes. Defaults to 1 MiB. Larger requests get a 413 response.
+    /// Sets the maximum body size in bytes. Larger requests get a 413 response.
+    ///
+    /// Defaults to [the scheme's limit](Scheme::max_body), which is 25 MiB for GitHub and 1 MiB for the others.
     ///
     /// The limit applies both before and after decompression. A body is never decompressed to more than 16 MiB.
     ///

@@ -151,6 +151,14 @@ fn part_problem(source: &SourceConfig, purpose: Purpose, part: &Place) -> Option
         Place::CloudEventTime | Place::TimeInId if purpose != Purpose::CreatedAt => Some(format!(
             "`Place::{part:?}` is only for `created_at`; choose another place"
         )),
+        Place::BrokerId if purpose != Purpose::Id => {
+            Some("`Place::BrokerId` is only for the id; choose another place".to_owned())
+        }
+        Place::BrokerId if !source.has_broker_ids() => Some(
+            "this source gives a message no identity that survives a redelivery; have the producer send an id, or \
+             combine fields that are unique together with `Place::parts`"
+                .to_owned(),
+        ),
         _ if !purpose.is_identity() => None,
         Place::Header(name) => {
             let reason = match purpose {

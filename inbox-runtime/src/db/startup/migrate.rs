@@ -2,6 +2,9 @@
 //!
 //! A migration ends by recording its own version. It must leave the tables usable for the previous release, which
 //! ignores versions that it does not know. If no migration is pending, nothing is locked or written.
+//!
+//! A schema-only dump has the tables without those records. Every migration after the first must therefore tolerate
+//! that its changes already exist.
 
 use inbox_core::{TableKind, Tables};
 
@@ -114,17 +117,24 @@ pub(in crate::db) async fn pending<Db: Catalog>(
     tables: &Tables,
     schema: &str,
 ) -> sqlx::Result<Vec<(i64, String)>> {
-    let mut applied = Vec::<i64>::new();
-    let name = tables.name(TableKind::Migrations);
-    if Db::describe(conn, schema, name).await?.is_some() {
-        let table = Db::quoted_table(tables, TableKind::Migrations);
-        for row in all_rows::<Db>(conn, format!("SELECT version FROM {table}")).await? {
-            applied.push(row.integer(0)?);
-        }
+    let mut all =
+        Vec::from_iter((1_i64..).zip(migrations::<Db>(&files, tables).map(|(_, sql)| sql)));
+    let [ledger, claims] = [TableKind::Migrations, TableKind::Processed].map(|it| tables.name(it));
+    if Db::describe(conn, schema, ledger).await?.is_none() {
+        return Ok(all);
     }
-    let all = (1_i64..).zip(migrations::<Db>(&files, tables).map(|(_, sql)| sql));
-    let missing = all.filter(|(version, _)| !applied.contains(version));
-    Ok(missing.collect())
+    let table = Db::quoted_table(tables, TableKind::Migrations);
+    let mut applied = Vec::<i64>::new();
+    for row in all_rows::<Db>(conn, format!("SELECT version FROM {table}")).await? {
+        applied.push(row.integer(0)?);
+    }
+    // The first migration creates its own table last, so only the rows are missing, as after a schema-only dump. The
+    // namespace is left to `build()`, which warns that it differs from that of the original.
+    if applied.is_empty() && Db::describe(conn, schema, claims).await?.is_some() {
+        all[0].1 = format!("INSERT INTO {table} (version) VALUES (1)");
+    }
+    all.retain(|(version, _)| !applied.contains(version));
+    Ok(all)
 }
 
 /// Applies the [`pending`] migrations. The caller holds a lock that excludes other processes.

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 /// Creates a test message with the given id and a JSON payload.
 ///
 /// If the handler has an `on` option, also set the [message type](Envelope::message_type()).
+/// The id is also the [broker id](Envelope::broker_id()), for handlers that identify messages by that.
 ///
 /// # Panics
 ///
@@ -20,9 +21,10 @@ use serde::de::DeserializeOwned;
 /// let order = message("order-1", &body).message_type("OrderPlaced");
 /// ```
 pub fn message(id: impl Into<String>, body: &(impl Serialize + ?Sized)) -> Envelope {
-    let envelope = Envelope::json(body);
+    let (id, envelope) = (id.into(), Envelope::json(body));
     envelope
         .unwrap_or_else(|error| panic!("the message cannot be serialized as JSON: {error}"))
+        .broker_id(id.as_str())
         .id(id)
 }
 
