@@ -23,8 +23,8 @@ pub use crate::handler::{
     StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
 };
 pub use crate::message::{
-    StoredId, broker_side_time, read_document, restore_unsigned, stored_id, take_unsigned,
-    unreadable_at, write_document,
+    StoredId, broker_side_time, inventory, read_document, restore_unsigned, stored_id,
+    take_unsigned, unreadable_at, write_document,
 };
 pub use crate::outgoing::{Cause, RunningCall, Target};
 pub use crate::publish::application_writes;

@@ -13,8 +13,8 @@ use crate::barrier::Barrier;
 use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
-    Backlog, Breaker, BrokerReceiver, Dispatcher, DueRows, Job, LaneBacklog, Processor, Queue,
-    Route, SourceChecks, Subscriber, WorkerKind,
+    Backlog, Breaker, BrokerReceiver, Dispatcher, DueRows, FirstUse, Job, LaneBacklog, Processor,
+    Queue, Route, SourceChecks, Subscriber, WorkerKind,
 };
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
@@ -41,8 +41,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let session_limits = config.session_limits();
     let consumers = config.consumers();
     let has_relay = config.has_relay();
+    let table = config.routing_table();
+    let first_uses = Vec::from_iter(consumers.iter().map(|name| FirstUse::new(name, &table)));
     let records = ConsumerRecords::new(
-        config.routing_table(),
+        table,
+        config.has_final_id_rules,
         &config.settings.retention,
         &config.durability.required(),
         has_relay,
@@ -158,7 +161,13 @@ pub(super) fn assemble<Db: InboxDatabase>(
         cx: Arc::clone(&cx),
         policy,
     });
-    let dispatcher = Arc::new(Dispatcher::new(Arc::clone(&cx), queue, to_store, backlog));
+    let dispatcher = Arc::new(Dispatcher::new(
+        Arc::clone(&cx),
+        queue,
+        to_store,
+        backlog,
+        first_uses,
+    ));
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&dispatcher), routes.clone())),
         processor: Processor::new(Arc::clone(&dispatcher), &routes),

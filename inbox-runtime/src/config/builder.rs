@@ -872,6 +872,14 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
+    /// Records the id rules as used at startup, so that a test's first message takes the same path as all later ones.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub const fn final_id_rules(mut self) -> Self {
+        self.config.has_final_id_rules = true;
+        self
+    }
+
     /// Returns the consumers, their subscriptions and their [id rules](crate::guide::glossary) as text, for a snapshot
     /// test.
     ///
@@ -909,7 +917,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
     /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
     /// are logged as warnings. The database must accept a trial claim, which is rolled back. A valid configuration is
-    /// still rejected if it changes a consumer's id rules, until an operator [accepts](crate::Admin::accept_ids) the
+    /// still rejected if it changes id rules that were used, until an operator [accepts](crate::Admin::accept_ids) the
     /// change.
     ///
     /// # Cancel safety

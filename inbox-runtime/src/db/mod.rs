@@ -79,6 +79,7 @@ pub(crate) use tables::stored::{
 pub use tables::stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
 pub use values::content::Content;
 pub(crate) use values::content::Received;
+pub(crate) use values::dead_letter::INVENTORY;
 pub use values::dead_letter::{
     DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
     StoredDeadLetter, UnknownReason,

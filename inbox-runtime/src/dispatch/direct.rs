@@ -20,7 +20,7 @@ use super::route::{Route, Subscriber};
 use super::routing::without_handler;
 use crate::backoff;
 use crate::context::{Context, SessionPurpose};
-use crate::db::{Content, InboxDatabase, Received};
+use crate::db::{Content, FailureText, InboxDatabase, Received};
 use crate::process::{
     self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Recorder,
     Registered, Retry, dead_letter_invalid,
@@ -149,7 +149,7 @@ impl From<Envelope> for ProcessRequest {
 /// }
 /// # }
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[must_use = "a message whose outcome is `Retry` must be delivered again"]
 pub enum Outcome {
     /// No handler matches the message, and its type is [ignored](crate::InboxBuilder::ignore). Nothing was written.
@@ -160,6 +160,10 @@ pub enum Outcome {
     Processed,
     /// The message is stored as a dead letter, which an operator can replay or has discarded.
     DeadLettered,
+    /// The message is stored as a dead letter, because its type, id, tenant or creation time is missing or invalid.
+    ///
+    /// The text lists all of its problems, their remedies, and the names of its headers and fields.
+    Unroutable(String),
     /// The message is not finished. Deliver it again after this delay.
     Retry(Duration),
 }
@@ -316,6 +320,10 @@ impl<Db: InboxDatabase> Shared<Db> {
                 return call.run(target, &mut History::default()).await;
             }
         };
+        let first_use = &self.dispatcher.first_uses[subscriber.lane];
+        if !first_use.record(&self.cx).await {
+            return Outcome::Retry(backoff::temporary(1));
+        }
         let identity = (handler.consumer.clone(), id.clone());
         let _in_flight = self.in_flight.enter(identity.clone()).await;
         let mut history = self.histories().remove(&identity).unwrap_or_default();
@@ -441,7 +449,14 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             let why = match self.pass(&target, history).await {
                 Ok(Finished::Processed) => return Outcome::Processed,
                 Ok(Finished::Duplicate) => return Outcome::Duplicate,
-                Ok(Finished::DeadLetter(_) | Finished::Discarded) => return Outcome::DeadLettered,
+                Ok(Finished::DeadLetter(_) | Finished::Discarded) => {
+                    return match &target {
+                        Ok(_) | Err((_, Invalid::Untransformed(_))) => Outcome::DeadLettered,
+                        Err((_, invalid)) => {
+                            Outcome::Unroutable(self.explain(handler, invalid).as_str().to_owned())
+                        }
+                    };
+                }
                 // A copy is waiting in the database. It has not finished, so the caller cannot rely on it.
                 Ok(Finished::Parked | Finished::Stored) => Retry::IN_PROGRESS_ELSEWHERE,
                 Err(why) => why,
@@ -456,8 +471,13 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         }
     }
 
+    fn explain(&self, handler: Option<&Registered<Db>>, invalid: &Invalid) -> FailureText {
+        let spec = handler.map(|handler| &handler.spec);
+        self.route.explain(self.content.envelope, spec, invalid)
+    }
+
     async fn pass(&mut self, target: &Target<'_, Db>, history: &mut History) -> process::Outcome {
-        let (route, content, conn) = (self.route, self.content, &mut self.conn);
+        let (route, content) = (self.route, self.content);
         let (handler, id) = match target {
             Ok((handler, id, _)) => (Some(*handler), Some(id)),
             Err((handler, _)) => (*handler, None),
@@ -469,16 +489,26 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 message.created_at = *created_at;
                 let may_start = &|| !self.dispatcher.is_paused(handler.spec.consumer);
                 let group = Group::new(handler, once((message, id)), false, None, may_start);
-                process::process(conn, group, &mut NoLookahead, &mut Recorder).await[0]
+                process::process(&mut self.conn, group, &mut NoLookahead, &mut Recorder).await[0]
             }
             Err((_, invalid)) => {
                 let from = handler.and_then(|handler| handler.spec.id);
                 let id = route.id_of(content.envelope, from).ok();
                 let tenant = route.tenant_of(content.envelope).ok().flatten();
-                dead_letter_invalid(conn, &message, id, tenant, invalid, &route.recipients).await
+                let (text, conn) = (self.explain(handler, invalid), &mut self.conn);
+                dead_letter_invalid(
+                    conn,
+                    &message,
+                    id,
+                    tenant,
+                    invalid,
+                    &text,
+                    &route.recipients,
+                )
+                .await
             }
         };
-        conn.release();
+        self.conn.release();
         route.message(content, handler, history).report(id, outcome);
         outcome
     }

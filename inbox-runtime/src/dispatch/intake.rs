@@ -116,7 +116,7 @@ async fn run<Db: InboxDatabase>(
 
 /// Runs until the intake is dropped. `waiting` has one delivery for each running transform, in the same order.
 async fn transform<Db: InboxDatabase>(
-    dispatcher: &Dispatcher<Db>,
+    dispatcher: &Arc<Dispatcher<Db>>,
     route: &Arc<Route<Db>>,
     arrivals: &mut UnboundedReceiver<Arrival>,
     waiting: &mut VecDeque<Arrival>,

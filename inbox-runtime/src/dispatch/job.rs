@@ -10,7 +10,7 @@ use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
 use super::wait::DeliveryFacts;
-use crate::db::{InboxDatabase, Received};
+use crate::db::{FailureText, InboxDatabase, Received};
 use crate::process::{
     Cause, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
     TransformError,
@@ -178,6 +178,16 @@ impl<Db: InboxDatabase> Job<Db> {
     /// Returns the id under which the job's handler claims the message.
     pub(crate) fn id(&self) -> Result<MessageId, Invalid> {
         self.id.clone().map_err(|invalid| *invalid)
+    }
+
+    /// Describes all problems of a message that cannot be given to a handler.
+    pub(super) fn explain(&self, invalid: &Invalid) -> FailureText {
+        // Such a row keeps the values that it was stored with.
+        if self.row().is_some_and(|row| row.unidentified.is_none()) {
+            return invalid.text();
+        }
+        let spec = self.subscriber.as_ref().ok().map(|it| &it.handler.spec);
+        self.route.explain(self.received.envelope(), spec, invalid)
     }
 
     /// Returns the id for the dead letter of a message that no handler can take.

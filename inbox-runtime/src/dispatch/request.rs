@@ -156,11 +156,16 @@ const fn retry_by_client(delay: Duration) -> Retry {
 pub(super) fn refuse_invalid<Db: InboxDatabase>(
     job: &mut Job<Db>,
     invalid: &Invalid,
+    explanation: &FailureText,
 ) -> Result<(), Retry> {
     let problem = match (job.receipt.peer, invalid) {
         (Peer::Sender, Invalid::NoId(problem)) => {
             // A client reads its reply, but a webhook sender may not, so log the problem.
-            tracing::warn!(source = job.route.source, %problem, "a message was rejected");
+            tracing::warn!(
+                source = job.route.source,
+                problem = explanation.as_str(),
+                "a message was rejected"
+            );
             problem.to_string()
         }
         (Peer::Client, Invalid::NoId(problem)) => problem.to_string(),

@@ -20,7 +20,7 @@ use crate::wording::list;
 type Parts<Db> = SmallVec<[Result<Arc<Subscriber<Db>>, Unrouted>; 2]>;
 
 pub(super) fn enqueue<Db: InboxDatabase>(
-    dispatcher: &Dispatcher<Db>,
+    dispatcher: &Arc<Dispatcher<Db>>,
     route: &Arc<Route<Db>>,
     received: Received,
     mut receipt: Receipt,
@@ -36,7 +36,7 @@ pub(super) fn enqueue<Db: InboxDatabase>(
             // The prefetch bounds these tasks, and the shutdown waits for their slots.
             tokio::spawn(ack_ignored(Arc::clone(&dispatcher.cx), job));
         } else {
-            dispatcher.submit(job);
+            dispatcher.submit_new(job);
         }
     }
 }
@@ -106,14 +106,15 @@ pub(super) fn without_handler<Db: InboxDatabase>(
     }
     let why = match envelope.type_name().as_deref() {
         None => format!(
-            "the message has no type, and the handlers of its source take only {}; set the type in the producer \
-             (see the guide's chapter on producers), locate it with a `SourceConfig`, or remove a handler's `on`",
+            "the message has no type, and the handlers of its source take only {}; set the type in the \
+             producer, locate it with `SourceConfig::new(source).message_type(place)`, or remove a handler's `on`",
             types_taken(route)
         ),
         Some(name) if !route.ignored.contains(name) => {
             format!(
                 "no handler takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
-                 builder's `.ignore([..])`",
+                 builder's `.ignore([..])`, or locate the real type with \
+                 `SourceConfig::new(source).message_type(place)`",
                 types_taken(route)
             )
         }

@@ -184,8 +184,9 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
     }
 
     async fn finish_invalid(&mut self, job: &mut Job<Db>, invalid: &Invalid) -> Outcome {
-        request::refuse_invalid(job, invalid)?;
-        job.history.last_error = Some(invalid.text());
+        let text = job.explain(invalid);
+        request::refuse_invalid(job, invalid, &text)?;
+        job.history.last_error = Some(text.clone());
         if let Invalid::Untransformed(error) = invalid {
             let delay =
                 error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
@@ -205,6 +206,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             id,
             tenant,
             invalid,
+            &text,
             &route.recipients,
         )
         .await

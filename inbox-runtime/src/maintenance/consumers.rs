@@ -6,14 +6,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__private::ErrorClass;
 
-use super::id_rules::IdChange;
 use super::relay::DeclaredRelay;
+use super::reports::ProcessReport;
 use super::{local, partitions};
-use crate::connection::{STATEMENT_LIMIT, with_timeout};
+use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{
-    ConsumerRow, Destinations, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
+    ConsumerRow, Destinations, InboxDatabase, Owner, RecordedRetention, ReportRows, Standbys,
+    period_start,
 };
+use crate::dispatch::IdChange;
 use crate::observe::{AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::format_duration;
@@ -32,6 +34,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct Declared {
     id_rules: BTreeSet<RoutingEntry>,
+    /// Whether the id rules count as used from the start.
+    is_final: bool,
     retention: RecordedRetention,
     standbys: Standbys,
     /// Whether the handlers have `created_at`.
@@ -65,6 +69,7 @@ pub(crate) struct ConsumerRecords {
 impl ConsumerRecords {
     pub(crate) fn new(
         table: BTreeSet<RoutingEntry>,
+        has_final_id_rules: bool,
         retention: &Retention,
         standbys: &Standbys,
         has_relay: bool,
@@ -88,6 +93,7 @@ impl ConsumerRecords {
         }
         for declared in all.values_mut() {
             declared.standbys.clone_from(standbys);
+            declared.is_final = has_final_id_rules;
         }
         Self {
             by_name: all,
@@ -100,7 +106,8 @@ impl ConsumerRecords {
         }
     }
 
-    /// Writes the records at startup, unless an id rule has changed and no operator has accepted that.
+    /// Writes the records at startup, unless an id rule has changed after its first use and no operator has accepted
+    /// that.
     ///
     /// Returns the records as they were before this process wrote them.
     pub(crate) async fn register<Db: InboxDatabase>(
@@ -108,6 +115,10 @@ impl ConsumerRecords {
         cx: &Context<Db>,
     ) -> Result<Vec<ConsumerRow>, NotRegistered> {
         let mut rows = cx.consumer_records().await?;
+        if let Err(NotRegistered::IdsChanged(_)) = self.check_ids(&rows) {
+            Box::pin(self.replace_unused(cx, &rows)).await?;
+            rows = cx.consumer_records().await?;
+        }
         self.check_ids(&rows)?;
         // Relays must know these consumers before this process publishes a message for them.
         Box::pin(local::record(cx, &self.sources, &rows)).await?;
@@ -138,6 +149,64 @@ impl ConsumerRecords {
         }
         self.create_partitions(cx, &rows).await;
         Ok(rows)
+    }
+
+    /// Replaces the changed id rules, if all of them are unused and no running process has reported them.
+    ///
+    /// The reports only keep a deploy from stopping the version that is running. Safety does not depend on them,
+    /// because a process checks its rules again before their first use.
+    async fn replace_unused<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        rows: &[ConsumerRow],
+    ) -> Result<(), NotRegistered> {
+        let changed = rows.iter().filter_map(|row| {
+            let declared = self.by_name.get(&row.name)?;
+            Some((row, declared, row.id_change(&declared.id_rules)?))
+        });
+        let mut changed = Vec::from_iter(changed);
+        if changed.iter().any(|(row, ..)| !row.is_unused()) {
+            return Ok(());
+        }
+        let running = running_processes(cx).await?;
+        for (row, _, change) in &mut changed {
+            let has_rules = |it: &&ProcessReport| {
+                it.subscriptions
+                    .iter()
+                    .any(|(one, _)| one.consumer == row.name)
+            };
+            change.held_by = running.iter().find(has_rules).map(|it| it.process.clone());
+        }
+        if changed.iter().any(|(.., change)| change.held_by.is_some()) {
+            let changes = changed.into_iter().map(|(.., change)| change);
+            return Err(NotRegistered::IdsChanged(changes.collect()));
+        }
+        let _turn = cx.write_permit().await;
+        let mut session = cx.open_session().await?;
+        let replacing = async {
+            session.begin(&cx.begin).await?;
+            let mut table = session.consumers();
+            let mut replaced = Vec::new();
+            for (row, declared, _) in &changed {
+                let mut row = table.locked(&row.name).await?;
+                // Claims can also be imported.
+                let has_claims =
+                    row.watermark.is_some() || table.newest_claim(&row.name).await?.is_some();
+                if row.is_unused() && !has_claims {
+                    row.clear_id_rules();
+                    table.update(&declared.merged_into(&row)).await?;
+                    replaced.push(row.name);
+                }
+            }
+            session.commit().await?;
+            session.release().await;
+            for consumer in replaced {
+                tracing::info!(consumer, "replaced id rules that were never used");
+            }
+            Ok(())
+        };
+        let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
+        Ok(with_timeout(limit, "replacing the id rules", replacing).await?)
     }
 
     fn check_ids(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
@@ -294,7 +363,7 @@ impl ConsumerRecords {
 impl Declared {
     /// Returns where the partitions begin, if the consumer is to be partitioned and has never run.
     fn first_partition(&self, row: &ConsumerRow) -> Option<SystemTime> {
-        let is_new = row.partitioned_from.is_none() && row.routing_entries()?.is_empty();
+        let is_new = row.partitioned_from.is_none() && row.has_no_id_rules();
         let oldest = SystemTime::now().checked_sub(self.retention.processed?);
         let period = self.partition_period.filter(|_| is_new)?;
         Some(period_start(oldest.unwrap_or(UNIX_EPOCH), period))
@@ -307,8 +376,8 @@ impl Declared {
         warn_if_longer(&owner, "stored", own.stored, recorded.stored);
     }
 
-    /// Keeps the longer retention, and adds the standbys and the id rules that may start. A recorded rule is never
-    /// replaced or removed.
+    /// Keeps the longer retention, and adds the standbys and the id rules that may start. A recorded rule is not
+    /// replaced or removed here.
     fn merged_into(&self, row: &ConsumerRow) -> ConsumerRow {
         let mut merged = row.clone();
         merged.retention = RecordedRetention {
@@ -319,9 +388,33 @@ impl Declared {
         if !self.standbys.is_empty() {
             merged.standbys = Some(merged.standbys.unwrap_or_default().union(&self.standbys));
         }
+        if row.has_no_id_rules() && !self.id_rules.is_empty() {
+            merged.set_unused(!self.is_final);
+        }
         merged.add_id_rules(&self.id_rules);
         merged
     }
+}
+
+async fn running_processes<Db: InboxDatabase>(
+    cx: &Context<Db>,
+) -> sqlx::Result<Vec<ProcessReport>> {
+    let reading = read(
+        &cx.pool,
+        cx.session_config.statements(),
+        |conn, statements| {
+            Box::pin(async move {
+                let now = Db::now(conn).await?;
+                let mut rows = ReportRows::<Db>::new(conn, *statements);
+                let reports = rows.all::<ProcessReport>(u32::MAX).await?.into_iter();
+                Ok(reports
+                    .filter(|it| it.is_running(now))
+                    .map(|it| it.report)
+                    .collect())
+            })
+        },
+    );
+    with_timeout(STATEMENT_LIMIT, "reading the reports", reading).await
 }
 
 /// Warns if the recorded retention is longer. Another process may still need it, so only an operator can shorten it.

@@ -5,7 +5,6 @@ mod consumers;
 pub(crate) mod estimate;
 pub(crate) mod fleet;
 pub(crate) mod history;
-mod id_rules;
 mod inspect;
 mod local;
 mod migrate;
@@ -20,7 +19,6 @@ mod snapshot;
 
 pub(crate) use broker_name::{BrokerName, is_same_queue};
 pub(crate) use consumers::{ConsumerRecords, NotRegistered};
-pub(crate) use id_rules::FINGERPRINT_DIGITS;
 pub(crate) use inspect::inspect;
 #[cfg(not(test))]
 pub(crate) use migrate::migrate_boxed;

@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime};
 use inbox_core::MessageId;
 
 use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
-use crate::db::{ClaimKey, DeadLetterReason, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
+use crate::db::{ClaimKey, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
 use crate::dispatch::{Job, Status, Subscriber};
 use crate::process::Invalid;
 
@@ -39,22 +39,13 @@ impl<Db: InboxDatabase> Placement<Db> {
             .route
             .ordering_key(job.received.envelope(), Some(&id), &subscriber);
         if let (Some(by), None) = (handler.spec.order_by, &key) {
-            let text = match job.route.format.unreadable(job.received.envelope(), by) {
-                Some(why) => format!("the ordering key `{by}` cannot be read: {why}"),
-                None => format!(
-                    "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
-                     producer or the option, or replay it to run it outside any order"
-                ),
-            };
-            return Err(Invalid::Incomplete(DeadLetterReason::NoOrderingKey, text));
+            return Err(job.route.missing_key(job.received.envelope(), by));
         }
         let not_before = handler.spec.not_before.map_or(Ok(None), |placement| {
             job.received.envelope().not_before(placement)
         });
         Ok(Self {
-            not_before: not_before.map_err(|why| {
-                Invalid::Incomplete(DeadLetterReason::InvalidTime, why.to_string())
-            })?,
+            not_before: not_before?,
             ordering_key: key.as_deref().map(StoredKey::new),
             subscriber,
             id,

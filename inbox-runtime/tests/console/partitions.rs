@@ -96,10 +96,10 @@ async fn a_purge_drops_partitions_and_older_messages_need_a_forced_replay() {
     let dashboard = serve(pool).await;
     for (id, time, is_late) in [(1, OLD, true), (2, "yesterday", false)] {
         let request = ProcessRequest::new(order(&format!("m-{id}")).header("created-at", time));
-        assert_eq!(
-            service.process(request).await.unwrap(),
-            Outcome::DeadLettered
-        );
+        match service.process(request).await.unwrap() {
+            Outcome::DeadLettered if is_late => {}
+            outcome => assert!(!is_late && matches!(outcome, Outcome::Unroutable(_))),
+        }
         let show = format!("dead-letters show {id}");
         assert_eq!(
             inbox(url, &show, 0)

@@ -241,6 +241,7 @@ impl Stage {
     ) -> Self {
         let broker = MemoryBroker::new();
         let builder = Inbox::builder(pool.clone())
+            .final_id_rules()
             .source("orders", broker.queue("orders"))
             .serve(handler)
             .state(script.clone())

@@ -2,7 +2,7 @@
 
 use inbox_core::__private::{StoredId, stored_id};
 use inbox_core::{
-    IdProblem, InvalidCreatedAt, InvalidTenant, MessageId, Tenant, UnreadablePayload,
+    IdProblem, InvalidCreatedAt, InvalidTenant, InvalidTime, MessageId, Tenant, UnreadablePayload,
 };
 
 use super::hook::Hook;
@@ -23,9 +23,6 @@ use crate::process::report::{guarded, report_collision, statement, storing};
 use crate::process::transform::TransformError;
 
 const STORING: &str = "storing the dead letter";
-
-const WHERE_THE_ID_IS: &str = "; set one in the producer, or tell the handler where it is with `id = \
-    \"payload:/order_id\"` or `id = \"header:NAME\"`";
 
 const BLOCKED: &str = "a message with the same id and a different payload was dead-lettered; replay at most one \
     of them, and discard the rest";
@@ -59,12 +56,27 @@ impl Invalid {
             )),
             Self::Untransformed(error) => FailureText::new(error.text()),
             Self::NoTenant(problem, _) => FailureText::new(problem),
-            Self::NoId(problem @ IdProblem::Missing { .. }) => {
-                FailureText::new(format_args!("{problem}{WHERE_THE_ID_IS}"))
-            }
             Self::NoId(problem) => FailureText::new(problem),
             Self::NoCreatedAt(problem) => FailureText::new(problem),
         }
+    }
+
+    pub(crate) const fn reason(&self) -> DeadLetterReason {
+        match self {
+            Self::NoHandler(_) => DeadLetterReason::UnknownType,
+            Self::UnreadableType(_) => DeadLetterReason::Undecodable,
+            Self::Untransformed(_) => DeadLetterReason::Rejected,
+            Self::NoTenant(..) => DeadLetterReason::InvalidTenant,
+            Self::NoId(_) => DeadLetterReason::InvalidId,
+            Self::NoCreatedAt(_) => DeadLetterReason::InvalidCreatedAt,
+            Self::Incomplete(reason, _) => *reason,
+        }
+    }
+}
+
+impl From<InvalidTime> for Invalid {
+    fn from(why: InvalidTime) -> Self {
+        Self::Incomplete(DeadLetterReason::InvalidTime, why.to_string())
     }
 }
 
@@ -77,6 +89,7 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     id: Option<MessageId>,
     tenant: Option<Tenant>,
     invalid: &Invalid,
+    text: &FailureText,
     recipients: &Recipients,
 ) -> Outcome {
     let tenant = match &id {
@@ -84,22 +97,18 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
         None => tenant.as_ref().map(Tenant::as_str),
     };
     let id = id.as_ref().map(MessageId::stored);
-    let text = invalid.text();
-    let reason = match invalid {
-        Invalid::NoHandler(_) => DeadLetterReason::UnknownType,
-        Invalid::UnreadableType(_) => DeadLetterReason::Undecodable,
-        Invalid::Untransformed(_) => DeadLetterReason::Rejected,
-        Invalid::Incomplete(reason, _) => *reason,
+    let reason = invalid.reason();
+    match invalid {
         Invalid::NoTenant(_, id) => {
             let id = id
                 .as_ref()
                 .map(|id| stored_id(id.as_str(), Some(UNKNOWN_TENANT)));
-            let mut letter = letter_of(message, None, DeadLetterReason::InvalidTenant, &text);
+            let mut letter = letter_of(message, None, reason, text);
             letter.id = id.as_deref().map(StoredId::from_encoded);
             return store(conn, message, &letter).await;
         }
         Invalid::NoCreatedAt(_) => {
-            let letter = letter_of(message, id, DeadLetterReason::InvalidCreatedAt, &text);
+            let letter = letter_of(message, id, reason, text);
             return store(conn, message, &letter).await;
         }
         Invalid::NoId(problem) => {
@@ -108,17 +117,18 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
                 .found()
                 .filter(|found| !found.contains('\x1F'))
                 .map(StoredId::from_encoded);
-            let mut letter = letter_of(message, found, DeadLetterReason::InvalidId, &text);
+            let mut letter = letter_of(message, found, reason, text);
             letter.tenant = tenant;
             return store(conn, message, &letter).await;
         }
-    };
+        _ => {}
+    }
     let of_row = message
         .row
         .and_then(LeasedRow::recipients)
         .unwrap_or(recipients);
     let recipients = Recipients::from_iter(recipients.iter().chain(of_row.iter())).to_string();
-    let mut letter = letter_of(message, id, reason, &text);
+    let mut letter = letter_of(message, id, reason, text);
     letter.tenant = tenant;
     letter.recipients = letter.consumer.is_none().then_some(&recipients);
     let (Some(consumer), Some(message_id)) = (letter.consumer, id) else {

@@ -24,7 +24,7 @@ use crate::db::{DeadLetterReason, InboxDatabase, Received, TestRows};
 use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
 use crate::observe::AlertKind;
-use crate::process::{Invalid, TransformError};
+use crate::process::TransformError;
 use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 
@@ -255,12 +255,7 @@ impl<Db: InboxDatabase> Process<Db> {
             let (id, created_at) = match route.identify(received.envelope(), &handler.spec) {
                 Ok(identified) => identified,
                 Err(invalid) => {
-                    let reason = match invalid {
-                        Invalid::NoTenant(..) => DeadLetterReason::InvalidTenant,
-                        Invalid::NoCreatedAt(_) => DeadLetterReason::InvalidCreatedAt,
-                        _ => DeadLetterReason::InvalidId,
-                    };
-                    outcomes.push(refused(rows.last_dead_letter(reason).await));
+                    outcomes.push(refused(rows.last_dead_letter(invalid.reason()).await));
                     continue;
                 }
             };

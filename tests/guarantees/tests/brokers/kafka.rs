@@ -17,10 +17,11 @@ use inbox_guarantees::{
     order, unique,
 };
 use inbox_runtime::adapter::{Disposition, QueueDepth};
+use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, InboxSettings, MessageId, RetryPolicy, State, Tx,
-    inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, InboxSettings, MessageId, Place, RetryPolicy,
+    SourceConfig, State, Tx, inbox_handler,
 };
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -234,6 +235,7 @@ async fn a_record_needs_no_extra_transaction_on_a_new_assignment() {
         }
         let (source, record) = Recorded::new(topic.source());
         let inbox = Inbox::builder(pool.clone())
+            .final_id_rules()
             .source("orders", source)
             .serve(charge::handler())
             .state(Runs::new());
@@ -1120,4 +1122,40 @@ mod slow {
         running.stop().await;
         sandbox.assert_stored_once("m-0").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_records_without_an_id_take_effect_once_each_from_the_second_start() {
+    let (sandbox, topic) = (Postgres::fresh(10).await, TestTopic::new(1).await);
+    let builder = |source: SourceConfig| {
+        Inbox::builder(sandbox.pool.clone())
+            .source("orders", source.redelivery_window(Duration::from_hours(1)))
+            .register(charge::handler())
+            .state(Runs::new())
+            .fast_polls()
+    };
+    let record = Envelope::new(order("").payload).header("x-event", "OrderPlaced");
+    let running = builder(SourceConfig::new(topic.source())).start().await;
+    for _ in 0..3 {
+        topic.publish_to(0, &record, Some(&record.payload)).await;
+    }
+    sandbox.until_count(3, "inbox_dead_letters").await;
+    running.stop().await;
+
+    let located = SourceConfig::new(topic.source()).message_type(Place::header("x-event"));
+    let located = located.id(Place::BrokerId);
+    let running = builder(located.clone()).start().await;
+    let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+    admin
+        .dead_letters()
+        .replay_all(&all, "ada", drop)
+        .await
+        .unwrap();
+    sandbox.until_count(3, "ledger").await;
+    running.stop().await;
+
+    topic.set_back().await;
+    let _running = builder(located).start().await;
+    topic.until_committed().await;
+    assert_eq!(sandbox.balance("acc-1").await, 300);
 }

@@ -11,7 +11,8 @@ use inbox_guarantees::{
     BuilderExt as _, EventLog, TestDatabase, environment, eventually, order, unique,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqSource};
+use inbox_runtime::brokers::{ExchangeKind, QueueKind, RabbitMq, RabbitMqSource};
+use inbox_runtime::{Place, SourceConfig};
 use lapin::BasicProperties;
 use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
@@ -295,4 +296,37 @@ async fn a_message_that_cannot_be_copied_is_delivered_with_a_warning() {
         "{log}"
     );
     assert_billed_once(&queue, source).await;
+}
+
+#[tokio::test]
+async fn conflicting_declarations_and_a_broker_id_fail_the_build_together() {
+    let (sandbox, queue) = (
+        Sqlite::fresh(4).await,
+        TestQueue::new(QueueKind::Classic).await,
+    );
+    let (exchange, missing) = (unique("exchange"), unique("exchange"));
+    let of_kind = |kind| TestQueue::declaration(kind).exchange(&missing, ExchangeKind::Topic);
+    // Unlike the source's own, this exchange is not durable.
+    let options = lapin::options::ExchangeDeclareOptions::default();
+    let declaring = queue.channel.exchange_declare(
+        exchange.as_str().into(),
+        lapin::ExchangeKind::Fanout,
+        options,
+        FieldTable::default(),
+    );
+    declaring.await.unwrap();
+    let fitting = queue.source().declare(of_kind(QueueKind::Classic));
+    billing(&sandbox, fitting).build().await.unwrap();
+
+    let conflicting = of_kind(QueueKind::Quorum).exchange(&exchange, ExchangeKind::Topic);
+    let source = SourceConfig::new(queue.source().declare(conflicting)).id(Place::BrokerId);
+    let refused = billing(&sandbox, source).build().await.unwrap_err();
+    assert_eq!(refused.problems().len(), 3, "{refused}");
+    for (problem, says) in refused
+        .problems()
+        .iter()
+        .zip(["`broker_id`", "x-queue-type", &exchange])
+    {
+        assert!(problem.contains(says), "{refused}");
+    }
 }

@@ -215,6 +215,14 @@ async fn a_request_identified_by_its_body_takes_effect_once_under_any_unsigned_i
 }
 
 #[tokio::test]
+async fn a_large_github_event_is_accepted_by_default() {
+    let site = Site::new(Webhook::new("/hook", GitHub::new(SECRET))).await;
+    let body = order_with(&format!(r#""diff": "{}""#, "x".repeat(2 << 20)));
+    assert_eq!(site.post_as_github("1", "inline", &body).await, 200);
+    assert_eq!(site.sandbox.balance("acc-1").await, 100);
+}
+
+#[tokio::test]
 async fn a_form_is_processed_and_stored_unchanged() {
     let site = Site::new(Webhook::new("/hook", GitHub::new(SECRET))).await;
     let body = form(&order_with(r#""title": "a&b=c+d""#));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{OrderPlaced, Sandbox, bill, eventually};
-use inbox_runtime::adapter::Source;
+use inbox_runtime::adapter::{IntoSourceConfig, Source};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::{
     HandlerError, InboxBuilder, InboxDatabase, MessageId, Monitor, Tx, inbox_handler,
@@ -81,7 +81,10 @@ async fn charge(
 }
 
 /// Returns an inbox that bills every message, for tests in which the database does not matter.
-pub(super) fn billing(sandbox: &Sandbox<Sqlite>, source: impl Source) -> InboxBuilder<Sqlite> {
+pub(super) fn billing(
+    sandbox: &Sandbox<Sqlite>,
+    source: impl IntoSourceConfig,
+) -> InboxBuilder<Sqlite> {
     sandbox
         .builder()
         .source("orders", source)

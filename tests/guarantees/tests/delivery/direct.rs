@@ -40,6 +40,7 @@ on_each_database!(
 
     pub(super) fn builder(pool: &Pool<Db>, script: Script) -> InboxBuilder<Db> {
         Inbox::builder(pool.clone())
+            .final_id_rules()
             .register(charge::handler())
             .state(script)
     }
@@ -93,7 +94,9 @@ on_each_database!(
             .pause(Duration::from_millis(10))
             .interval(Duration::from_secs(1));
         let start = async || {
-            let builder = Inbox::builder(sandbox.another_pool(6).await).register(book::handler());
+            let builder = Inbox::builder(sandbox.another_pool(6).await)
+                .final_id_rules()
+                .register(book::handler());
             let inbox = builder
                 .retention(Retention::default().purge(purge))
                 .build()
@@ -156,14 +159,12 @@ on_each_database!(
             process(order("other").message_type("Noise")).await,
             Outcome::Ignored
         );
-        assert_eq!(
-            process(order("other").message_type("Unknown")).await,
-            Outcome::DeadLettered
-        );
-        assert_eq!(
-            process(Envelope::new("{}").message_type("OrderPlaced")).await,
-            Outcome::DeadLettered
-        );
+        for message in [
+            order("other").message_type("Unknown"),
+            Envelope::new("{}").message_type("OrderPlaced"),
+        ] {
+            assert!(matches!(process(message).await, Outcome::Unroutable(_)));
+        }
         assert_eq!(
             sandbox.dead_letters().await,
             ["attempts_exhausted", "unknown_type", "invalid_id"]
@@ -437,7 +438,10 @@ async fn a_call_that_names_a_source_reads_the_id_only_where_that_source_does() {
     let inbox = builder.build().await.unwrap();
     let process = |envelope| inbox.process(ProcessRequest::new(envelope).source("orders"));
 
-    assert_eq!(process(order("m-1")).await, Ok(Outcome::DeadLettered));
+    assert!(matches!(
+        process(order("m-1")).await,
+        Ok(Outcome::Unroutable(_))
+    ));
     let with_header = order("m-1").header("x-id", "x-1");
     assert_eq!(process(with_header).await, Ok(Outcome::Processed));
     sandbox.assert_stored_exactly(["x-1".to_owned()]).await;

@@ -5,6 +5,7 @@
 
 #[cfg(feature = "servers")]
 mod batches;
+mod broker_ids;
 #[cfg(feature = "servers")]
 mod collisions;
 #[cfg(feature = "servers")]
@@ -12,6 +13,7 @@ mod direct;
 mod duplicates;
 #[cfg(feature = "servers")]
 mod fan_out;
+mod first_start;
 mod formats;
 mod identity;
 #[cfg(feature = "servers")]

@@ -264,9 +264,13 @@ async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
         order("1"),
         of("c", "1\x1Fa\x1F"),
         of("c", "").message_type("Other"),
-        of("a", "1"),
-        of("b", "1"),
     ] {
+        assert!(matches!(
+            inbox.process(message).await,
+            Ok(Outcome::Unroutable(_))
+        ));
+    }
+    for message in [of("a", "1"), of("b", "1")] {
         assert_eq!(inbox.process(message).await, Ok(Outcome::DeadLettered));
     }
     let letters =
@@ -281,10 +285,8 @@ async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
             "b:rejected"
         ]
     );
-    assert_eq!(
-        sandbox.dead_letter_texts().await[0],
-        "the tenant cannot be read from the header `x-tenant`: it is missing"
-    );
+    let missing = "the tenant cannot be read from the header `x-tenant`: it is missing";
+    assert!(sandbox.dead_letter_texts().await[0].starts_with(missing));
 
     let fixed = builder(&sandbox).register(sqlite::charge::handler());
     let (fixed, of_b) = (

@@ -158,6 +158,7 @@ on_each_database_tiered!(
         for broker in &brokers {
             let seen = Arc::clone(&claims);
             let inbox = Inbox::builder(sandbox.another_pool(6).await)
+                .final_id_rules()
                 .source(
                     "orders",
                     broker
@@ -544,6 +545,7 @@ on_each_database_tiered!(
             for number in 0..2 {
                 let pool = sandbox.another_pool(6).await;
                 let inbox = Inbox::builder(pool)
+                    .final_id_rules()
                     .source(
                         "orders",
                         sandbox
@@ -676,6 +678,7 @@ async fn an_unavailable_database_is_not_reported_healthy_when_the_intake_is_full
         ],
     );
     let running = Inbox::builder(database.pool(4))
+        .final_id_rules()
         .source(
             "orders",
             broker
@@ -917,6 +920,7 @@ where
         ],
     );
     let running = Inbox::builder(database.pool(4))
+        .final_id_rules()
         .source(
             "orders",
             sandbox

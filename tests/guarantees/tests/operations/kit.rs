@@ -128,7 +128,7 @@ on_each_database_tiered!(
             ),
             (
                 Envelope::new("{}").message_type("Placed"),
-                "or tell the handler where it is with `id = ",
+                "or locate it with `SourceConfig::new(source).id(place)`",
             ),
         ] {
             let outcome = format!("{:?}", inbox.deliver(message).await);

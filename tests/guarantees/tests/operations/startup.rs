@@ -551,6 +551,7 @@ mod sqlite_only {
                 .unwrap();
             let broker = MemoryBroker::new();
             let refused = Inbox::builder(pool)
+                .final_id_rules()
                 .source("orders", broker.queue("orders"))
                 .serve(sqlite::charge::handler())
                 .migrate_on_start()
@@ -579,6 +580,7 @@ mod sqlite_only {
         migrate(&pool).await.unwrap();
         let broker = MemoryBroker::new();
         Inbox::builder(pool)
+            .final_id_rules()
             .source("orders", broker.queue("orders"))
             .serve(sqlite::charge::handler())
             .build()
@@ -632,6 +634,7 @@ mod mysql_only {
     async fn refusal(pool: &Pool<MySql>) -> BuildError {
         let broker = MemoryBroker::new();
         Inbox::builder(pool.clone())
+            .final_id_rules()
             .source("orders", broker.queue("orders"))
             .serve(mysql::charge::handler())
             .build()

@@ -78,6 +78,7 @@ fn pool(options: PgConnectOptions) -> PgPool {
 
 fn builder(pool: PgPool) -> InboxBuilder<Postgres> {
     Inbox::builder(pool)
+        .final_id_rules()
         .concurrency(CLIENTS as usize - 1)
         .fast_retries()
 }
@@ -592,6 +593,7 @@ async fn a_local_message_is_delivered_and_resent() {
     let sandbox = Postgres::fresh(2).await;
     let neighbors = Neighbors::start(&sandbox).await;
     let running = Inbox::builder(pool(through_pooler(&sandbox)))
+        .final_id_rules()
         .behind_transaction_pooler()
         .fast_polls()
         .source("orders", SourceConfig::local())

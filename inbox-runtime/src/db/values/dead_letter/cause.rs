@@ -8,6 +8,9 @@ use super::letter::DeadLetter;
 use super::reason::DeadLetterReason;
 use crate::db::driver::dialect::Hex;
 
+/// Precedes the names of a message's headers and fields in an error. They vary, so they are not part of its pattern.
+pub(crate) const INVENTORY: &str = ". The message has: ";
+
 /// A group of dead letters with the same consumer, reason and error pattern.
 ///
 /// # Examples
@@ -49,6 +52,9 @@ pub(in crate::db) fn id(letter: &DeadLetter<'_>) -> String {
 
 /// Replaces the variable words of an error. Quoted words stay, because they often name a constraint, field or type.
 pub(in crate::db) fn pattern(failure: &str) -> String {
+    let failure = failure
+        .split_once(INVENTORY)
+        .map_or(failure, |(text, _)| text);
     let ends_word = |c: char| !c.is_alphanumeric() && !"-_.+@".contains(c);
     let mut pattern = String::new();
     for part in failure.split_inclusive(ends_word) {

@@ -6,6 +6,7 @@ mod letter;
 mod reason;
 
 pub use cause::DeadLetterCause;
+pub(crate) use cause::INVENTORY;
 pub use entry::{DeadLetterEntry, StoredDeadLetter};
 pub use letter::{DeadLetter, ExistingEntry};
 pub use reason::{DeadLetterReason, UnknownReason};

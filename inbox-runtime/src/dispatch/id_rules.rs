@@ -1,7 +1,10 @@
 //! Decides whether a consumer's id rules may start, given the rules that are recorded for it.
 //!
-//! The record is a JSON array that only grows. It holds each rule that has started, and the fingerprint of each change
-//! that an operator has accepted. Items and fields from a later version are preserved.
+//! The record is a JSON array. It holds each rule that has started, and the fingerprint of each change that an operator
+//! has accepted. Items and fields from a later version are preserved.
+//!
+//! A new record is marked as *unused* until its [first use](super::first_use), and its rules can be replaced until
+//! then. After that, it only grows.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,7 +20,7 @@ use crate::settings::{DIRECT, RoutingEntry, scope_call};
 pub(crate) const FINGERPRINT_DIGITS: usize = 12;
 
 /// One consumer's subscriptions, each with its id rule.
-type Rules = BTreeSet<RoutingEntry>;
+pub(super) type Rules = BTreeSet<RoutingEntry>;
 
 /// A change to a consumer's id rules that no operator has accepted. `Display` ends with the command that accepts it.
 pub(crate) struct IdChange {
@@ -26,6 +29,8 @@ pub(crate) struct IdChange {
     recorded: Rules,
     configured: Rules,
     fingerprint: String,
+    /// The running process that keeps unused rules from being replaced.
+    pub(crate) held_by: Option<String>,
 }
 
 impl ConsumerRow {
@@ -37,12 +42,13 @@ impl ConsumerRow {
     }
 
     /// Returns the change that an operator must accept before a process with these rules may start.
-    pub(super) fn id_change(&self, configured: &Rules) -> Option<IdChange> {
+    pub(crate) fn id_change(&self, configured: &Rules) -> Option<IdChange> {
         let mut change = IdChange {
             consumer: self.name.clone(),
             recorded: Rules::new(),
             configured: Rules::new(),
             fingerprint: fingerprint(configured),
+            held_by: None,
         };
         let items = self.items().unwrap_or_default();
         if items.contains(&acceptance(&change.fingerprint)) {
@@ -63,7 +69,7 @@ impl ConsumerRow {
     }
 
     /// Adds rules to the record, unless they are a change that no operator has accepted.
-    pub(super) fn add_id_rules(&mut self, configured: &Rules) {
+    pub(crate) fn add_id_rules(&mut self, configured: &Rules) {
         if self.id_change(configured).is_none() {
             let recorded = self.routing_entries().unwrap_or_default();
             for entry in configured.difference(&recorded) {
@@ -82,6 +88,35 @@ impl ConsumerRow {
         is_new
     }
 
+    /// Returns `true` if the record is valid, and no rule has started.
+    pub(crate) fn has_no_id_rules(&self) -> bool {
+        self.routing_entries().is_some_and(|rules| rules.is_empty())
+    }
+
+    /// Returns `true` if no process has identified a message for this consumer.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.items().is_some_and(|items| items.contains(&unused()))
+    }
+
+    pub(crate) fn set_unused(&mut self, is_unused: bool) {
+        match (self.is_unused(), is_unused) {
+            (false, true) => self.append(unused()),
+            (true, false) => self.remove(|item| *item == unused()),
+            _ => {}
+        }
+    }
+
+    /// Removes all rules. A running process whose rules fit the next ones adds them again.
+    pub(crate) fn clear_id_rules(&mut self) {
+        self.remove(|item| RoutingEntry::deserialize(item).is_ok());
+    }
+
+    fn remove(&mut self, matches: impl Fn(&Value) -> bool) {
+        let mut items = self.items().unwrap_or_default();
+        items.retain(|item| !matches(item));
+        self.id_rules = Value::Array(items).to_string();
+    }
+
     fn items(&self) -> Option<Vec<Value>> {
         serde_json::from_str(&self.id_rules).ok()
     }
@@ -91,6 +126,10 @@ impl ConsumerRow {
         items.push(item);
         self.id_rules = Value::Array(items).to_string();
     }
+}
+
+fn unused() -> Value {
+    json!({ "unused": true })
 }
 
 fn acceptance(fingerprint: &str) -> Value {
@@ -196,6 +235,13 @@ impl fmt::Display for IdChange {
         }
         for entry in &self.configured {
             write!(f, "\n    configured: {entry}")?;
+        }
+        if let Some(process) = &self.held_by {
+            write!(
+                f,
+                "\n  the recorded rules are unused, so you can also stop the process `{process}` and start again; after \
+                 a crash, it counts as running until it has missed three reports, and for at least 30 seconds"
+            )?;
         }
         for remedy in self.remedies() {
             write!(f, "\n  {remedy}")?;
