@@ -199,11 +199,11 @@ pub mod handler {
     pub use inbox_core::SeaOrmTx;
     #[doc(inline)]
     pub use inbox_core::{
-        BatchLimits, Batched, CallError, ConsumerName, Database, DeadLetterHook, DecodeError,
-        ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture, HandlerOn,
-        HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks, IdProblem, Incoming,
-        IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId, InvalidTenant,
-        InvalidTime, Isolation, Message, Messages, Middleware, Mode, OnDeadLetter, Requirements,
+        AfterDeadLetter, BatchLimits, Batched, CallError, ConsumerName, Database, DeadLetterHook,
+        DecodeError, ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture,
+        HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks, IdProblem,
+        Incoming, IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId,
+        InvalidTenant, InvalidTime, Isolation, Message, Messages, Middleware, Mode, Requirements,
         RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage, SqlxTx, StateMap,
         StateRequirement, StepsTx, UnreadablePayload,
     };

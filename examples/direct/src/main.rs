@@ -13,7 +13,7 @@ struct OrderPlaced {
     amount_cents: i64,
 }
 
-#[inbox_handler(consumer = "billing", retry(first = "50ms"))]
+#[inbox_handler(consumer = "billing", retry(first_delay = "50ms"))]
 async fn charge(
     order: OrderPlaced,
     tx: &mut Tx<Sqlite>,

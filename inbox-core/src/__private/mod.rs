@@ -5,8 +5,8 @@ mod call;
 pub use call::*;
 
 pub use crate::handler::{
-    BatchLimits, CallError, FromBatch, FromDelivery, HandlerFn, HandlerOutcome, HandlerSpec,
-    HandlerSteps, HandlerTx, Incoming, Isolation, Message, Messages, Mode, OnDeadLetter, Rejected,
+    AfterDeadLetter, BatchLimits, CallError, FromBatch, FromDelivery, HandlerFn, HandlerOutcome,
+    HandlerSpec, HandlerSteps, HandlerTx, Incoming, Isolation, Message, Messages, Mode, Rejected,
     Requirements, RetryDelays, SingleMessage,
 };
 pub use crate::message::Place;

@@ -178,7 +178,7 @@ impl<Db: Database> HandlerFn<Db> {
     /// Overrides the attribute's `retry` with the delays that are set. See [`timeout`](Self::timeout) for an example.
     pub fn retry(mut self, delays: RetryDelays) -> Self {
         let own = &mut self.spec.retry;
-        own.first = delays.first.or(own.first);
+        own.first_delay = delays.first_delay.or(own.first_delay);
         own.max_delay = delays.max_delay.or(own.max_delay);
         self
     }

@@ -26,6 +26,6 @@ pub use isolation::Isolation;
 pub use middleware::{Handled, HandlerCall, Middleware, TxGuard, with_middleware};
 pub use outcome::{CallError, DecodeError, ExtractError, HandlerOutcome, IntoHandlerError};
 pub use registration::{HandlerOn, Rejected, SameDatabase};
-pub use spec::{BatchLimits, HandlerSpec, Mode, OnDeadLetter, RetryDelays};
+pub use spec::{AfterDeadLetter, BatchLimits, HandlerSpec, Mode, RetryDelays};
 pub use state::{Requirements, SharedState, StateMap, StateRequirement};
 pub use steps::{StepRequest, StepResult, Steps, StepsTx, lend_tx, worker_steps};

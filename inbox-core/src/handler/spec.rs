@@ -20,7 +20,7 @@ use crate::message::Place;
 ///     .on(&["OrderPlaced"])
 ///     .order_by(const { &Place::payload("/account") })
 ///     .timeout(Duration::from_secs(5))
-///     .retry(RetryDelays::new().first(Duration::from_millis(200)));
+///     .retry(RetryDelays::new().first_delay(Duration::from_millis(200)));
 /// assert!(!spec.is_stored());
 /// ```
 #[derive(Debug, Clone, Copy)]
@@ -60,7 +60,7 @@ pub struct HandlerSpec {
     /// Whether a message is acked after it is processed or after it is stored. Defaults to [`Mode::Inline`].
     pub mode: Mode,
     /// Whether a dead letter blocks later stored messages with the same ordering key. By default, it does.
-    pub on_dead_letter: OnDeadLetter,
+    pub after_dead_letter: AfterDeadLetter,
     /// The header or payload field that holds the earliest time at which a stored message may run, if any.
     pub not_before: Option<&'static Place>,
     /// Whether the handler takes [`Steps`](crate::Steps) instead of a transaction. If so, it gets one message at a
@@ -91,7 +91,7 @@ impl HandlerSpec {
             order_by: None,
             batch: None,
             mode: Mode::Inline,
-            on_dead_letter: OnDeadLetter::Stop,
+            after_dead_letter: AfterDeadLetter::Block,
             not_before: None,
             has_steps: false,
         }
@@ -199,12 +199,12 @@ impl HandlerSpec {
         self
     }
 
-    /// Sets whether a dead letter blocks its ordering key. Defaults to [`OnDeadLetter::Stop`].
+    /// Sets whether a dead letter blocks its ordering key. Defaults to [`AfterDeadLetter::Block`].
     ///
     /// Requires [`Mode::Stored`] and [`order_by`](Self::order_by()).
     #[must_use]
-    pub const fn on_dead_letter(mut self, policy: OnDeadLetter) -> Self {
-        self.on_dead_letter = policy;
+    pub const fn after_dead_letter(mut self, policy: AfterDeadLetter) -> Self {
+        self.after_dead_letter = policy;
         self
     }
 
@@ -230,6 +230,7 @@ impl HandlerSpec {
 ///
 /// Both modes write the same claims, so you can switch a handler from one to the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Mode {
     /// The message is acked after the handler's transaction commits.
     #[default]
@@ -240,10 +241,11 @@ pub enum Mode {
 
 /// The effect of a dead letter on later stored messages with the same ordering key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum OnDeadLetter {
+#[non_exhaustive]
+pub enum AfterDeadLetter {
     /// The ordering key is blocked until an operator resumes or skips the dead letter. Other keys are not affected.
     #[default]
-    Stop,
+    Block,
     /// Later messages are processed without waiting for the dead letter.
     Continue,
 }
@@ -253,7 +255,7 @@ pub enum OnDeadLetter {
 #[non_exhaustive]
 pub struct RetryDelays {
     /// The delay after the first failure. Later delays grow from this value.
-    pub first: Option<Duration>,
+    pub first_delay: Option<Duration>,
     /// The maximum delay.
     pub max_delay: Option<Duration>,
 }
@@ -263,15 +265,15 @@ impl RetryDelays {
     #[must_use]
     pub const fn new() -> Self {
         Self {
-            first: None,
+            first_delay: None,
             max_delay: None,
         }
     }
 
     /// Sets the delay after the first failure.
     #[must_use]
-    pub const fn first(mut self, delay: Duration) -> Self {
-        self.first = Some(delay);
+    pub const fn first_delay(mut self, delay: Duration) -> Self {
+        self.first_delay = Some(delay);
         self
     }
 

@@ -1,6 +1,8 @@
 //! Generates the `HandlerSpec` from the attribute's options.
 
-use crate::parse::{Args, CreatedAt, IdFrom, Isolation, Mode, OnDeadLetter, OrderBy, Place, Root};
+use crate::parse::{
+    AfterDeadLetter, Args, CreatedAt, IdFrom, Isolation, Mode, OrderBy, Place, Root,
+};
 use proc_macro2::{Ident, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use std::time::Duration;
@@ -40,7 +42,7 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         .max_attempts
         .map(|attempts| quote_spanned!(place=> .max_attempts(#attempts)));
     let retry = args.retry.as_ref().map(|retry| {
-        let first = set_duration("first", retry.first(), place);
+        let first = set_duration("first_delay", retry.first_delay(), place);
         let max_delay = set_duration("max_delay", retry.max_delay(), place);
         quote_spanned!(place=> .retry(#root::__private::RetryDelays::new() #first #max_delay))
     });
@@ -98,18 +100,18 @@ fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
         };
         quote_spanned!(place=> .mode(#root::__private::Mode::#variant))
     });
-    let on_dead_letter = args.on_dead_letter.map(|policy| {
+    let after_dead_letter = args.after_dead_letter.map(|policy| {
         let variant = match policy {
-            OnDeadLetter::Stop => quote_spanned!(place=> Stop),
-            OnDeadLetter::Continue => quote_spanned!(place=> Continue),
+            AfterDeadLetter::Block => quote_spanned!(place=> Block),
+            AfterDeadLetter::Continue => quote_spanned!(place=> Continue),
         };
-        quote_spanned!(place=> .on_dead_letter(#root::__private::OnDeadLetter::#variant))
+        quote_spanned!(place=> .after_dead_letter(#root::__private::AfterDeadLetter::#variant))
     });
     let not_before = args.not_before.as_ref().map(|at| {
         let variant = variant(at, place);
         quote_spanned!(place=> .not_before(const { &#root::__private::Place::#variant }))
     });
-    quote!(#mode #on_dead_letter #not_before)
+    quote!(#mode #after_dead_letter #not_before)
 }
 
 /// Generates the call of a constructor of `Place`, such as `header("x-id")`.

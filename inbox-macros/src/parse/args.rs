@@ -15,7 +15,7 @@ use super::values::{
     order::OrderBy,
     place::Place,
     root::Root,
-    stored::{self, Mode, OnDeadLetter},
+    stored::{self, AfterDeadLetter, Mode},
 };
 use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Ident, TokenStream};
@@ -43,7 +43,7 @@ pub(crate) struct Args {
     pub(crate) batch_is_meant: bool,
     pub(crate) messages_per_transaction: Option<u32>,
     pub(crate) mode: Option<Mode>,
-    pub(crate) on_dead_letter: Option<OnDeadLetter>,
+    pub(crate) after_dead_letter: Option<AfterDeadLetter>,
     pub(crate) not_before: Option<Place>,
     pub(crate) root: Option<Root>,
     /// The names of the valid options, whose spans are used to report conflicts between them.
@@ -87,7 +87,7 @@ impl Args {
 
     /// Reports one error even if several options need stored mode, and none if `mode` itself is invalid.
     fn without_stored_mode(&self, read: &SeenOptions) -> Option<Diagnostic> {
-        let key = self.key("on_dead_letter").or(self.key("not_before"))?;
+        let key = self.key("after_dead_letter").or(self.key("not_before"))?;
         let verb = match self.mode {
             Some(Mode::Inline) => "write",
             None if read.lacks("mode") => "add",
@@ -99,13 +99,13 @@ impl Args {
     }
 
     fn without_order(&self, read: &SeenOptions) -> Option<Diagnostic> {
-        let key = self.key("on_dead_letter")?;
+        let key = self.key("after_dead_letter")?;
         (self.mode == Some(Mode::Stored) && read.lacks("order_by")).then(|| {
             Diagnostic::new(
                 key,
-                "`on_dead_letter` has no effect without `order_by`: no message waits for another",
+                "`after_dead_letter` has no effect without `order_by`: no message waits for another",
             )
-            .help("add `order_by = \"payload:/account\"`, or remove `on_dead_letter`")
+            .help("add `order_by = \"payload:/account\"`, or remove `after_dead_letter`")
         })
     }
 }
@@ -148,7 +148,9 @@ impl Target for Args {
                     Some(number::read(option, value, number::MAX_MESSAGES)?)
             }
             "mode" => self.mode = Some(Mode::read(option, value)?),
-            "on_dead_letter" => self.on_dead_letter = Some(OnDeadLetter::read(option, value)?),
+            "after_dead_letter" => {
+                self.after_dead_letter = Some(AfterDeadLetter::read(option, value)?)
+            }
             "not_before" => self.not_before = Some(stored::not_before(option, value)?),
             _ => self.root = Some(Root::read(option, value)?),
         }

@@ -19,5 +19,5 @@ pub(crate) use values::{
     order::OrderBy,
     place::Place,
     root::Root,
-    stored::{Mode, OnDeadLetter},
+    stored::{AfterDeadLetter, Mode},
 };

@@ -62,7 +62,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     },
     AttrOption {
         name: "retry",
-        example: r#"retry(first = "200ms", max_delay = "5m")"#,
+        example: r#"retry(first_delay = "200ms", max_delay = "5m")"#,
         default: "the builder's retry policy",
         parts: RETRY,
     },
@@ -97,9 +97,9 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
         parts: &[],
     },
     AttrOption {
-        name: "on_dead_letter",
-        example: r#"on_dead_letter = "continue""#,
-        default: "`\"stop\"`",
+        name: "after_dead_letter",
+        example: r#"after_dead_letter = "continue""#,
+        default: "`\"block\"`",
         parts: &[],
     },
     AttrOption {
@@ -135,8 +135,8 @@ const BATCH: &[AttrOption] = &[
 /// The options of `retry(..)`.
 const RETRY: &[AttrOption] = &[
     AttrOption {
-        name: "first",
-        example: r#"first = "200ms""#,
+        name: "first_delay",
+        example: r#"first_delay = "200ms""#,
         default: "the builder's retry policy",
         parts: &[],
     },

@@ -1,4 +1,4 @@
-//! `retry(first = "200ms", max_delay = "5m")`.
+//! `retry(first_delay = "200ms", max_delay = "5m")`.
 
 use super::options::AttrOption;
 use super::reader::{self, Target};
@@ -13,7 +13,7 @@ use syn::{Expr, Lit};
 /// The delays after failures.
 #[derive(Default)]
 pub(crate) struct Retry {
-    first: Option<Delay>,
+    first_delay: Option<Delay>,
     max_delay: Option<Delay>,
 }
 
@@ -25,7 +25,7 @@ struct Delay {
 impl Target for Retry {
     fn set(&mut self, part: &AttrOption, _key: &Ident, value: &Expr) -> Result<(), Diagnostic> {
         let delay = match part.name {
-            "first" => &mut self.first,
+            "first_delay" => &mut self.first_delay,
             _ => &mut self.max_delay,
         };
         let duration = duration::read(part, value, "24h")?;
@@ -38,8 +38,8 @@ impl Target for Retry {
 }
 
 impl Retry {
-    pub(crate) fn first(&self) -> Option<Duration> {
-        self.first.as_ref().map(|delay| delay.duration)
+    pub(crate) fn first_delay(&self) -> Option<Duration> {
+        self.first_delay.as_ref().map(|delay| delay.duration)
     }
 
     pub(crate) fn max_delay(&self) -> Option<Duration> {
@@ -56,11 +56,11 @@ impl Retry {
     ) -> Result<(), Diagnostic> {
         let parts = reader::parentheses(whole, key, input)?;
         let read = reader::read(Some(whole), parts.stream(), self, diag);
-        if read.lacks("first") && read.lacks("max_delay") {
+        if read.lacks("first_delay") && read.lacks("max_delay") {
             diag.push(
                 Diagnostic::new(
                     quote!(#key #parts),
-                    "`retry` needs `first` or `max_delay`, the delays between attempts",
+                    "`retry` needs `first_delay` or `max_delay`, the delays between attempts",
                 )
                 .help(whole.hint()),
             );
@@ -70,7 +70,7 @@ impl Retry {
     }
 
     fn contradiction(&self) -> Option<Diagnostic> {
-        let (first, max_delay) = (self.first.as_ref()?, self.max_delay.as_ref()?);
+        let (first, max_delay) = (self.first_delay.as_ref()?, self.max_delay.as_ref()?);
         if first.duration <= max_delay.duration {
             return None;
         }
@@ -83,7 +83,7 @@ impl Retry {
                 ),
             )
             .help(format!(
-                "write `max_delay = \"{first_text}\"`, or a shorter `first`"
+                "write `max_delay = \"{first_text}\"`, or a shorter `first_delay`"
             )),
         )
     }

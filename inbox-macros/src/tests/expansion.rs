@@ -62,8 +62,8 @@ fn a_handler_with_extractors_and_every_option() {
 #[deprecated]
 #[inbox_handler(
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
-    timeout = "2m", max_attempts = 3, retry(first = "200ms", max_delay = "5m"), isolation = "serializable",
-    order_by = "payload:/account", messages_per_transaction = 16, mode = "stored", on_dead_letter = "continue",
+    timeout = "2m", max_attempts = 3, retry(first_delay = "200ms", max_delay = "5m"), isolation = "serializable",
+    order_by = "payload:/account", messages_per_transaction = 16, mode = "stored", after_dead_letter = "continue",
     not_before = "header:x-due", created_at = "id", crate = crate::facade
 )]
 #[cfg(unix)]
@@ -252,8 +252,8 @@ fn a_wrong_option_changes_only_itself() {
 fn malformed_input_never_makes_the_macro_panic() {
     let source = r#"
 #[inbox_handler(consumer = "billing", on = ["A", "B"], id = "header:x", timeout = "2m", max_attempts = 3,
-    retry(first = "1s", max_delay = "5m"), order_by = "payload:/a", batch(max = 5, linger = "5ms"),
-    mode = "stored", on_dead_letter = "stop", not_before = "payload:/b",
+    retry(first_delay = "1s", max_delay = "5m"), order_by = "payload:/a", batch(max = 5, linger = "5ms"),
+    mode = "stored", after_dead_letter = "block", not_before = "payload:/b",
     created_at = "header:c", crate = ::a::b)]
 #[cfg_attr(feature = "a", inline, cfg(feature = "b"))]
 pub(crate) async unsafe extern "C" fn charge<'a, T>(

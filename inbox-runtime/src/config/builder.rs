@@ -691,8 +691,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// Sets the delays between the attempts of a failing message.
     ///
-    /// By default, they start at 1 second and grow to 5 minutes. A handler's own `retry(first = .., max_delay = ..)`
-    /// option takes precedence.
+    /// By default, they start at 1 second and grow to 5 minutes. A handler's own `retry(..)` option takes precedence.
     ///
     /// # Examples
     ///

@@ -65,9 +65,12 @@ enum DurabilitySettings {
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table with `first` or `max_delay`")]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a table with `first_delay` or `max_delay`"
+)]
 struct RetrySettings {
-    first: Option<Time>,
+    first_delay: Option<Time>,
     max_delay: Option<Time>,
 }
 
@@ -136,7 +139,7 @@ impl InboxSettings {
             DurabilitySettings::NamedStandbys(names) => Durability::named_standbys(names),
         });
         set(&mut config.durability, durability);
-        set_time(&mut settings.retry.first, self.retry.first);
+        set_time(&mut settings.retry.first_delay, self.retry.first_delay);
         set_time(&mut settings.retry.max_delay, self.retry.max_delay);
         if let Some(loaded) = self.circuit_breaker {
             let mut breaker = settings.breaker.unwrap_or_default();
@@ -171,7 +174,7 @@ impl ConsumerSettings {
     fn apply(&self, spec: &mut HandlerSpec) {
         set_time(&mut spec.timeout, self.timeout);
         set(&mut spec.max_attempts, self.max_attempts);
-        set_time(&mut spec.retry.first, self.retry.first);
+        set_time(&mut spec.retry.first_delay, self.retry.first_delay);
         set_time(&mut spec.retry.max_delay, self.retry.max_delay);
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{MessageId, OnDeadLetter, Reply, UnreadablePayload};
+use inbox_core::{AfterDeadLetter, MessageId, Reply, UnreadablePayload};
 
 use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
@@ -163,7 +163,7 @@ impl<Db: InboxDatabase> Job<Db> {
             let spec = &handler.spec;
             spec.consumer == row.consumer
                 && spec.order_by.is_some()
-                && spec.on_dead_letter == OnDeadLetter::Stop
+                && spec.after_dead_letter == AfterDeadLetter::Block
         };
         match &self.subscriber {
             Ok(subscriber) => asks_to(&subscriber.handler),

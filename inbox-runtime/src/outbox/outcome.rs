@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{OnDeadLetter, PublishError};
+use inbox_core::{AfterDeadLetter, PublishError};
 
 use super::send::Attempt;
 use crate::backoff;
@@ -23,7 +23,8 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
     if matches!(error, PublishError::Invalid { .. })
         || (is_unroutable && message.unroutable_for >= policy.unroutable_for)
     {
-        let blocks_key = policy.on_dead_letter == OnDeadLetter::Stop && message.resend.is_none();
+        let blocks_key =
+            policy.after_dead_letter == AfterDeadLetter::Block && message.resend.is_none();
         return PublishOutcome::Dead {
             failure,
             blocks_key,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::OnDeadLetter;
+use inbox_core::AfterDeadLetter;
 
 /// Settings that decide when a [relay](crate::InboxBuilder::relay) dead-letters a message.
 ///
@@ -22,12 +22,12 @@ use inbox_core::OnDeadLetter;
 ///
 /// ```
 /// # use std::time::Duration;
-/// use inbox_runtime::handler::OnDeadLetter;
+/// use inbox_runtime::handler::AfterDeadLetter;
 /// use inbox_runtime::outbox::RelayPolicy;
 ///
 /// let policy = RelayPolicy::default()
 ///     .unroutable_for(Duration::from_mins(10))
-///     .on_dead_letter(OnDeadLetter::Continue);
+///     .after_dead_letter(AfterDeadLetter::Continue);
 /// ```
 ///
 /// [`Invalid`]: crate::brokers::PublishError::Invalid
@@ -37,14 +37,14 @@ use inbox_core::OnDeadLetter;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RelayPolicy {
     pub(crate) unroutable_for: Duration,
-    pub(crate) on_dead_letter: OnDeadLetter,
+    pub(crate) after_dead_letter: AfterDeadLetter,
 }
 
 impl Default for RelayPolicy {
     fn default() -> Self {
         Self {
             unroutable_for: Duration::from_hours(1),
-            on_dead_letter: OnDeadLetter::Stop,
+            after_dead_letter: AfterDeadLetter::Block,
         }
     }
 }
@@ -68,18 +68,18 @@ impl RelayPolicy {
 
     /// Sets whether a dead letter blocks later messages with the same ordering key.
     ///
-    /// With the default, [`OnDeadLetter::Stop`], they wait until an operator [retries or
-    /// discards](crate::admin::Outbox) the dead letter. With [`OnDeadLetter::Continue`], they are sent without it.
+    /// With the default, [`AfterDeadLetter::Block`], they wait until an operator [retries or
+    /// discards](crate::admin::Outbox) the dead letter. With [`AfterDeadLetter::Continue`], they are sent without it.
     ///
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{handler::OnDeadLetter, outbox::RelayPolicy};
-    /// let policy = RelayPolicy::default().on_dead_letter(OnDeadLetter::Continue);
+    /// # use inbox_runtime::{handler::AfterDeadLetter, outbox::RelayPolicy};
+    /// let policy = RelayPolicy::default().after_dead_letter(AfterDeadLetter::Continue);
     /// ```
     #[must_use]
-    pub const fn on_dead_letter(mut self, policy: OnDeadLetter) -> Self {
-        self.on_dead_letter = policy;
+    pub const fn after_dead_letter(mut self, policy: AfterDeadLetter) -> Self {
+        self.after_dead_letter = policy;
         self
     }
 }

@@ -26,7 +26,7 @@ use crate::wording::out_of_range;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
-    pub(crate) first: Duration,
+    pub(crate) first_delay: Duration,
     pub(crate) max_delay: Duration,
     pub(crate) max_delay_in_memory: Duration,
     pub(crate) max_conflict_runs: u32,
@@ -35,7 +35,7 @@ pub struct RetryPolicy {
 impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
-            first: Duration::from_secs(1),
+            first_delay: Duration::from_secs(1),
             max_delay: Duration::from_secs(5 * 60),
             max_delay_in_memory: Duration::from_secs(1),
             max_conflict_runs: 5,
@@ -59,7 +59,7 @@ impl RetryPolicy {
     /// ```
     #[must_use]
     pub const fn first_delay(mut self, delay: Duration) -> Self {
-        self.first = delay;
+        self.first_delay = delay;
         self
     }
 
@@ -128,7 +128,7 @@ impl RetryPolicy {
     }
 
     pub(crate) fn delay_problem(&self) -> Option<String> {
-        let (first, max) = (self.first, self.max_delay);
+        let (first, max) = (self.first_delay, self.max_delay);
         (first.is_zero() || first > max || max > Self::DAY).then(|| {
             format!(
                 "the first retry delay ({first:?}) must be above zero, and the maximum delay ({max:?}) must be \
@@ -139,14 +139,14 @@ impl RetryPolicy {
 
     /// Overrides the delays with those that a handler sets.
     pub(crate) fn of_handler(mut self, delays: RetryDelays) -> Self {
-        self.first = delays.first.unwrap_or(self.first);
+        self.first_delay = delays.first_delay.unwrap_or(self.first_delay);
         self.max_delay = delays.max_delay.unwrap_or(self.max_delay);
         self
     }
 
     /// Returns the delay after the n-th counted failure of a handler.
     pub(crate) fn after_failure(&self, failures: u32) -> Duration {
-        backoff::gradual(self.first, self.max_delay, failures)
+        backoff::gradual(self.first_delay, self.max_delay, failures)
     }
 }
 
@@ -159,8 +159,8 @@ mod tests {
         let policy = RetryPolicy::default().first_delay(Duration::from_millis(200));
         let mut spent = Duration::ZERO;
         for n in 1..=30 {
-            let (delay, quarter) = (policy.after_failure(n), policy.first.max(spent / 4));
-            assert!(delay >= policy.first, "{n}: {delay:?}");
+            let (delay, quarter) = (policy.after_failure(n), policy.first_delay.max(spent / 4));
+            assert!(delay >= policy.first_delay, "{n}: {delay:?}");
             let ratio = delay.div_duration_f64(quarter);
             assert!(
                 (0.79..=1.26).contains(&ratio),
@@ -184,7 +184,7 @@ mod tests {
             .first_delay(Duration::from_secs(2))
             .max_conflict_runs(7);
         assert_eq!(policy.of_handler(RetryDelays::new()), policy);
-        let own = policy.of_handler(RetryDelays::new().first(Duration::from_millis(200)));
+        let own = policy.of_handler(RetryDelays::new().first_delay(Duration::from_millis(200)));
         assert_eq!(own, policy.first_delay(Duration::from_millis(200)));
         let own = policy.of_handler(RetryDelays::new().max_delay(Duration::from_secs(9)));
         assert_eq!(own, policy.max_delay(Duration::from_secs(9)));

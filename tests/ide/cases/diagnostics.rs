@@ -4,7 +4,7 @@ pub(crate) const DIAGNOSTICS: &[Diagnostic] = &[
     Diagnostic {
         name: "nothing in a complete application",
         text: r#"
-#[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "5s", max_attempts = 3, retry(first = "1s", max_delay = "5m"))]
+#[inbox_handler(consumer = "billing", on = "OrderPlaced", timeout = "5s", max_attempts = 3, retry(first_delay = "1s", max_delay = "5m"))]
 pub async fn charge(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,

@@ -418,7 +418,7 @@ on_each_database!(
         from = "postings",
         mode = "stored",
         order_by = "payload:/account",
-        on_dead_letter = "continue",
+        after_dead_letter = "continue",
         messages_per_transaction = 8
     )]
     async fn posting(

@@ -11,7 +11,7 @@ use std::time::Duration;
     created_at = "payload:/at",
     timeout = "1500ms",
     max_attempts = 1000,
-    retry(first = "200ms", max_delay = "24h"),
+    retry(first_delay = "200ms", max_delay = "24h"),
     isolation = "repeatable read",
     order_by = "payload:/order/account~1a",
     messages_per_transaction = 16,
@@ -42,7 +42,7 @@ async fn by_header(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     isolation = "read committed",
     max_attempts = 1,
     order_by = "key",
-    retry(first = "24h")
+    retry(first_delay = "24h")
 )]
 async fn by_cloud_event(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     Ok(())
@@ -62,7 +62,7 @@ fn the_handler_knows_its_options() {
     let delays = RetryDelays::new();
     assert_eq!(
         spec.retry,
-        delays.first(millis(200)).max_delay(seconds(86_400))
+        delays.first_delay(millis(200)).max_delay(seconds(86_400))
     );
     assert_eq!(spec.isolation, Isolation::RepeatableRead);
     assert_eq!(spec.order_by, Some(&Place::payload("/order/account~1a")));
@@ -84,6 +84,6 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.created_at, Some(&Place::CloudEventTime));
     assert_eq!(spec.isolation, Isolation::ReadCommitted);
     assert_eq!(spec.max_attempts, Some(1));
-    assert_eq!(spec.retry, delays.first(seconds(86_400)));
+    assert_eq!(spec.retry, delays.first_delay(seconds(86_400)));
     assert_eq!(spec.order_by, Some(&Place::KeyProperty));
 }

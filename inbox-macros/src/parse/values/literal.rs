@@ -31,7 +31,7 @@ pub(crate) fn string(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagno
 
 /// Reads a string that names one of a few values.
 ///
-/// The error lists them all, because the nearest spelling can mean the opposite: `skip` is two edits away from `stop`.
+/// The error lists them all, because the nearest spelling can mean something else.
 pub(crate) fn choice<T: Copy>(
     option: &AttrOption,
     value: &Expr,

@@ -13,8 +13,8 @@ pub(crate) enum Mode {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum OnDeadLetter {
-    Stop,
+pub(crate) enum AfterDeadLetter {
+    Block,
     Continue,
 }
 
@@ -25,9 +25,9 @@ impl Mode {
     }
 }
 
-impl OnDeadLetter {
+impl AfterDeadLetter {
     pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
-        let choices = [("stop", Self::Stop), ("continue", Self::Continue)];
+        let choices = [("block", Self::Block), ("continue", Self::Continue)];
         literal::choice(option, value, &choices)
     }
 }

@@ -68,7 +68,7 @@ fn nested_options_are_written_in_parentheses() {
         "$",
         &["retry = 3"],
         "`retry` is written with parentheses",
-        r#"for example, `retry(first = "200ms", max_delay = "5m")`"#,
+        r#"for example, `retry(first_delay = "200ms", max_delay = "5m")`"#,
     );
     assert_values(
         "$",
@@ -79,8 +79,8 @@ fn nested_options_are_written_in_parentheses() {
     assert_values(
         "$",
         &["retry()"],
-        "`retry` needs `first` or `max_delay`, the delays between attempts",
-        r#"for example, `retry(first = "200ms", max_delay = "5m")`"#,
+        "`retry` needs `first_delay` or `max_delay`, the delays between attempts",
+        r#"for example, `retry(first_delay = "200ms", max_delay = "5m")`"#,
     );
 }
 
@@ -117,7 +117,7 @@ fn unknown_options_are_explained() {
         "retry($ = 5)",
         &["timeout", "retries"],
         "unknown option `$` of `retry`",
-        "the options are `first`, `max_delay`",
+        "the options are `first_delay`, `max_delay`",
     );
 }
 

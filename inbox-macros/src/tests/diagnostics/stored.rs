@@ -1,4 +1,4 @@
-//! Errors about the options `mode`, `on_dead_letter` and `not_before`.
+//! Errors about the options `mode`, `after_dead_letter` and `not_before`.
 
 use crate::tests::support::assert_further_options;
 
@@ -15,19 +15,19 @@ fn an_option_without_effect_is_one_error() {
             )],
         ),
         (
-            r#"mode = "inline", on_dead_letter = "stop", not_before = "header:due""#,
+            r#"mode = "inline", after_dead_letter = "block", not_before = "header:due""#,
             &[(
-                "`on_dead_letter` has no effect on an inline handler",
-                r#"write `mode = "stored"`, or remove `on_dead_letter`"#,
-                "on_dead_letter",
+                "`after_dead_letter` has no effect on an inline handler",
+                r#"write `mode = "stored"`, or remove `after_dead_letter`"#,
+                "after_dead_letter",
             )],
         ),
         (
-            r#"mode = "stored", on_dead_letter = "continue""#,
+            r#"mode = "stored", after_dead_letter = "continue""#,
             &[(
-                "`on_dead_letter` has no effect without `order_by`: no message waits for another",
-                r#"add `order_by = "payload:/account"`, or remove `on_dead_letter`"#,
-                "on_dead_letter",
+                "`after_dead_letter` has no effect without `order_by`: no message waits for another",
+                r#"add `order_by = "payload:/account"`, or remove `after_dead_letter`"#,
+                "after_dead_letter",
             )],
         ),
         // A misspelled option is not also reported as missing.
@@ -36,7 +36,7 @@ fn an_option_without_effect_is_one_error() {
             &[("unknown option `mod`", "did you mean `mode`?", "mod")],
         ),
         (
-            r#"mode = "stored", orderby = "key", on_dead_letter = "stop""#,
+            r#"mode = "stored", orderby = "key", after_dead_letter = "block""#,
             &[(
                 "unknown option `orderby`",
                 "did you mean `order_by`?",

@@ -107,10 +107,10 @@ fn durations_are_bounded() {
         r#"for example, `timeout = "30s"`"#,
     );
     assert_strings(
-        "retry(first = $)",
+        "retry(first_delay = $)",
         &["0s", "25h"],
-        "`first` must be above zero and at most `24h`, found `$`",
-        r#"for example, `first = "200ms"`"#,
+        "`first_delay` must be above zero and at most `24h`, found `$`",
+        r#"for example, `first_delay = "200ms"`"#,
     );
     assert_strings(
         "batch(max = 5, linger = $)",
@@ -122,16 +122,16 @@ fn durations_are_bounded() {
 
 #[test]
 fn the_first_delay_is_at_most_the_maximum() {
-    assert_further_options(&[(r#"retry(max_delay = "24h", first = "24h",)"#, &[])]);
+    assert_further_options(&[(r#"retry(max_delay = "24h", first_delay = "24h",)"#, &[])]);
     assert_strings(
-        r#"retry(first = $, max_delay = "300s")"#,
+        r#"retry(first_delay = $, max_delay = "300s")"#,
         &["10m"],
         "the first delay of `10m` is longer than the maximum, `300s`",
-        r#"write `max_delay = "10m"`, or a shorter `first`"#,
+        r#"write `max_delay = "10m"`, or a shorter `first_delay`"#,
     );
     // An invalid delay is not compared with the other one.
     assert_strings(
-        r#"retry(first = "10m", max_delay = $)"#,
+        r#"retry(first_delay = "10m", max_delay = $)"#,
         &["0s", "25h"],
         "`max_delay` must be above zero and at most `24h`, found `$`",
         r#"for example, `max_delay = "5m"`"#,
@@ -185,10 +185,10 @@ fn an_unknown_choice_gets_the_list_of_choices() {
         r#"write one of `"inline"`, `"stored"`"#,
     );
     assert_strings(
-        "on_dead_letter = $",
+        "after_dead_letter = $",
         &["skip"],
-        "`on_dead_letter` cannot be `$`",
-        r#"write one of `"stop"`, `"continue"`"#,
+        "`after_dead_letter` cannot be `$`",
+        r#"write one of `"block"`, `"continue"`"#,
     );
 }
 

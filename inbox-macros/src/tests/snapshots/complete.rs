@@ -1,8 +1,8 @@
 /* #[deprecated]
 #[inbox_handler(
     consumer = "billing", on = ["OrderPlaced", "OrderChanged"], from = "orders", id = "header:x-event-id",
-    timeout = "2m", max_attempts = 3, retry(first = "200ms", max_delay = "5m"), isolation = "serializable",
-    order_by = "payload:/account", messages_per_transaction = 16, mode = "stored", on_dead_letter = "continue",
+    timeout = "2m", max_attempts = 3, retry(first_delay = "200ms", max_delay = "5m"), isolation = "serializable",
+    order_by = "payload:/account", messages_per_transaction = 16, mode = "stored", after_dead_letter = "continue",
     not_before = "header:x-due", created_at = "id", crate = crate::facade
 )]
 #[cfg(unix)]
@@ -46,14 +46,14 @@ const _: () = {
                     .max_attempts(3u32)
                     .retry(
                         __inbox::__private::RetryDelays::new()
-                            .first(::core::time::Duration::from_millis(200u64))
+                            .first_delay(::core::time::Duration::from_millis(200u64))
                             .max_delay(::core::time::Duration::from_millis(300000u64)),
                     )
                     .isolation(__inbox::__private::Isolation::Serializable)
                     .order_by(const { &__inbox::__private::Place::payload("/account") })
                     .messages_per_transaction(16)
                     .mode(__inbox::__private::Mode::Stored)
-                    .on_dead_letter(__inbox::__private::OnDeadLetter::Continue)
+                    .after_dead_letter(__inbox::__private::AfterDeadLetter::Continue)
                     .not_before(const { &__inbox::__private::Place::header("x-due") }),
                 &[
                     <State<Rates> as __inbox::__private::FromDelivery>::requirements,

@@ -100,8 +100,8 @@ async fn each_mistake_is_one_problem() {
             one_source(&[spec().not_before(const { &Place::header("due") })]),
             "not_before",
         ),
-        (retrying(delays.first(seconds(301))), "301s"),
-        (retrying(delays.first(seconds(0))), "0ns"),
+        (retrying(delays.first_delay(seconds(301))), "301s"),
+        (retrying(delays.first_delay(seconds(0))), "0ns"),
         (retrying(delays.max_delay(seconds(1) / 2)), "500ms"),
         (retrying(delays.max_delay(seconds(90_000))), "90000s"),
         (ids_from(&[]), "at least one place"),
@@ -198,7 +198,7 @@ async fn correct_configurations_have_no_problems() {
     );
     for builder in [
         one_source(&[spec().on(&["A"]), spec().on(&["B"]), stock]),
-        retrying(RetryDelays::new().first(long).max_delay(long)),
+        retrying(RetryDelays::new().first_delay(long).max_delay(long)),
         two_sources(&[spec()]).shared_id_space(["eu", "us"]),
         builder(&[], &[spec()])
             .source("eu", queue().id_scope("eu"))

@@ -29,7 +29,7 @@ on_each_database_tiered!(
         script.play(&id, tx).await
     }
 
-    #[inbox_handler(consumer = "billing", max_attempts = 5, retry(first = "200ms"))]
+    #[inbox_handler(consumer = "billing", max_attempts = 5, retry(first_delay = "200ms"))]
     async fn charge_with_delays(
         order: OrderPlaced,
         tx: &mut Tx<Db>,

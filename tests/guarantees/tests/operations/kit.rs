@@ -164,7 +164,7 @@ on_each_database_tiered!(
         consumer = "billing",
         mode = "stored",
         order_by = "payload:/account",
-        retry(first = "10m", max_delay = "10m")
+        retry(first_delay = "10m", max_delay = "10m")
     )]
     async fn third_time(
         order: OrderPlaced,

@@ -28,9 +28,9 @@ async fn overrides_replace_the_timeout_attempts_and_backoff_of_the_attribute() {
         hang::handler()
             .timeout(Duration::from_millis(7))
             .max_attempts(2)
-            .retry(RetryDelays::new().first(4 * HOUR))
+            .retry(RetryDelays::new().first_delay(4 * HOUR))
     };
-    let billing = json!({ "timeout": "7ms", "max_attempts": 2, "retry": { "first": "4h" } });
+    let billing = json!({ "timeout": "7ms", "max_attempts": 2, "retry": { "first_delay": "4h" } });
     let loaded = json!({ "consumers": { "billing": billing } });
     for is_loaded in [false, true] {
         let inbox = TestInbox::start(&sandbox.pool, |inbox| {
@@ -58,7 +58,7 @@ async fn build_reports_all_invalid_overrides_and_settings() {
     let settings = json!({
         "lease": "5ms",
         "sources": { "oders": { "redelivery_window": "1d" } },
-        "consumers": { "biling": { "timeout": "1s" }, "billing": { "max_attempts": 1001, "retry": { "first": "0s" } } },
+        "consumers": { "biling": { "timeout": "1s" }, "billing": { "max_attempts": 1001, "retry": { "first_delay": "0s" } } },
     });
     let builder = sandbox
         .builder()

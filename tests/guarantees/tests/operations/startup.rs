@@ -184,7 +184,7 @@ on_each_database_tiered!(
         Ok(())
     }
 
-    #[inbox_handler(consumer = "elsewhere", from = "oders", retry(first = "2s"))]
+    #[inbox_handler(consumer = "elsewhere", from = "oders", retry(first_delay = "2s"))]
     async fn from_nowhere(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         Ok(())
     }

@@ -5,7 +5,7 @@ use inbox_guarantees::alerts::{until_cleared, until_raised};
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered};
 use inbox_runtime::AdminError;
 use inbox_runtime::admin::{Filter, OutboxState};
-use inbox_runtime::handler::OnDeadLetter;
+use inbox_runtime::handler::AfterDeadLetter;
 use inbox_runtime::monitor::{AlertKind, Condition};
 use inbox_runtime::outbox::RelayPolicy;
 use sqlx::Sqlite;
@@ -134,7 +134,7 @@ on_each_database_tiered!(
         );
         let policy = RelayPolicy::default()
             .unroutable_for(HOUR)
-            .on_dead_letter(OnDeadLetter::Continue);
+            .after_dead_letter(AfterDeadLetter::Continue);
         let running = producer.relay().relay_policy(policy).start().await;
         producer.until_rows(1, "unroutable_since IS NOT NULL").await;
         running.stop().await;

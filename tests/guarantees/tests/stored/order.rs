@@ -4,7 +4,7 @@ use inbox_guarantees::{
     BuilderExt as _, TestDatabase as _, on_each_database_tiered, on_each_server_tiered,
 };
 use inbox_runtime::admin::{Filter, ReplayRequest};
-use inbox_runtime::handler::{BatchLimits, Mode, OnDeadLetter};
+use inbox_runtime::handler::{AfterDeadLetter, BatchLimits, Mode};
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Place};
 
@@ -87,7 +87,7 @@ on_each_database_tiered!(
         let fleet = Fleet::<Db>::new().await;
         fleet.clerk.reject("a-2");
         let running = fleet
-            .inbox(ORDERED.on_dead_letter(OnDeadLetter::Continue))
+            .inbox(ORDERED.after_dead_letter(AfterDeadLetter::Continue))
             .start()
             .await;
         fleet.publish(&["a-1", "a-2", "a-3", "a-4"]);

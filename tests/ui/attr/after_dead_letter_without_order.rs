@@ -2,7 +2,7 @@ use fixtures::{OrderPlaced, Outcome};
 use inbox_core::{Tx, inbox_handler};
 use sqlx::Postgres;
 
-#[inbox_handler(consumer = "billing", mode = "stored", on_dead_letter = "continue")]
+#[inbox_handler(consumer = "billing", mode = "stored", after_dead_letter = "continue")]
 async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
     Ok(())
 }
