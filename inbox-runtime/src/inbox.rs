@@ -4,6 +4,7 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 
+use inbox_core::__private::ProcessOne;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -339,6 +340,15 @@ async fn joined<T: Default>(task: JoinHandle<T>) -> T {
         );
         T::default()
     })
+}
+
+impl<Db: InboxDatabase> ProcessOne for Inbox<Db> {
+    type Request = ProcessRequest;
+    type Processing = <Processor<Db> as ProcessOne>::Processing;
+
+    fn process_one<Named: 'static>(&self, request: ProcessRequest) -> Self::Processing {
+        self.processor.process_one::<Named>(request)
+    }
 }
 
 impl<Db: InboxDatabase> fmt::Debug for Inbox<Db> {

@@ -1,8 +1,10 @@
 //! Internals for the code that the attribute generates, and for `inbox-runtime`. Not covered by semantic versioning.
 
 mod call;
+mod process;
 
 pub use call::*;
+pub use process::ProcessOne;
 
 pub use crate::handler::{
     AfterDeadLetter, BatchLimits, CallError, FromBatch, FromDelivery, HandlerFn, HandlerOutcome,

@@ -1,6 +1,6 @@
 //! The options of a handler.
 
-use std::any::type_name;
+use std::any::{TypeId, type_name};
 use std::panic::Location;
 use std::time::Duration;
 
@@ -66,6 +66,9 @@ pub struct HandlerSpec {
     /// Whether the handler takes [`Steps`](crate::Steps) instead of a transaction. If so, it gets one message at a
     /// time.
     pub has_steps: bool,
+    /// The type that the attribute generated, by which `name::process` finds the handler. Names need not be unique.
+    #[doc(hidden)]
+    pub companion: Option<TypeId>,
 }
 
 impl HandlerSpec {
@@ -94,6 +97,7 @@ impl HandlerSpec {
             after_dead_letter: AfterDeadLetter::Block,
             not_before: None,
             has_steps: false,
+            companion: None,
         }
     }
 
@@ -101,8 +105,11 @@ impl HandlerSpec {
     #[doc(hidden)]
     #[must_use]
     #[track_caller]
-    pub fn of<Named>(consumer: &'static str) -> Self {
-        Self::new(consumer, type_name::<Named>())
+    pub fn of<Named: 'static>(consumer: &'static str) -> Self {
+        Self {
+            companion: Some(TypeId::of::<Named>()),
+            ..Self::new(consumer, type_name::<Named>())
+        }
     }
 
     /// Sets the message types that the handler accepts. Defaults to all types.

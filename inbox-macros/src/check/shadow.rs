@@ -70,6 +70,7 @@ fn mentions(tokens: TokenStream, name: &str) -> Vec<Mention> {
         ([.., "mod" | "struct" | "enum" | "type" | "as"], _) => Some(Mention::Declared),
         (before, _) if is_imported(before) => Some(Mention::Declared),
         ([.., "::" | "$"], _) | (_, [_, "::", "handler" | "<", ..] | [_, "!", ..]) => None,
+        (_, [_, "::", "process", "", ..]) => None,
         (_, [_, "::", ..]) => Some(Mention::Root),
         _ => Some(Mention::Alone),
     };

@@ -1,5 +1,5 @@
-//! The companion type, which has the function's name and provides `handler()`. It lives in the type namespace, so one
-//! `use` imports both and the function stays callable.
+//! The companion type, which has the function's name and provides `handler()` and `process(..)`. It lives in the type
+//! namespace, so one `use` imports both and the function stays callable.
 
 use crate::parse::Root;
 use proc_macro2::{Span, TokenStream};
@@ -36,6 +36,29 @@ pub(crate) fn beside(cfgs: &[Attribute], root: &Root, generated: &TokenStream) -
 /// Returns `handler` with the span of the function's name, so that "go to definition" leads only to the function.
 pub(crate) fn constructor(name: &Ident) -> Ident {
     Ident::new("handler", name.span())
+}
+
+/// Generates the wrapper that runs one handler.
+///
+/// It mentions neither the function nor its types. A wrong type is therefore not reported again here, and a handler that
+/// is never registered stays unused. An `allow(dead_code)` is not needed, because the tokens are marked as generated.
+pub(crate) fn wrapper(name: &Ident, root: &Root) -> TokenStream {
+    let place = generated(name);
+    let at = root.at(place);
+    // Like the constructor's, this span makes "go to definition" lead to the function.
+    let process = Ident::new("process", name.span());
+    quote_spanned! {place=>
+        /// Runs this handler for one message, unless it is a duplicate, and returns the outcome.
+        ///
+        /// Other consumers do not run, so use `Inbox::process` in a consumer loop. Returns an error and writes nothing
+        /// if the handler is unregistered or stored, or if its `on` or `from` does not match.
+        pub fn #process<P: #at::__private::ProcessOne>(
+            __processor: &P,
+            __request: impl ::core::convert::Into<P::Request>,
+        ) -> P::Processing {
+            __processor.process_one::<Self>(__request.into())
+        }
+    }
 }
 
 /// Returns the name's span marked as generated, so that an unused handler is reported only for the function.

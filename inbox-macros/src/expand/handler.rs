@@ -25,6 +25,7 @@ use syn::Token;
 ///             ),
 ///         )
 ///     }
+///     pub fn process<P: ProcessOne>(..) -> P::Processing { .. }
 /// }
 /// ```
 pub(crate) fn handler(handler: &Handler<'_>, root: &Root) -> TokenStream {
@@ -92,6 +93,7 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
     // parameter after the function's name and after `impl`, so both need the same span.
     let keyword = quote_spanned!(name.span()=> impl);
     let constructor = companion::constructor(name);
+    let wrapper = companion::wrapper(name, root);
     quote_spanned! {companion::generated(name)=>
         #(#allowed)*
         #named_alike
@@ -102,6 +104,7 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
             pub fn #constructor() -> #at::__private::HandlerFn<#database #close {
                 #made
             }
+            #wrapper
         }
     }
 }

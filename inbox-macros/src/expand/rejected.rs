@@ -1,4 +1,4 @@
-//! The expansion of an invalid handler: just enough code that registering it does not cause a second error.
+//! The expansion of an invalid handler: just enough code that using it does not cause a second error.
 
 use super::companion;
 use crate::parse::{HandlerFn, Root};
@@ -12,6 +12,7 @@ use quote::{quote, quote_spanned};
 /// struct charge {}
 /// impl charge {
 ///     pub fn handler() -> Rejected { Rejected::new() }
+///     pub fn process<P: ProcessOne>(..) -> P::Processing { .. }
 /// }
 /// ```
 pub(crate) fn rejected(function: &HandlerFn, root: &Root) -> TokenStream {
@@ -23,12 +24,14 @@ pub(crate) fn rejected(function: &HandlerFn, root: &Root) -> TokenStream {
     let companion = companion::declare(vis, name, &cfgs);
     let at = root.at(name.span());
     let constructor = companion::constructor(name);
+    let wrapper = companion::wrapper(name, root);
     let handler = quote_spanned! {companion::generated(name)=>
         impl #name {
             #[doc(hidden)]
             pub fn #constructor() -> #at::__private::Rejected {
                 #at::__private::Rejected::new()
             }
+            #wrapper
         }
     };
     let handler = companion::beside(&cfgs, root, &handler);

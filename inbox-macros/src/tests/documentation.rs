@@ -1,5 +1,6 @@
 //! Checks that the attribute's documentation matches the parser.
 
+use super::expansion::generated;
 use super::support::diagnostics;
 use crate::parse::options::OPTIONS;
 use std::path::Path;
@@ -36,6 +37,27 @@ fn the_documented_error_matches_the_macro_output() {
     };
     let shown = format!("error: {headline}\n       help: {help}\n");
     assert!(document().contains(&shown), "the error is:\n{shown}");
+}
+
+/// The documentation omits paths, doc comments and attributes, and breaks lines in other places.
+#[test]
+fn the_documented_expansion_matches_the_macro_output() {
+    let tokens = |code: &str| -> String {
+        let lines = code.lines().map(str::trim);
+        let code: String = lines
+            .filter(|line| !line.starts_with(['/', '#']))
+            .flat_map(str::split_whitespace)
+            .collect();
+        ["::inbox_core::__private::", "::core::convert::", "__", ","]
+            .iter()
+            .fold(code, |code, noise| code.replace(noise, ""))
+    };
+    let expansion = generated(
+        "#[inbox_handler(consumer = \"billing\")] \
+         pub async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), sqlx::Error> {}",
+    );
+    let is_shown = tokens(&document()).contains(&tokens(&expansion));
+    assert!(is_shown, "the expansion is:\n{expansion}");
 }
 
 fn document() -> String {

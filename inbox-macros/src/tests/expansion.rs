@@ -7,7 +7,7 @@ use proc_macro2::{Group, TokenStream, TokenTree};
 use std::path::Path;
 
 /// Returns the code generated after the user's item, which must come first and be unchanged.
-fn generated(source: &str) -> String {
+pub(super) fn generated(source: &str) -> String {
     let (args, item) = split(source);
     let expansion = stages::expand(args, item.clone(), Root::Crate("inbox_core"));
     let mut tokens = expansion.into_iter();
@@ -140,7 +140,7 @@ pub async fn charge(
     assert_snapshot("measured", source);
     let lines = generated(source).lines().count();
     assert!(
-        lines <= 36,
+        lines <= 46,
         "one handler expands to {lines} lines; every one is compiled once per handler"
     );
 }

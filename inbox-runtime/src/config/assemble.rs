@@ -170,7 +170,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     ));
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&dispatcher), routes.clone())),
-        processor: Processor::new(Arc::clone(&dispatcher), &routes),
+        processor: Processor::new(Arc::clone(&dispatcher), &routes, handlers.clone()),
         dispatcher,
         cx,
         receivers,

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
-use inbox_core::{Envelope, MessageId};
+use inbox_core::__private::ProcessOne;
+use inbox_core::{Envelope, HandlerSpec, MessageId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
@@ -18,6 +19,7 @@ use super::dispatcher::{Dispatcher, Identity};
 use super::job::Unrouted;
 use super::route::{Route, Subscriber};
 use super::routing::without_handler;
+use super::wrapper::{self, Only};
 use crate::backoff;
 use crate::context::{Context, SessionPurpose};
 use crate::db::{Content, FailureText, InboxDatabase, Received};
@@ -53,6 +55,7 @@ struct Shared<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     dispatcher: Arc<Dispatcher<Db>>,
     sources: Vec<Route<Db>>,
+    handlers: Vec<Arc<Registered<Db>>>,
     calls: TaskTracker,
     in_flight: InFlight,
     /// The failures that the database has not recorded, kept for the message's next call.
@@ -77,6 +80,7 @@ pub struct ProcessRequest {
     envelope: Envelope,
     source: Option<String>,
     is_redelivered: bool,
+    only: Option<Only>,
 }
 
 impl ProcessRequest {
@@ -86,6 +90,7 @@ impl ProcessRequest {
             envelope,
             source: None,
             is_redelivered: false,
+            only: None,
         }
     }
 
@@ -168,7 +173,7 @@ pub enum Outcome {
     Retry(Duration),
 }
 
-/// The error returned by [`Inbox::process`](crate::Inbox::process) if it cannot route a message.
+/// The error returned if [`Inbox::process`](crate::Inbox::process) or a handler's own `process` cannot route a message.
 ///
 /// No handler has run, and nothing was written.
 ///
@@ -210,15 +215,63 @@ pub enum ProcessError {
         /// The names that a request can use.
         known: String,
     },
+    /// A handler's own `process` was given an inbox with which it is not registered.
+    #[error(
+        "the handler `{handler}` is not registered with this inbox; pass its `handler()` to the builder's `register`"
+    )]
+    UnregisteredHandler {
+        /// The name of the handler.
+        handler: &'static str,
+    },
+    /// A handler's own `process` was given a message from a source that is not in its `from`.
+    #[error(
+        "the handler `{handler}` listens to {expected}, not to `{name}`; name the message's source with \
+         `ProcessRequest::new(envelope).source(..)`"
+    )]
+    WrongSource {
+        /// The name of the handler.
+        handler: &'static str,
+        /// The source of the request.
+        name: String,
+        /// The names in the handler's `from`.
+        expected: String,
+    },
+    /// A handler's own `process` was given a message whose type is not in its `on`.
+    #[error(
+        "the handler `{handler}` takes only {expected}, but the message has {}; use `Inbox::process` to choose the \
+         handlers by type",
+        found.as_ref().map_or_else(|| "no type".to_owned(), |name| format!("the type {name:?}"))
+    )]
+    WrongType {
+        /// The name of the handler.
+        handler: &'static str,
+        /// The type of the message, if it has one.
+        found: Option<String>,
+        /// The types in the handler's `on`.
+        expected: String,
+    },
+    /// A handler's own `process` was given a message that the source's transform rejects.
+    #[error(
+        "the message cannot be transformed: {reason}; use `Inbox::process` to dead-letter such messages"
+    )]
+    Untransformed {
+        /// The error of the transform.
+        reason: String,
+    },
 }
 
 impl<Db: InboxDatabase> Processor<Db> {
-    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>, routes: &[Route<Db>]) -> Self {
+    pub(crate) fn new(
+        dispatcher: Arc<Dispatcher<Db>>,
+        routes: &[Route<Db>],
+        handlers: Vec<Arc<Registered<Db>>>,
+    ) -> Self {
         let sources = routes.iter().filter(|route| !route.has_clients());
         Self(Arc::new(Shared {
             cx: Arc::clone(&dispatcher.cx),
             dispatcher,
             sources: sources.cloned().collect(),
+            handlers,
             calls: TaskTracker::new(),
             in_flight: InFlight::default(),
             histories: Mutex::default(),
@@ -272,13 +325,28 @@ impl<Db: InboxDatabase> Processor<Db> {
     }
 }
 
+impl<Db: InboxDatabase> ProcessOne for Processor<Db> {
+    type Request = ProcessRequest;
+    type Processing = BoxFuture<'static, Result<Outcome, ProcessError>>;
+
+    fn process_one<Named: 'static>(&self, mut request: ProcessRequest) -> Self::Processing {
+        request.only = Some(Only::of::<Named>());
+        let processor = self.clone();
+        Box::pin(async move { processor.process(request).await })
+    }
+}
+
 impl<Db: InboxDatabase> Shared<Db> {
     async fn process(&self, request: ProcessRequest) -> Result<Outcome, ProcessError> {
         let route = self.route(request.source.as_deref())?;
+        let only = request
+            .only
+            .map(|only| only.find(&self.handlers, &route.source));
+        let only = only.transpose()?;
         let mut received = Received::new(request.envelope);
         let (subscribers, unrouted) = match route.format.apply(&self.cx, &mut received).await {
             Ok(()) => {
-                let subscribers = Self::subscribers(route, received.envelope())?;
+                let subscribers = Self::subscribers(route, received.envelope(), only)?;
                 let unrouted = subscribers
                     .is_empty()
                     .then(|| without_handler(route, received.envelope()));
@@ -286,6 +354,10 @@ impl<Db: InboxDatabase> Shared<Db> {
             }
             Err(error) => match error.postpone(&self.cx, &route.source, None) {
                 Some(delay) => return Ok(Outcome::Retry(delay)),
+                None if only.is_some() => {
+                    let reason = error.text().to_owned();
+                    return Err(ProcessError::Untransformed { reason });
+                }
                 None => (Vec::new(), Some(Unrouted::Untransformed(Box::new(error)))),
             },
         };
@@ -361,15 +433,22 @@ impl<Db: InboxDatabase> Shared<Db> {
         })
     }
 
-    /// Returns the handlers that take a message.
+    /// Returns the handlers that take a message, or `only` one of them.
     fn subscribers<'r>(
         route: &'r Route<Db>,
         envelope: &Envelope,
+        only: Option<&HandlerSpec>,
     ) -> Result<Vec<&'r Subscriber<Db>>, ProcessError> {
         let type_name = envelope.type_name();
+        if let Some(only) = only {
+            wrapper::check_type(only, type_name.as_deref())?;
+        }
         let mut subscribers = Vec::new();
         for subscriber in route.subscribers_of(type_name.as_deref()) {
             let spec = &subscriber.handler.spec;
+            if only.is_some_and(|only| only.companion != spec.companion) {
+                continue;
+            }
             if spec.is_stored() {
                 return Err(ProcessError::StoredHandler { handler: spec.name });
             }

@@ -10,8 +10,8 @@
 //! A delivery that runs no handler skips the queue. Routing acks it if its type is ignored, and otherwise sends it to
 //! `stored/store.rs`.
 //!
-//! `direct.rs` is the path without a broker, a queue or an ack. `request.rs` replies to peers that wait, and
-//! `wait.rs` decides where a retry waits.
+//! `direct.rs` is the path without a broker, a queue or an ack, which `wrapper.rs` narrows to one handler. `request.rs`
+//! replies to peers that wait, and `wait.rs` decides where a retry waits.
 
 mod admission;
 mod backlog;
@@ -38,6 +38,7 @@ mod settle;
 mod source_checks;
 mod wait;
 mod worker;
+mod wrapper;
 
 pub(crate) use backlog::{Backlog, DueRows, LaneBacklog};
 pub(crate) use breaker::Breaker;

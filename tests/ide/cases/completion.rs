@@ -112,7 +112,7 @@ fn register() {
     charge::$0
 }
 "#,
-        offered: &["handler"],
+        offered: &["handler", "process"],
     },
     Completion {
         name: "the handler of a rejected function",
@@ -126,7 +126,7 @@ fn register() {
     charge::$0
 }
 "#,
-        offered: &["handler"],
+        offered: &["handler", "process"],
     },
     Completion {
         name: "what a direct call returns",

@@ -13,4 +13,8 @@ fn register(pool: PgPool) {
     let _inbox = Inbox::builder(pool).register(charge::handler());
 }
 
+async fn process(inbox: Inbox<Postgres>, envelope: inbox_runtime::Envelope) {
+    let _outcome = charge::process(&inbox, envelope).await;
+}
+
 fn main() {}

@@ -35,6 +35,8 @@ mod tenant_recipes;
 mod tenants;
 #[cfg(feature = "servers")]
 mod ticks;
+#[cfg(feature = "servers")]
+mod wrapper;
 
 #[cfg(feature = "servers")]
 mod slow {
