@@ -1,9 +1,11 @@
 //! Internals for the code that the attribute generates, and for `inbox-runtime`. Not covered by semantic versioning.
 
 mod call;
+mod constants;
 mod process;
 
 pub use call::*;
+pub use constants::{Names, consumer_name};
 pub use process::ProcessOne;
 
 pub use crate::handler::{

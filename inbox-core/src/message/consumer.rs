@@ -28,26 +28,32 @@ impl ConsumerName {
     ///
     /// Returns an error if the name is empty or too long, or contains a character that is not allowed.
     pub fn new(name: &str) -> Result<Self, InvalidConsumerName> {
-        let problem = if name.is_empty() {
-            Some("it is empty".to_owned())
-        } else if name.len() > Self::MAX_BYTES {
-            Some(format!(
-                "it has {} bytes, at most {} are allowed",
-                name.len(),
-                Self::MAX_BYTES
-            ))
-        } else {
-            name.chars()
-                .find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.')))
-                .map(|c| format!("it contains {c:?}; use ASCII letters, digits, `_`, `-`, `.`"))
-        };
-        match problem {
-            None => Ok(Self(name.into())),
-            Some(problem) => Err(InvalidConsumerName {
-                name: name.to_owned(),
-                problem,
-            }),
+        if Self::is_valid(name) {
+            return Ok(Self(name.into()));
         }
+        let offender = name.chars().find(|c| !is_allowed(*c));
+        let problem = match (offender, name.len()) {
+            (Some(c), _) => format!("it contains {c:?}; use ASCII letters, digits, `_`, `-`, `.`"),
+            (None, 0) => "it is empty".to_owned(),
+            (None, bytes) => format!(
+                "it has {bytes} bytes, at most {} are allowed",
+                Self::MAX_BYTES
+            ),
+        };
+        Err(InvalidConsumerName {
+            name: name.to_owned(),
+            problem,
+        })
+    }
+
+    pub(crate) const fn is_valid(name: &str) -> bool {
+        let mut rest = name.as_bytes();
+        while let [byte, tail @ ..] = rest
+            && is_allowed(*byte as char)
+        {
+            rest = tail;
+        }
+        rest.is_empty() && !name.is_empty() && name.len() <= Self::MAX_BYTES
     }
 
     /// Returns the name as a string slice.
@@ -55,6 +61,10 @@ impl ConsumerName {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+const fn is_allowed(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.')
 }
 
 impl fmt::Debug for ConsumerName {

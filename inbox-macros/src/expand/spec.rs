@@ -1,30 +1,27 @@
 //! Generates the `HandlerSpec` from the attribute's options.
 
 use crate::parse::{
-    AfterDeadLetter, Args, CreatedAt, IdFrom, Isolation, Mode, OrderBy, Place, Root,
+    AfterDeadLetter, Args, Consumer, CreatedAt, IdFrom, Isolation, Mode, Names, OrderBy, Place,
+    Root,
 };
 use proc_macro2::{Ident, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use std::time::Duration;
+use syn::spanned::Spanned as _;
 
 /// Output: `HandlerSpec::of::<Self>("billing").on(&["OrderPlaced"])`
 pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
     // The spec records its caller's line, which must be the function's.
     let place = name.span();
-    let root = root.at(place);
     // Only an invalid attribute has no consumer. The placeholder lets the compiler report type errors as well.
     let consumer = args
         .consumer
         .as_ref()
-        .map_or_else(|| quote!("rejected"), ToTokens::to_token_stream);
-    let on = args
-        .on
-        .as_ref()
-        .map(|names| quote_spanned!(place=> .on(&[#(#names),*])));
-    let from = args
-        .from
-        .as_ref()
-        .map(|names| quote_spanned!(place=> .from(&[#(#names),*])));
+        .map_or_else(|| quote!("rejected"), |it| consumer(it, root));
+    let [on, from] = [&args.on, &args.from].map(|it| it.as_ref().map(|it| names(it, root, place)));
+    let on = on.map(|names| quote_spanned!(place=> .on(#names)));
+    let from = from.map(|names| quote_spanned!(place=> .from(#names)));
+    let root = root.at(place);
     let id = args.id.as_ref().and_then(|id| {
         let variant = match id {
             IdFrom::MessageId => return None,
@@ -78,6 +75,35 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
     quote_spanned! {place=>
         #root::__private::HandlerSpec::of::<Self>(#consumer)
         #on #from #id #created_at #timeout #max_attempts #retry #isolation #order_by #batch #shared #stored
+    }
+}
+
+/// Output for a constant: `{ const __CONSUMER: &str = consumer_name(BILLING); __CONSUMER }`
+fn consumer(consumer: &Consumer, root: &Root) -> TokenStream {
+    let constant = match consumer {
+        Consumer::Literal(name) => return name.to_token_stream(),
+        Consumer::Constant(constant) => constant,
+    };
+    let place = constant.span();
+    let root = root.at(place);
+    let checked = quote_spanned!(place=> #root::__private::consumer_name(#constant));
+    // Unlike a `const` block, an item is also evaluated by `cargo check`.
+    quote!({
+        const __CONSUMER: &::core::primitive::str = #checked;
+        __CONSUMER
+    })
+}
+
+/// Output: `&["OrderPlaced"]`, `const { &[PLACED, "OrderChanged"] }` or `Names::names(const { &PLACED })`
+fn names(names: &Names, root: &Root, place: Span) -> TokenStream {
+    match names {
+        Names::Literals(names) => quote_spanned!(place=> &[#(#names),*]),
+        Names::List(list) => quote_spanned!(place=> const { &#list }),
+        Names::Constant(constant) => {
+            let place = constant.span();
+            let root = root.at(place);
+            quote_spanned!(place=> #root::__private::Names::names(const { &#constant }))
+        }
     }
 }
 

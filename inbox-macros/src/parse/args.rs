@@ -6,12 +6,13 @@ use super::reader::{self, SeenOptions, Target};
 use super::retry::Retry;
 use super::unknown;
 use super::values::{
-    consumer,
+    consumer::{self, Consumer},
     created_at::CreatedAt,
     duration,
     id::IdFrom,
     isolation::Isolation,
-    names, number,
+    names::{self, Names},
+    number,
     order::OrderBy,
     place::Place,
     root::Root,
@@ -20,16 +21,16 @@ use super::values::{
 use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Ident, TokenStream};
 use std::time::Duration;
+use syn::Expr;
 use syn::ext::IdentExt;
 use syn::parse::ParseStream;
-use syn::{Expr, LitStr};
 
 /// The options that were given with valid values.
 #[derive(Default)]
 pub(crate) struct Args {
-    pub(crate) consumer: Option<LitStr>,
-    pub(crate) on: Option<Vec<LitStr>>,
-    pub(crate) from: Option<Vec<LitStr>>,
+    pub(crate) consumer: Option<Consumer>,
+    pub(crate) on: Option<Names>,
+    pub(crate) from: Option<Names>,
     pub(crate) id: Option<IdFrom>,
     pub(crate) created_at: Option<CreatedAt>,
     pub(crate) timeout: Option<Duration>,

@@ -48,6 +48,15 @@ pub async fn empty(_order: Order, _tx: &mut Tx<Postgres>) -> Result<(), HandlerE
     Ok(())
 }
 
+/// A name.
+pub const NAME: &str = "name";
+
+/// Constants.
+#[inbox_handler(consumer = NAME, on = NAME, from = [NAME, "orders"])]
+pub async fn constants(_order: Order, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
 /// An early return.
 #[inbox_handler(consumer = "early", on = ["OrderPlaced", "OrderChanged"], from = "orders", timeout = "5s", max_attempts = 3, retry(first_delay = "1s", max_delay = "5m"))]
 pub async fn early_return(order: Order, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {

@@ -6,6 +6,7 @@
 mod aliased_types;
 mod batches;
 mod cfg_off;
+mod constants;
 mod deny_lints;
 mod deprecated_handler;
 mod direct_call;

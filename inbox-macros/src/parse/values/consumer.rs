@@ -8,8 +8,15 @@ use syn::{Expr, LitStr};
 /// The width of the column.
 const MAX_CHARS: usize = 128;
 
-pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnostic> {
-    let text = literal::string(option, value)?;
+pub(crate) enum Consumer {
+    Literal(LitStr),
+    Constant(Box<Expr>),
+}
+
+pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Consumer, Diagnostic> {
+    let Some(text) = literal::string_or_constant(option, value)? else {
+        return Ok(Consumer::Constant(Box::new(value.clone())));
+    };
     let name = text.value();
     let pick = r#"pick a stable name such as `"billing"`; messages are deduplicated per consumer"#;
     let diagnostic = if name.is_empty() {
@@ -28,7 +35,7 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnost
         )
         .help("shorten it")
     } else {
-        return Ok(text);
+        return Ok(Consumer::Literal(text));
     };
     Err(diagnostic)
 }

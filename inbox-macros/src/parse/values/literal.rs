@@ -29,6 +29,22 @@ pub(crate) fn string(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagno
     }
 }
 
+/// Reads a string literal, or returns `None` for an expression that may be a constant, which the compiler checks.
+pub(super) fn string_or_constant(
+    option: &AttrOption,
+    value: &Expr,
+) -> Result<Option<LitStr>, Diagnostic> {
+    match peel(value) {
+        Expr::Path(_) | Expr::Field(_) | Expr::Macro(_) | Expr::Call(_) | Expr::MethodCall(_) => {
+            Ok(None)
+        }
+        _ => string(option, value).map(Some).map_err(|_| {
+            let headline = format!("`{}` takes a string literal or a constant", option.name);
+            Diagnostic::new(value, headline).help(option.hint())
+        }),
+    }
+}
+
 /// Reads a string that names one of a few values.
 ///
 /// The error lists them all, because the nearest spelling can mean something else.

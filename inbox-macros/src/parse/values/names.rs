@@ -3,11 +3,22 @@
 use super::literal;
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
-use syn::{Expr, LitStr};
+use syn::{Expr, ExprArray, LitStr};
 
-pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Diagnostic> {
+pub(crate) enum Names {
+    Literals(Vec<LitStr>),
+    /// A list that contains a constant.
+    List(ExprArray),
+    /// A constant, whose type decides whether it is one name or a list.
+    Constant(Box<Expr>),
+}
+
+pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Names, Diagnostic> {
     let Expr::Array(list) = literal::peel(value) else {
-        return Ok(vec![name(option, value)?]);
+        return Ok(match name(option, value)? {
+            Some(name) => Names::Literals(vec![name]),
+            None => Names::Constant(Box::new(value.clone())),
+        });
     };
     if list.elems.is_empty() {
         return Err(
@@ -19,7 +30,9 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Dia
     }
     let mut names: Vec<LitStr> = Vec::with_capacity(list.elems.len());
     for element in &list.elems {
-        let name = name(option, element)?;
+        let Some(name) = name(option, element)? else {
+            continue;
+        };
         if names.iter().any(|earlier| earlier.value() == name.value()) {
             let text = name.value();
             return Err(Diagnostic::new(
@@ -30,11 +43,17 @@ pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Vec<LitStr>, Dia
         }
         names.push(name);
     }
-    Ok(names)
+    Ok(match names.len() == list.elems.len() {
+        true => Names::Literals(names),
+        false => Names::List(list.clone()),
+    })
 }
 
-fn name(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnostic> {
-    let text = literal::string(option, value)?;
+/// Checks a literal. Returns `None` for a constant, whose value `build()` checks.
+fn name(option: &AttrOption, value: &Expr) -> Result<Option<LitStr>, Diagnostic> {
+    let Some(text) = literal::string_or_constant(option, value)? else {
+        return Ok(None);
+    };
     let name = text.value();
     let trimmed = name.trim();
     if trimmed.is_empty() {
@@ -71,5 +90,5 @@ fn name(option: &AttrOption, value: &Expr) -> Result<LitStr, Diagnostic> {
         )
         .help(remedy));
     }
-    Ok(text)
+    Ok(Some(text))
 }

@@ -13,17 +13,15 @@ fn a_string_is_a_plain_literal() {
             r#"b"A""#,
             r#"c"A""#,
             r#""A"s"#,
-            "OrderPlaced",
             r#"("A", "B")"#,
-            r#"concat!("a", "b")"#,
         ],
-        "`on` takes a string literal",
+        "`on` takes a string literal or a constant",
         r#"for example, `on = "OrderPlaced"`"#,
     );
     assert_values(
         r#"on = ["A", $]"#,
-        &["1", "events::B"],
-        "`on` takes a string literal",
+        &["1", r#"["B"]"#],
+        "`on` takes a string literal or a constant",
         r#"for example, `on = "OrderPlaced"`"#,
     );
     assert_values(

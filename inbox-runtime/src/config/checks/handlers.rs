@@ -102,6 +102,14 @@ fn handler_problems<Db: InboxDatabase>(
                 .to_owned(),
         );
     }
+    // The attribute makes the same checks, but it does not see the values of constants.
+    for name in spec.on {
+        if name.is_empty() || name.trim() != *name || name.contains('*') {
+            problems.push(format!(
+                "its `on` has {name:?}; list at least one whole message type, without `*` or surrounding white space"
+            ));
+        }
+    }
     for from in spec.from {
         if !config.has_source(from) {
             problems.push(format!(

@@ -88,6 +88,8 @@ async fn each_mistake_is_one_problem() {
     for (builder, says) in [
         (one_source(&[spec(), spec().on(&["A"])]), "two handlers"),
         (one_source(&[stock, spec().from(&["oders"])]), "`oders`"),
+        (one_source(&[spec().on(&[""])]), "its `on` has \"\""),
+        (one_source(&[spec().on(&["order.*"])]), "whole message type"),
         (
             one_source(&[spec().isolation(Isolation::Serializable)]),
             "serializable",
