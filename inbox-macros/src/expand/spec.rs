@@ -1,9 +1,6 @@
 //! Generates the `HandlerSpec` from the attribute's options.
 
-use crate::parse::{
-    AfterDeadLetter, Args, Consumer, CreatedAt, IdFrom, Isolation, Mode, Names, OrderBy, Place,
-    Root,
-};
+use crate::parse::{AfterDeadLetter, Args, Consumer, Isolation, Mode, Names, Place, Root};
 use proc_macro2::{Ident, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use std::time::Duration;
@@ -22,18 +19,8 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
     let on = on.map(|names| quote_spanned!(place=> .on(#names)));
     let from = from.map(|names| quote_spanned!(place=> .from(#names)));
     let root = root.at(place);
-    let id = args.id.as_ref().and_then(|id| {
-        let variant = match id {
-            IdFrom::MessageId => return None,
-            IdFrom::CloudEvents => quote_spanned!(place=> CloudEventId),
-            IdFrom::At(at) => variant(at, place),
-        };
-        Some(quote_spanned!(place=> .id(const { &#root::__private::Place::#variant })))
-    });
-    let created_at = args
-        .created_at
-        .as_ref()
-        .map(|from| created_at(from, &root, place));
+    let id = set_place("id", args.id.as_ref(), &root, place);
+    let created_at = set_place("created_at", args.created_at.as_ref(), &root, place);
     let timeout = set_duration("timeout", args.timeout, place);
     let max_attempts = args
         .max_attempts
@@ -51,13 +38,7 @@ pub(crate) fn of(name: &Ident, args: &Args, root: &Root) -> TokenStream {
         };
         quote_spanned!(place=> .isolation(#root::__private::Isolation::#variant))
     });
-    let order_by = args.order_by.as_ref().map(|order_by| {
-        let variant = match order_by {
-            OrderBy::Key => quote_spanned!(place=> KeyProperty),
-            OrderBy::At(at) => variant(at, place),
-        };
-        quote_spanned!(place=> .order_by(const { &#root::__private::Place::#variant }))
-    });
+    let order_by = set_place("order_by", args.order_by.as_ref(), &root, place);
     let shared = args.messages_per_transaction.map(|messages| {
         let messages = Literal::u32_unsuffixed(messages);
         quote_spanned!(place=> .messages_per_transaction(#messages))
@@ -107,16 +88,6 @@ fn names(names: &Names, root: &Root, place: Span) -> TokenStream {
     }
 }
 
-/// Output: `.created_at(const { &Place::TimeInId })`
-fn created_at(from: &CreatedAt, root: &impl ToTokens, place: Span) -> TokenStream {
-    let variant = match from {
-        CreatedAt::Id => quote_spanned!(place=> TimeInId),
-        CreatedAt::CloudEvents => quote_spanned!(place=> CloudEventTime),
-        CreatedAt::At(at) => variant(at, place),
-    };
-    quote_spanned!(place=> .created_at(const { &#root::__private::Place::#variant }))
-}
-
 /// Output: `.mode(Mode::Stored).not_before(const { &Place::header("x-not-before") })`
 fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
     let mode = args.mode.map(|mode| {
@@ -133,19 +104,44 @@ fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
         };
         quote_spanned!(place=> .after_dead_letter(#root::__private::AfterDeadLetter::#variant))
     });
-    let not_before = args.not_before.as_ref().map(|at| {
-        let variant = variant(at, place);
-        quote_spanned!(place=> .not_before(const { &#root::__private::Place::#variant }))
-    });
+    let not_before = set_place("not_before", args.not_before.as_ref(), root, place);
     quote!(#mode #after_dead_letter #not_before)
 }
 
-/// Generates the call of a constructor of `Place`, such as `header("x-id")`.
-fn variant(place: &Place, span: Span) -> TokenStream {
-    match place {
-        Place::Header(name) => quote_spanned!(span=> header(#name)),
-        Place::Payload(pointer) => quote_spanned!(span=> payload(#pointer)),
-    }
+/// Output: `.id(const { &Place::header("x-id") })`
+fn set_place(
+    setter: &str,
+    place: Option<&Place>,
+    root: &impl ToTokens,
+    span: Span,
+) -> Option<TokenStream> {
+    let value = place_value(place?, root, span);
+    let borrowed = match place? {
+        // A constant cannot hold the `Vec` of the parts.
+        Place::Parts(_) => quote!({
+            static __PLACE: ::std::sync::LazyLock<#root::__private::Place> = ::std::sync::LazyLock::new(|| #value);
+            &*__PLACE
+        }),
+        _ => quote_spanned!(span=> const { &#value }),
+    };
+    let setter = Ident::new(setter, span);
+    Some(quote_spanned!(span=> .#setter(#borrowed)))
+}
+
+/// Output: `Place::parts([Place::KeyProperty, Place::header("x-id")])`
+fn place_value(place: &Place, root: &impl ToTokens, span: Span) -> TokenStream {
+    let item = match place {
+        Place::Unit(variant) => Ident::new(variant, span).into_token_stream(),
+        Place::Named(constructor, name) => {
+            let constructor = Ident::new(constructor, span);
+            quote_spanned!(span=> #constructor(#name))
+        }
+        Place::Parts(parts) => {
+            let parts = parts.iter().map(|part| place_value(part, root, span));
+            quote_spanned!(span=> parts([#(#parts),*]))
+        }
+    };
+    quote_spanned!(span=> #root::__private::Place::#item)
 }
 
 /// Output: `.timeout(Duration::from_millis(30000))`

@@ -7,16 +7,13 @@ use super::retry::Retry;
 use super::unknown;
 use super::values::{
     consumer::{self, Consumer},
-    created_at::CreatedAt,
     duration,
-    id::IdFrom,
     isolation::Isolation,
     names::{self, Names},
     number,
-    order::OrderBy,
     place::Place,
     root::Root,
-    stored::{self, AfterDeadLetter, Mode},
+    stored::{AfterDeadLetter, Mode},
 };
 use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Ident, TokenStream};
@@ -31,13 +28,13 @@ pub(crate) struct Args {
     pub(crate) consumer: Option<Consumer>,
     pub(crate) on: Option<Names>,
     pub(crate) from: Option<Names>,
-    pub(crate) id: Option<IdFrom>,
-    pub(crate) created_at: Option<CreatedAt>,
+    pub(crate) id: Option<Place>,
+    pub(crate) created_at: Option<Place>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) max_attempts: Option<u32>,
     pub(crate) retry: Option<Retry>,
     pub(crate) isolation: Option<Isolation>,
-    pub(crate) order_by: Option<OrderBy>,
+    pub(crate) order_by: Option<Place>,
     /// Present even if its limits are wrong, because it decides the type of the first parameter.
     pub(crate) batch: Option<Batch>,
     /// Whether an unknown option is probably a misspelling of `batch`.
@@ -136,14 +133,14 @@ impl Target for Args {
             "consumer" => self.consumer = Some(consumer::read(option, value)?),
             "on" => self.on = Some(names::read(option, value)?),
             "from" => self.from = Some(names::read(option, value)?),
-            "id" => self.id = Some(IdFrom::read(option, value)?),
-            "created_at" => self.created_at = Some(CreatedAt::read(option, value)?),
+            "id" => self.id = Place::read_id(option, value)?,
+            "created_at" => self.created_at = Some(Place::read(option, value)?),
             "timeout" => self.timeout = Some(duration::read(option, value, "12h")?),
             "max_attempts" => {
                 self.max_attempts = Some(number::read(option, value, number::MAX_ATTEMPTS)?)
             }
             "isolation" => self.isolation = Some(Isolation::read(option, value)?),
-            "order_by" => self.order_by = Some(OrderBy::read(option, value)?),
+            "order_by" => self.order_by = Some(Place::read(option, value)?),
             "messages_per_transaction" => {
                 self.messages_per_transaction =
                     Some(number::read(option, value, number::MAX_MESSAGES)?)
@@ -152,7 +149,7 @@ impl Target for Args {
             "after_dead_letter" => {
                 self.after_dead_letter = Some(AfterDeadLetter::read(option, value)?)
             }
-            "not_before" => self.not_before = Some(stored::not_before(option, value)?),
+            "not_before" => self.not_before = Some(Place::read(option, value)?),
             _ => self.root = Some(Root::read(option, value)?),
         }
         self.keys.push(key.clone());

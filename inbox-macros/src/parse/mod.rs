@@ -14,11 +14,8 @@ pub(crate) use args::Args;
 pub(crate) use item::HandlerFn;
 pub(crate) use values::{
     consumer::Consumer,
-    created_at::CreatedAt,
-    id::IdFrom,
     isolation::Isolation,
     names::Names,
-    order::OrderBy,
     place::Place,
     root::Root,
     stored::{AfterDeadLetter, Mode},

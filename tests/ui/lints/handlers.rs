@@ -51,8 +51,8 @@ pub async fn empty(_order: Order, _tx: &mut Tx<Postgres>) -> Result<(), HandlerE
 /// A name.
 pub const NAME: &str = "name";
 
-/// Constants.
-#[inbox_handler(consumer = NAME, on = NAME, from = [NAME, "orders"])]
+/// Constants, and an id of several parts.
+#[inbox_handler(consumer = NAME, on = NAME, from = [NAME, "orders"], id = "(key|type)")]
 pub async fn constants(_order: Order, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
     Ok(())
 }

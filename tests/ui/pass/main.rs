@@ -24,6 +24,7 @@ mod options;
 mod other_attributes;
 mod other_crates;
 mod parameter_patterns;
+mod places;
 mod raw_identifiers;
 mod return_types;
 mod shadowed_names;

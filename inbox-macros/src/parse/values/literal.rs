@@ -54,22 +54,13 @@ pub(crate) fn choice<T: Copy>(
     choices: &[(&str, T)],
 ) -> Result<T, Diagnostic> {
     let text = string(option, value)?;
-    match choices.iter().find(|(name, _)| *name == text.value()) {
-        Some(&(_, choice)) => Ok(choice),
-        None => Err(unknown(option, &text).help(one_of(choices.iter().map(|&(name, _)| name)))),
+    if let Some(&(_, choice)) = choices.iter().find(|(name, _)| *name == text.value()) {
+        return Ok(choice);
     }
-}
-
-/// Reports a string that is not a value of the option.
-pub(super) fn unknown(option: &AttrOption, text: &LitStr) -> Diagnostic {
-    Diagnostic::new(
-        text,
-        format!("`{}` cannot be `{:?}`", option.name, text.value()),
-    )
-}
-
-/// Returns a help that lists the valid strings.
-pub(super) fn one_of<'v>(values: impl Iterator<Item = &'v str>) -> String {
-    let values: Vec<String> = values.map(|value| format!("`{value:?}`")).collect();
-    format!("write one of {}", values.join(", "))
+    let names: Vec<String> = choices
+        .iter()
+        .map(|(name, _)| format!("`{name:?}`"))
+        .collect();
+    let headline = format!("`{}` cannot be `{:?}`", option.name, text.value());
+    Err(Diagnostic::new(text, headline).help(format!("write one of {}", names.join(", "))))
 }

@@ -1,7 +1,6 @@
 //! The mode, and the options that only a stored handler has.
 
 use super::literal;
-use super::place::Place;
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
 use syn::Expr;
@@ -30,9 +29,4 @@ impl AfterDeadLetter {
         let choices = [("block", Self::Block), ("continue", Self::Continue)];
         literal::choice(option, value, &choices)
     }
-}
-
-/// Reads the location of a message's due time.
-pub(crate) fn not_before(option: &AttrOption, value: &Expr) -> Result<Place, Diagnostic> {
-    Place::read(option, &literal::string(option, value)?, &[])
 }

@@ -52,6 +52,7 @@ fn broker_assigned_values_are_rejected_as_ids() {
             "received_at",
             "it changes between deliveries",
         ),
+        ("type", "type", "it is not unique"),
         ("timestamp", "timestamp", "it is not unique"),
         ("correlation_id", "correlation_id", "it is not unique"),
     ] {

@@ -1,42 +1,61 @@
 //! Errors about the places that `id`, `created_at`, `order_by` and `not_before` read.
 
-use crate::tests::support::assert_strings;
+use crate::tests::support::{PRODUCER_ID, assert_strings};
+
+const FORMS: &str = r#"write `"header:NAME"`, `"payload:/json/pointer"`, or another place from the attribute's documentation"#;
 
 #[test]
-fn an_unknown_place_gets_the_list_of_forms() {
-    assert_strings(
-        "id = $",
-        &["", "header", "body:/id", "Header:x-id", "/order/id"],
-        "`id` cannot be `$`",
-        r#"write one of `"message_id"`, `"cloudevents"`, `"header:NAME"`, `"payload:/json/pointer"`"#,
-    );
-    assert_strings(
-        "created_at = $",
-        &["now"],
-        "`created_at` cannot be `$`",
-        r#"write one of `"id"`, `"cloudevents"`, `"header:NAME"`, `"payload:/json/pointer"`"#,
-    );
-    assert_strings(
-        "order_by = $",
-        &["account", "message_id"],
-        "`order_by` cannot be `$`",
-        r#"write one of `"key"`, `"header:NAME"`, `"payload:/json/pointer"`"#,
-    );
-    assert_strings(
-        "not_before = $",
-        &["5m"],
-        "`not_before` cannot be `$`",
-        r#"write one of `"header:NAME"`, `"payload:/json/pointer"`"#,
-    );
+fn a_place_that_the_option_cannot_read_gets_no_guess() {
+    for (option, values) in [
+        (
+            "id",
+            &[
+                "",
+                "payload",
+                "body:/id",
+                "Header:x-id",
+                "/order/id",
+                "message-id",
+                "id",
+            ][..],
+        ),
+        (
+            "created_at",
+            &["now", "payload_hash", "(key|type)", "header:a|header:b"],
+        ),
+        ("order_by", &["account", "message_id", "id"]),
+        ("not_before", &["5m", "id"]),
+    ] {
+        let headline = format!("`{option}` cannot be `$`");
+        assert_strings(&format!("{option} = $"), values, &headline, FORMS);
+    }
 }
 
 #[test]
-fn a_misspelled_keyword_gets_a_suggestion() {
+fn parts_are_checked() {
     assert_strings(
         "id = $",
-        &["mesage_id", "message-id", "MessageId"],
-        "`id` cannot be `$`",
-        r#"did you mean `"message_id"`?"#,
+        &[
+            "payload:/a|payload:/b",
+            "header:a | type",
+            "key|type",
+            "(key|type",
+        ],
+        "places that are joined with `|` need parentheses",
+        "write `(first|second)`; a message must have all of them",
+    );
+    assert_strings(
+        "id = $",
+        &["(key)", "(key|(type))"],
+        "parentheses need at least two places",
+        "remove them",
+    );
+    assert_strings("id = $", &["(key|)", "()"], r#"`id` cannot be `""`"#, FORMS);
+    assert_strings(
+        "id = $",
+        &["(key|header:date)"],
+        "`date` cannot identify a message: it is not unique",
+        PRODUCER_ID,
     );
 }
 
@@ -56,13 +75,7 @@ fn header_names_and_pointers_are_checked() {
     );
     assert_strings(
         "id = $",
-        &[
-            "payload:",
-            "payload:id",
-            "payload:$.id",
-            "payload:#/id",
-            "payload: /id",
-        ],
+        &["payload:id", "payload:$.id", "payload:#/id", "payload: /id"],
         "a JSON pointer starts with `/`",
         r#"write `id = "payload:/json/pointer"`"#,
     );
