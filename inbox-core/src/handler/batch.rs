@@ -213,7 +213,7 @@ impl<T: Message> SingleMessage for T {
     message = "`{Self}` is not available to a handler with `batch(..)`",
     label = "not for a batch",
     note = "a batch has no id, attempt or headers of its own: get the id from each message (`for order in &orders {{ order.id() }}`), and read other metadata in an `impl Message` for the message type",
-    note = "write `State<T>` for a value passed to the builder's `.state(..)`, or implement `FromBatch`"
+    note = "for a value passed to the builder's `.state(..)`, use the inbox's own `State<T>`, not axum's; for your own extractor, implement `FromBatch`"
 )]
 pub trait FromBatch: Sized {
     /// Declares the state that this extractor needs, so that `build()` can check for it. Called once, at startup.

@@ -36,7 +36,7 @@ use super::outcome::DecodeError;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the message of an inbox handler",
     label = "not decodable",
-    note = "the first parameter is decoded from the body of the message: its type needs `#[derive(serde::Deserialize)]`",
+    note = "the first parameter is decoded from the body of the message: for JSON, add `#[derive(serde::Deserialize)]`; for another format, take `RawBytes` or implement `Message`",
     note = "if `{Self}` is an extractor such as `State<T>`, move it after the transaction"
 )]
 pub trait Message: Sized {

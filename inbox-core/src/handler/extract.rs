@@ -30,7 +30,8 @@ use crate::message::{Envelope, Headers, MessageId, Tenant};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not available to inbox handlers",
     label = "not an extractor",
-    note = "write `State<{Self}>` for a value passed to the builder's `.state(..)`, or implement `FromDelivery`",
+    note = "for a value passed to the builder's `.state(..)`, use the inbox's own `State<T>`, not axum's; for a part of the message, implement `FromDelivery`",
+    note = "run statements on the transaction: those on a pool are not rolled back together with the claim",
     note = "a handler takes only one message, as its first parameter"
 )]
 pub trait FromDelivery: Sized {

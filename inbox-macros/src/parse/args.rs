@@ -103,7 +103,7 @@ impl Args {
                 key,
                 "`after_dead_letter` has no effect without `order_by`: no message waits for another",
             )
-            .help("add `order_by = \"payload:/account\"`, or remove `after_dead_letter`")
+            .help("add `order_by` with the place of the ordering key, or remove `after_dead_letter`")
         })
     }
 }

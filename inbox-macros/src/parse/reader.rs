@@ -101,7 +101,11 @@ impl SeenOptions {
             return Err(diagnostic);
         };
         if self.seen.contains(&option.name) {
-            return Err(Diagnostic::new(key, format!("`{name}` is given twice")).help("keep one"));
+            let remedy = match option.name {
+                "on" | "from" => format!("list the names: `{name} = [\"..\", \"..\"]`"),
+                _ => "keep one".to_owned(),
+            };
+            return Err(Diagnostic::new(key, format!("`{name}` is given twice")).help(remedy));
         }
         self.seen.push(option.name);
         if !option.parts.is_empty() {

@@ -1,46 +1,27 @@
-//! Finds the closest allowed word, for "did you mean" suggestions.
+//! Recognizes typing errors, for "did you mean" suggestions.
 
-/// Returns the candidate that `word` is most likely a misspelling of.
-pub(crate) fn nearest<'c>(
-    word: &str,
-    candidates: impl IntoIterator<Item = &'c str>,
-) -> Option<&'c str> {
+/// Returns `true` if `word` is `name` with one letter added, removed or replaced, or with two neighbors swapped.
+///
+/// A wider search would suggest options that compile and mean something else, such as `max_delay` for `min_delay`.
+pub(crate) fn misspells(word: &str, name: &str) -> bool {
     let word = word.to_lowercase();
-    let limit = (word.chars().count() / 3).max(2);
-    candidates
-        .into_iter()
-        .map(|candidate| (distance(&word, candidate), candidate))
-        // Otherwise a short candidate would match a word that shares no letter with it.
-        .filter(|(distance, candidate)| *distance <= limit && *distance < candidate.chars().count())
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, candidate)| candidate)
-}
-
-/// Returns the edit distance, counting substitutions, insertions, deletions and swaps of adjacent letters.
-fn distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut before_last: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=to.len()).collect();
-    let mut previous = None;
-    for (row, letter) in from.chars().enumerate() {
-        let mut current = vec![row + 1];
-        for (column, target) in to.iter().enumerate() {
-            let at =
-                |line: &[usize], column: usize| line.get(column).copied().unwrap_or(usize::MAX - 1);
-            let changed = at(&last, column) + usize::from(letter != *target);
-            let mut cost = changed
-                .min(at(&last, column + 1) + 1)
-                .min(at(&current, column) + 1);
-            let swapped = column
-                .checked_sub(1)
-                .filter(|left| to.get(*left) == Some(&letter));
-            if let Some(left) = swapped.filter(|_| previous == Some(*target)) {
-                cost = cost.min(at(&before_last, left) + 1);
-            }
-            current.push(cost);
-        }
-        before_last = std::mem::replace(&mut last, current);
-        previous = Some(letter);
+    let (mut typed, mut meant) = (word.as_bytes(), name.as_bytes());
+    while let ([a, after_a @ ..], [b, after_b @ ..]) = (typed, meant)
+        && a == b
+    {
+        (typed, meant) = (after_a, after_b);
     }
-    last.last().copied().unwrap_or_default()
+    while let ([before_a @ .., a], [before_b @ .., b]) = (typed, meant)
+        && a == b
+    {
+        (typed, meant) = (before_a, before_b);
+    }
+    match (typed, meant) {
+        ([], []) => true,
+        // One edit turns too many words into `on` or `id`.
+        _ if name.len() <= 2 => false,
+        ([] | [_], [] | [_]) => true,
+        ([a, b], [c, d]) => (a, b) == (d, c),
+        _ => false,
+    }
 }

@@ -3,32 +3,33 @@
 use super::options::{AttrOption, named};
 use super::suggest;
 
-/// The names that other libraries use for our options.
-const SYNONYMS: [(&str, &str); 12] = [
+/// The names that other libraries use for our options, if the value means the same. A `topic` is not the name of a
+/// source, and `retries` counts one less than `max_attempts`.
+const SYNONYMS: [(&str, &str); 9] = [
     ("name", "consumer"),
     ("group", "consumer"),
     ("event", "on"),
     ("type", "on"),
     ("source", "from"),
-    ("queue", "from"),
-    ("topic", "from"),
     ("idempotency_key", "id"),
-    ("retries", "max_attempts"),
     ("backoff", "retry"),
     ("partition_key", "order_by"),
     ("batch_size", "batch"),
 ];
+
+/// The help for a user who may want either of the two features.
+pub(super) const HOOK_OR_OPTION: &str = "to run a function for a dead letter, register \
+    `name::handler().dead_letter_hook(..)`; `after_dead_letter` only sets whether its ordering key is blocked";
 
 /// Returns the option that an unknown word is a part, a synonym or a misspelling of.
 pub(crate) fn meant(options: &'static [AttrOption], word: &str) -> Option<&'static AttrOption> {
     if let Some(whole) = options.iter().find(|it| named(it.parts, word).is_some()) {
         return Some(whole);
     }
-    let name = match SYNONYMS.iter().find(|(synonym, _)| *synonym == word) {
-        Some(&(_, name)) => name,
-        None => suggest::nearest(word, options.iter().map(|option| option.name))?,
-    };
-    named(options, name)
+    match SYNONYMS.iter().find(|(synonym, _)| *synonym == word) {
+        Some(&(_, name)) => named(options, name),
+        None => options.iter().find(|it| suggest::misspells(word, it.name)),
+    }
 }
 
 /// Returns the help for a word that is none of `options`.
@@ -38,6 +39,7 @@ pub(crate) fn remedy(options: &'static [AttrOption], word: &str) -> String {
             format!("write it inside `{}(..)`", whole.name)
         }
         Some(meant) => format!("did you mean `{}`?", meant.name),
+        None if word.contains("dead_letter") => HOOK_OR_OPTION.to_owned(),
         None => {
             let names: Vec<String> = options
                 .iter()

@@ -3,6 +3,7 @@
 use super::literal;
 use crate::diag::Diagnostic;
 use crate::parse::options::AttrOption;
+use crate::parse::unknown::HOOK_OR_OPTION;
 use syn::Expr;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -26,6 +27,10 @@ impl Mode {
 
 impl AfterDeadLetter {
     pub(crate) fn read(option: &AttrOption, value: &Expr) -> Result<Self, Diagnostic> {
+        if literal::literal(value).is_none() {
+            let headline = r#"`after_dead_letter` takes `"block"` or `"continue"`"#;
+            return Err(Diagnostic::new(value, headline).help(HOOK_OR_OPTION));
+        }
         let choices = [("block", Self::Block), ("continue", Self::Continue)];
         literal::choice(option, value, &choices)
     }

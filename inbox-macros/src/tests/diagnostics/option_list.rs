@@ -88,9 +88,16 @@ fn nested_options_are_written_in_parentheses() {
 fn unknown_options_are_explained() {
     let unknown = "unknown option `$`";
     assert_values("$ = 5", &["colour", "a-b"], unknown, OPTIONS);
+    // The nearest options would compile, and mean something else.
     assert_values(
         "$ = 5",
-        &["max-attempts", "maxAttempts", "retries"],
+        &["in", "topic", "retries", "min_attempts"],
+        unknown,
+        OPTIONS,
+    );
+    assert_values(
+        "$ = 5",
+        &["max-attempts", "maxAttempts"],
         unknown,
         "did you mean `max_attempts`?",
     );
@@ -115,7 +122,7 @@ fn unknown_options_are_explained() {
     );
     assert_values(
         "retry($ = 5)",
-        &["timeout", "retries"],
+        &["timeout", "retries", "min_delay"],
         "unknown option `$` of `retry`",
         "the options are `first_delay`, `max_delay`",
     );
@@ -151,6 +158,14 @@ fn an_option_is_given_once_and_separated_by_a_comma() {
         (
             "batch(max = 5), batch(max = 6)",
             &[("`batch` is given twice", "keep one", "batch")],
+        ),
+        (
+            r#"on = "A", on = "B""#,
+            &[(
+                "`on` is given twice",
+                r#"list the names: `on = ["..", ".."]`"#,
+                "on",
+            )],
         ),
         (
             "batch(max = 5, max = 6)",

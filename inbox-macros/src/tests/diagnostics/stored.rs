@@ -1,6 +1,20 @@
 //! Errors about the options `mode`, `after_dead_letter` and `not_before`.
 
-use crate::tests::support::assert_further_options;
+use crate::tests::support::{assert_further_options, assert_values};
+
+#[test]
+fn a_hook_in_the_attribute_is_sent_to_the_handler() {
+    let help = "to run a function for a dead letter, register `name::handler().dead_letter_hook(..)`; \
+                `after_dead_letter` only sets whether its ordering key is blocked";
+    let options = ["on_dead_letter", "dead_letter_hook"];
+    assert_values("$ = my_hook", &options, "unknown option `$`", help);
+    assert_values(
+        "after_dead_letter = $",
+        &["my_hook"],
+        r#"`after_dead_letter` takes `"block"` or `"continue"`"#,
+        help,
+    );
+}
 
 #[test]
 fn an_option_without_effect_is_one_error() {
@@ -26,7 +40,7 @@ fn an_option_without_effect_is_one_error() {
             r#"mode = "stored", after_dead_letter = "continue""#,
             &[(
                 "`after_dead_letter` has no effect without `order_by`: no message waits for another",
-                r#"add `order_by = "payload:/account"`, or remove `after_dead_letter`"#,
+                "add `order_by` with the place of the ordering key, or remove `after_dead_letter`",
                 "after_dead_letter",
             )],
         ),

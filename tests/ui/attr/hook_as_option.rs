@@ -1,0 +1,10 @@
+use fixtures::{OrderPlaced, Outcome};
+use inbox_core::{Tx, inbox_handler};
+use sqlx::Postgres;
+
+#[inbox_handler(consumer = "billing", on_dead_letter = my_hook)]
+async fn charge(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Outcome {
+    Ok(())
+}
+
+fn main() {}
