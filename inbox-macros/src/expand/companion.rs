@@ -47,15 +47,17 @@ pub(crate) fn wrapper(name: &Ident, root: &Root) -> TokenStream {
     let at = root.at(place);
     // Like the constructor's, this span makes "go to definition" lead to the function.
     let process = Ident::new("process", name.span());
+    // The shorthand `P::Request` would be a second error if the path in `crate = ..` is wrong.
+    let role = quote_spanned!(place=> #at::__private::ProcessOne);
     quote_spanned! {place=>
         /// Runs this handler for one message, unless it is a duplicate, and returns the outcome.
         ///
         /// Other consumers do not run, so use `Inbox::process` in a consumer loop. Returns an error and writes nothing
         /// if the handler is unregistered or stored, or if its `on` or `from` does not match.
-        pub fn #process<P: #at::__private::ProcessOne>(
+        pub fn #process<P: #role, R: ::core::convert::Into<<P as #role>::Request>>(
             __processor: &P,
-            __request: impl ::core::convert::Into<P::Request>,
-        ) -> P::Processing {
+            __request: R,
+        ) -> <P as #role>::Processing {
             __processor.process_one::<Self>(__request.into())
         }
     }

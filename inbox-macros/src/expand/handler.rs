@@ -25,7 +25,7 @@ use syn::Token;
 ///             ),
 ///         )
 ///     }
-///     pub fn process<P: ProcessOne>(..) -> P::Processing { .. }
+///     pub fn process(..) { .. }
 /// }
 /// ```
 pub(crate) fn handler(handler: &Handler<'_>, root: &Root) -> TokenStream {

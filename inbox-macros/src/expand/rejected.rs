@@ -12,7 +12,7 @@ use quote::{quote, quote_spanned};
 /// struct charge {}
 /// impl charge {
 ///     pub fn handler() -> Rejected { Rejected::new() }
-///     pub fn process<P: ProcessOne>(..) -> P::Processing { .. }
+///     pub fn process(..) { .. }
 /// }
 /// ```
 pub(crate) fn rejected(function: &HandlerFn, root: &Root) -> TokenStream {

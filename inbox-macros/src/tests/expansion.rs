@@ -140,7 +140,7 @@ pub async fn charge(
     assert_snapshot("measured", source);
     let lines = generated(source).lines().count();
     assert!(
-        lines <= 46,
+        lines <= 50,
         "one handler expands to {lines} lines; every one is compiled once per handler"
     );
 }

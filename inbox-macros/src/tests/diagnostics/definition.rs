@@ -119,10 +119,10 @@ fn wrong_use_is_one_error_at_its_token() {
 #[test]
 fn all_mistakes_are_reported_in_source_order() {
     assert_findings(
-        r#"#[inbox_handler(consumer = "", idd = "x")] fn charge(order: &O, tx: Tx<Postgres>) {}"#,
+        r#"#[inbox_handler(consumer = "", mdoe = "x")] fn charge(order: &O, tx: Tx<Postgres>) {}"#,
         &[
             ("the consumer name is empty", PICK, r#""""#),
-            ("unknown option `idd`", "did you mean `id`?", "idd"),
+            ("unknown option `mdoe`", "did you mean `mode`?", "mdoe"),
             (
                 "an inbox handler must be `async`",
                 "`async fn charge(..)`",

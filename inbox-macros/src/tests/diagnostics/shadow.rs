@@ -16,6 +16,8 @@ fn a_name_is_rejected_only_if_it_shadows_something() {
         ("serde", "::serde::de::IgnoredAny", "", None),
         ("orders", "crate::orders::Placed", "let orders: u8;", None),
         ("order", "order!()", "order::handler(); order(a);", None),
+        ("order", "M", "order::process(a, b);", None),
+        ("tokio", "M", "tokio::process::Command::new(a);", path),
         ("parse", "M", "a.parse::<u8>();", None),
         ("mail", "M", "use a::{b, mail}; mail::send();", None),
         ("mail", "M", "use a::{b, mail::send};", None),

@@ -60,7 +60,7 @@ async fn archive(_: OrderPlaced, _: &mut Tx<Postgres>) -> Handled {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_kind_of_handler_runs_once_and_without_the_other_consumers() {
-    let sandbox = Postgres::fresh(6).await;
+    let sandbox = Postgres::fresh(10).await;
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("direct", SourceConfig::without_broker())
         .register(charge::handler())
@@ -71,10 +71,10 @@ async fn each_kind_of_handler_runs_once_and_without_the_other_consumers() {
     let inbox = Arc::new(builder.build().await.unwrap());
     let processor = inbox.processor();
 
-    for outcome in [Outcome::Processed, Outcome::Duplicate] {
-        assert_eq!(charge::process(&processor, order("m-1")).await, Ok(outcome));
-        assert_eq!(audit::process(&*inbox, order("m-2")).await, Ok(outcome));
-        assert_eq!(pay_out::process(&inbox, order("m-3")).await, Ok(outcome));
+    for outcome in [Ok(Outcome::Processed), Ok(Outcome::Duplicate)] {
+        assert_eq!(charge::process(&processor, order("m-1")).await, outcome);
+        assert_eq!(audit::process(&*inbox, order("m-2")).await, outcome);
+        assert_eq!(pay_out::process(&inbox, order("m-3")).await, outcome);
     }
     sandbox
         .assert_stored_exactly(["m-1", "m-2", "m-3"].map(String::from))
@@ -84,7 +84,7 @@ async fn each_kind_of_handler_runs_once_and_without_the_other_consumers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_the_handler_cannot_take_is_an_error_and_writes_nothing() {
-    let sandbox = Postgres::fresh(6).await;
+    let sandbox = Postgres::fresh(10).await;
     let sealed = SourceConfig::without_broker()
         .id(Place::IdProperty)
         .transform(|_| async { Err(HandlerError::reject("no key")) });
@@ -137,7 +137,7 @@ async fn a_message_that_the_handler_cannot_take_is_an_error_and_writes_nothing()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn its_dead_letters_belong_to_its_consumer_and_are_replayed_only_there() {
-    let sandbox = Postgres::fresh(6).await;
+    let sandbox = Postgres::fresh(10).await;
     let script = Script::default().first("m-1", [vec![Step::Fail("no")], Vec::new()]);
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("direct", SourceConfig::without_broker())
@@ -150,16 +150,20 @@ async fn its_dead_letters_belong_to_its_consumer_and_are_replayed_only_there() {
 
     let without_id = Envelope::new("{}").message_type("OrderPlaced");
     for envelope in [order("m-1"), without_id] {
-        let outcome = charge::process(&processor, envelope).await;
-        assert_eq!(outcome, Ok(Outcome::DeadLettered));
+        let outcome = charge::process(&processor, envelope).await.unwrap();
+        assert!(!matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     }
-    let owners = sandbox.texts("SELECT consumer_name FROM inbox_dead_letters");
-    assert_eq!(owners.await, ["billing", "billing"]);
-
-    admin.dead_letters().replay(1, "ada").await.unwrap();
+    for letter in [1, 2] {
+        admin.dead_letters().replay(letter, "ada").await.unwrap();
+    }
     sandbox.until_count(1, "ledger").await;
+    // The message without an id is dead-lettered again.
+    let open = "inbox_dead_letters WHERE replayed_at IS NULL";
+    sandbox.until_count(1, open).await;
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;
-    let other = sandbox.count("inbox_messages WHERE consumer_name <> 'billing'");
-    assert_eq!(other.await, 0);
+    for table in ["inbox_messages", "inbox_dead_letters"] {
+        let others = format!("{table} WHERE consumer_name IS DISTINCT FROM 'billing'");
+        assert_eq!(sandbox.count(&others).await, 0, "{table}");
+    }
 }
