@@ -21,6 +21,8 @@ fn a_place_is_written_as_it_is_displayed() {
         "key" => Place::KeyProperty,
         "cloudevents" => Place::CloudEventId,
         "payload_hash" => Place::PayloadHash,
+        "broker_id" => Place::BrokerId,
+        "(broker_id|type)" => Place::parts([Place::BrokerId, Place::TypeProperty]),
         "payload:" => Place::payload(""),
         "payload:/a|b" => Place::payload("/a|b"),
         "(correlation_id|(type|header:x-step))" => Place::parts([

@@ -96,6 +96,7 @@ impl Reader<'_> {
             "cloudevents" if self.reads_time() => "CloudEventTime",
             "cloudevents" => "CloudEventId",
             "payload_hash" if !self.reads_time() => "PayloadHash",
+            "broker_id" if self.option.name == "id" => "BrokerId",
             "id" if self.option.name == "created_at" => "TimeInId",
             _ => return None,
         })

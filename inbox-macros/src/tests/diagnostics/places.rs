@@ -23,7 +23,7 @@ fn a_place_that_the_option_cannot_read_gets_no_guess() {
             "created_at",
             &["now", "payload_hash", "(key|type)", "header:a|header:b"],
         ),
-        ("order_by", &["account", "message_id", "id"]),
+        ("order_by", &["account", "message_id", "id", "broker_id"]),
         ("not_before", &["5m", "id"]),
     ] {
         let headline = format!("`{option}` cannot be `$`");
