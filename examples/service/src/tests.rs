@@ -1,4 +1,4 @@
-use inbox_runtime::testing::{Outcome, TestInbox, message};
+use inbox_runtime::testing::{TestInbox, TestOutcome, message};
 
 use super::*;
 
@@ -9,8 +9,8 @@ async fn an_order_is_charged_once(pool: PgPool) -> sqlx::Result<()> {
     let body = serde_json::json!({ "account": "ada", "cents": 4200 });
     let order = |n| message(format!("order-{n}"), &body).message_type("OrderPlaced");
 
-    assert_eq!(inbox.deliver(order(0)).await, Outcome::Processed);
-    assert_eq!(inbox.deliver(order(0)).await, Outcome::Duplicate);
+    assert_eq!(inbox.deliver(order(0)).await, TestOutcome::Processed);
+    assert_eq!(inbox.deliver(order(0)).await, TestOutcome::Duplicate);
 
     // Checks that each order adds one row despite duplicates, crashes and SQL errors.
     let charges = || sqlx::query_scalar("SELECT count(*) FROM charges").fetch_one(&pool);

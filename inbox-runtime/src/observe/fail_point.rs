@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 /// A point in the pipeline at which a test can observe a message or simulate a crash.
 ///
-/// Every message that is processed successfully passes the points in [`ALL`](Self::ALL). The other points apply only to
-/// stored or parked messages, steps and the outbox.
+/// Every message that is processed successfully passes the points in [`INLINE`](Self::INLINE). The other points apply
+/// only to stored or parked messages, steps and the outbox.
 ///
 /// # Examples
 ///
@@ -49,8 +49,8 @@ pub enum FailPoint {
 }
 
 impl FailPoint {
-    /// The fail points that every successfully processed message passes, in order.
-    pub const ALL: [Self; 6] = [
+    /// The fail points that a message passes when an inline handler without steps succeeds, in order.
+    pub const INLINE: [Self; 6] = [
         Self::BeforeClaim,
         Self::AfterClaim,
         Self::AfterHandler,

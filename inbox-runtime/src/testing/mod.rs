@@ -10,7 +10,7 @@ mod kit;
 pub mod storage;
 mod time_limit;
 
-pub use kit::{Checks, Outcome, Published, TestInbox, message};
+pub use kit::{Checks, Published, TestInbox, TestOutcome, message};
 pub use time_limit::TimeLimit;
 
 pub use crate::observe::FailPoint;

@@ -54,8 +54,8 @@ fn rows_after(point: FailPoint) -> i64 {
 async fn at_each_fail_point<F: Future<Output = Checked>>(
     check: impl Fn(FailPoint) -> F,
 ) -> Checked {
-    let results = join_all(FailPoint::ALL.map(check)).await;
-    for (point, result) in FailPoint::ALL.into_iter().zip(results) {
+    let results = join_all(FailPoint::INLINE.map(check)).await;
+    for (point, result) in FailPoint::INLINE.into_iter().zip(results) {
         result.map_err(|error| format!("{point:?}: {error}"))?;
     }
     Ok(())

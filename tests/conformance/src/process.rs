@@ -38,7 +38,8 @@ impl Process {
         // Test names omit the crate.
         let module = entry.split_once("::").map(|(_, module)| module);
         let test = module.map_or_else(|| ENTRY.to_owned(), |module| format!("{module}::{ENTRY}"));
-        let point = point.and_then(|point| FailPoint::ALL.iter().position(|other| *other == point));
+        let point =
+            point.and_then(|point| FailPoint::INLINE.iter().position(|other| *other == point));
         let task = serde_json::json!({
             "address": address,
             "ledger": ledger.to_str().ok_or("the path of the temporary directory is not UTF-8")?,
@@ -115,7 +116,7 @@ pub(crate) fn consume<R: Rig>() -> Result<(), BoxError> {
     let point = task["point"]
         .as_u64()
         .and_then(|point| usize::try_from(point).ok());
-    let point = point.and_then(|point| FailPoint::ALL.get(point).copied());
+    let point = point.and_then(|point| FailPoint::INLINE.get(point).copied());
     new_runtime()?.block_on(async {
         let rig = R::attach(&text("address")).await?;
         let pool = ledger::open(text("ledger").as_ref()).await?;

@@ -52,7 +52,7 @@ pub fn steps() -> impl Iterator<Item = FailPoint> {
         FailPoint::AfterStore,
         FailPoint::AfterLease,
     ];
-    FailPoint::ALL.into_iter().chain(stored)
+    FailPoint::INLINE.into_iter().chain(stored)
 }
 
 /// Returns the position of a fail point in [`steps`], starting at 1.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use inbox_core::Envelope;
 
 use super::inbox::TestInbox;
-use super::message::Outcome;
+use super::message::TestOutcome;
 use super::process::{Process, or_panic};
 use crate::brokers::MemoryBroker;
 use crate::db::InboxDatabase;
@@ -242,7 +242,7 @@ where
         let message = (self.message)(self.inbox.setup.numbered.fetch_add(1, Relaxed) + 1);
         let route = process.route(self.inbox.source.as_deref(), &message).await;
         assert!(
-            process.outcome(route, &message).await != Outcome::Processed,
+            process.outcome(route, &message).await != TestOutcome::Processed,
             "the id of the message {:?} was processed before\nhelp: derive the id from the closure's argument, and put \
              it where the handler's `id` option or the source's format reads it",
             message.id.as_deref().unwrap_or_default()
@@ -290,8 +290,8 @@ async fn finish<Db: InboxDatabase>(process: &Process<Db>, trial: &Trial, what: &
     for round in 1..=ROUNDS {
         let next_due = process.work().await;
         match (process.outcome(route, &trial.message).await, next_due) {
-            (Outcome::Processed, _) => return,
-            (Outcome::Waiting | Outcome::Failed(_), Some(due)) if round < ROUNDS => {
+            (TestOutcome::Processed, _) => return,
+            (TestOutcome::Waiting | TestOutcome::Failed(_), Some(due)) if round < ROUNDS => {
                 process.advance(due).await
             }
             (outcome, _) => panic!("a message {what} was not processed: {outcome:?}"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use inbox_core::{Envelope, Tables};
 use sqlx::Pool;
 
-use super::message::{Outcome, Published};
+use super::message::{Published, TestOutcome};
 use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::MemoryBroker;
@@ -26,7 +26,7 @@ use crate::observe::Monitor;
 /// # Panics
 ///
 /// The methods panic if the test cannot continue, for example because the configuration is invalid, the database is
-/// unavailable, or a table is missing. A handler's failure does not panic, and is returned as an [`Outcome`].
+/// unavailable, or a table is missing. A handler's failure does not panic, and is returned as a [`TestOutcome`].
 ///
 /// # Cancel safety
 ///
@@ -41,14 +41,14 @@ use crate::observe::Monitor;
 /// # #[cfg(feature = "postgres")]
 /// # mod example {
 /// # use inbox_runtime::{Tx, inbox_handler};
-/// use inbox_runtime::testing::{Outcome, TestInbox, message};
+/// use inbox_runtime::testing::{TestInbox, TestOutcome, message};
 ///
 /// # #[inbox_handler(consumer = "billing")]
 /// # async fn charge(_cents: i64, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> { Ok(()) }
 /// # async fn run(pool: sqlx::PgPool) {
 /// let inbox = TestInbox::start(&pool, |builder| builder.register(charge::handler())).await;
-/// assert_eq!(inbox.deliver(message("order-1", &4200)).await, Outcome::Processed);
-/// assert_eq!(inbox.deliver(message("order-1", &4200)).await, Outcome::Duplicate);
+/// assert_eq!(inbox.deliver(message("order-1", &4200)).await, TestOutcome::Processed);
+/// assert_eq!(inbox.deliver(message("order-1", &4200)).await, TestOutcome::Duplicate);
 /// # }
 /// # }
 /// ```
@@ -108,13 +108,13 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+    /// # use inbox_runtime::testing::{TestInbox, TestOutcome, message};
     /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
     /// let order = message("order-1", &4200).message_type("OrderPlaced");
-    /// assert_eq!(inbox.deliver(order).await, Outcome::Processed);
+    /// assert_eq!(inbox.deliver(order).await, TestOutcome::Processed);
     /// # }
     /// ```
-    pub async fn deliver(&self, message: Envelope) -> Outcome {
+    pub async fn deliver(&self, message: Envelope) -> TestOutcome {
         self.deliver_all([message]).await.swap_remove(0)
     }
 
@@ -123,13 +123,16 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+    /// # use inbox_runtime::testing::{TestInbox, TestOutcome, message};
     /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
     /// let outcomes = inbox.deliver_all([message("order-1", &4200), message("order-2", &150)]).await;
-    /// assert_eq!(outcomes, [Outcome::Processed, Outcome::Processed]);
+    /// assert_eq!(outcomes, [TestOutcome::Processed, TestOutcome::Processed]);
     /// # }
     /// ```
-    pub async fn deliver_all(&self, messages: impl IntoIterator<Item = Envelope>) -> Vec<Outcome> {
+    pub async fn deliver_all(
+        &self,
+        messages: impl IntoIterator<Item = Envelope>,
+    ) -> Vec<TestOutcome> {
         let (process, mut sent) = (&self.process, Vec::new());
         for message in messages {
             let route = process.route(self.source.as_deref(), &message).await;
@@ -142,8 +145,10 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         let mut outcomes = Vec::new();
         for (before, route, message) in sent {
             outcomes.push(match process.outcome(route, &message).await {
-                Outcome::Processed if before.iter().all(|had| *had == Outcome::Processed) => {
-                    Outcome::Duplicate
+                TestOutcome::Processed
+                    if before.iter().all(|had| *had == TestOutcome::Processed) =>
+                {
+                    TestOutcome::Duplicate
                 }
                 outcome => outcome,
             });
@@ -154,7 +159,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// Returns the current outcome of a message that was delivered earlier.
     ///
     /// See [`advance`](Self::advance) for an example.
-    pub async fn outcome(&self, message: &Envelope) -> Outcome {
+    pub async fn outcome(&self, message: &Envelope) -> TestOutcome {
         let route = self.process.route(self.source.as_deref(), message).await;
         self.process.outcome(route, message).await
     }
@@ -193,13 +198,13 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+    /// # use inbox_runtime::testing::{TestInbox, TestOutcome, message};
     /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
     /// let order = message("order-1", &4200);
-    /// assert!(matches!(inbox.deliver(order.clone()).await, Outcome::Failed(_)));
+    /// assert!(matches!(inbox.deliver(order.clone()).await, TestOutcome::Failed(_)));
     ///
     /// inbox.advance(Duration::from_mins(5)).await;
-    /// assert_eq!(inbox.outcome(&order).await, Outcome::Processed);
+    /// assert_eq!(inbox.outcome(&order).await, TestOutcome::Processed);
     /// # }
     /// ```
     pub async fn advance(&self, time: Duration) {

@@ -36,15 +36,15 @@ pub fn message(id: impl Into<String>, body: &(impl Serialize + ?Sized)) -> Envel
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::testing::{Outcome, TestInbox, message};
+/// # use inbox_runtime::testing::{TestInbox, TestOutcome, message};
 /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
 /// let outcome = inbox.deliver(message("order-1", &-1)).await;
-/// assert!(matches!(outcome, Outcome::DeadLetter(reason) if reason.contains("negative")));
+/// assert!(matches!(outcome, TestOutcome::DeadLetter(reason) if reason.contains("negative")));
 /// # }
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Outcome {
+pub enum TestOutcome {
     /// No handler matches the message, and its type is [ignored](crate::InboxBuilder::ignore).
     Ignored,
     /// The message was already processed, so no handler ran.

@@ -9,4 +9,4 @@ mod tripwire;
 
 pub use checks::Checks;
 pub use inbox::TestInbox;
-pub use message::{Outcome, Published, message};
+pub use message::{Published, TestOutcome, message};

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Dispatch;
 use tracing::dispatcher::{set_default, with_default};
 
-use super::message::Outcome;
+use super::message::TestOutcome;
 use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
@@ -235,18 +235,18 @@ impl<Db: InboxDatabase> Process<Db> {
     }
 
     /// Reads a message's outcome for each of its consumers from the tables.
-    pub(super) async fn outcomes(&self, route: &Route<Db>, message: &Envelope) -> Vec<Outcome> {
+    pub(super) async fn outcomes(&self, route: &Route<Db>, message: &Envelope) -> Vec<TestOutcome> {
         let formatted = self.format(route, message).await;
         let mut conn = self.connection().await;
         let (mut rows, mut outcomes) = (self.rows(&mut conn), Vec::new());
         let refused = |failure: sqlx::Result<Option<String>>| {
-            or_panic(failure).map_or(Outcome::Waiting, Outcome::DeadLetter)
+            or_panic(failure).map_or(TestOutcome::Waiting, TestOutcome::DeadLetter)
         };
         let received = match formatted {
             Ok(received) => received,
-            Err(TransformError::NotNow { why, .. }) => return vec![Outcome::Failed(why)],
+            Err(TransformError::NotNow { why, .. }) => return vec![TestOutcome::Failed(why)],
             Err(TransformError::Never(why) | TransformError::Bug(why)) => {
-                return vec![Outcome::DeadLetter(why)];
+                return vec![TestOutcome::DeadLetter(why)];
             }
         };
         let type_name = received.envelope().type_name();
@@ -262,10 +262,10 @@ impl<Db: InboxDatabase> Process<Db> {
             let key = handler.key(&id, created_at);
             let state = or_panic(rows.state(key).await);
             outcomes.push(match (state.dead_letter, state.is_claimed, state.failure) {
-                (Some(failure), ..) => Outcome::DeadLetter(failure),
-                (None, true, _) => Outcome::Processed,
-                (None, false, Some(failure)) => Outcome::Failed(failure),
-                (None, false, None) => Outcome::Waiting,
+                (Some(failure), ..) => TestOutcome::DeadLetter(failure),
+                (None, true, _) => TestOutcome::Processed,
+                (None, false, Some(failure)) => TestOutcome::Failed(failure),
+                (None, false, None) => TestOutcome::Waiting,
             });
         }
         let is_ignored = type_name
@@ -287,9 +287,9 @@ impl<Db: InboxDatabase> Process<Db> {
     }
 
     /// Returns the worst of the message's [`outcomes`](Self::outcomes).
-    pub(super) async fn outcome(&self, route: &Route<Db>, message: &Envelope) -> Outcome {
+    pub(super) async fn outcome(&self, route: &Route<Db>, message: &Envelope) -> TestOutcome {
         let outcomes = self.outcomes(route, message).await;
-        outcomes.into_iter().max().unwrap_or(Outcome::Ignored)
+        outcomes.into_iter().max().unwrap_or(TestOutcome::Ignored)
     }
 
     async fn connection(&self) -> PoolConnection<Db> {

@@ -113,7 +113,10 @@ async fn the_test_kit_uses_the_id_of_a_message_as_its_broker_id() {
     })
     .await;
     let body = serde_json::json!({ "account": "acc-1", "amount": 100 });
-    for expected in [testing::Outcome::Processed, testing::Outcome::Duplicate] {
+    for expected in [
+        testing::TestOutcome::Processed,
+        testing::TestOutcome::Duplicate,
+    ] {
         assert_eq!(inbox.deliver(testing::message("1", &body)).await, expected);
     }
     assert_eq!(sandbox.balance("acc-1").await, 100);

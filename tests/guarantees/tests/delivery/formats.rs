@@ -380,7 +380,7 @@ async fn the_test_kit_retries_a_transform_when_its_clock_advances() {
     .await;
     assert_eq!(
         inbox.deliver(sealed("later")).await,
-        testing::Outcome::Failed("the vault is down".to_owned())
+        testing::TestOutcome::Failed("the vault is down".to_owned())
     );
     inbox.advance(Duration::from_secs(3)).await;
     vault.fix();

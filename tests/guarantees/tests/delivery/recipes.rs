@@ -1,7 +1,7 @@
 //! The guide's recipes read messages in their producers' documented formats.
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, bill, order};
-use inbox_runtime::testing::{Outcome, TestInbox};
+use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{
     Envelope, HandlerError, MessageId, Place, Protobuf, RawBytes, SourceConfig, Tx, inbox_handler,
 };
@@ -167,10 +167,10 @@ async fn balance_after(
             .register(uploaded::handler())
     })
     .await;
-    for expected in [Outcome::Processed, Outcome::Duplicate] {
+    for expected in [TestOutcome::Processed, TestOutcome::Duplicate] {
         for outcome in inbox.deliver_all(messages.to_vec()).await {
             assert!(
-                outcome == expected || outcome == Outcome::Ignored,
+                outcome == expected || outcome == TestOutcome::Ignored,
                 "{outcome:?}"
             );
         }

@@ -240,7 +240,7 @@ async fn a_tenant_from_a_transform_has_its_own_steps_and_survives_parking() {
     assert_ne!(a.strip_prefix("a:").unwrap(), b.strip_prefix("b:").unwrap());
     let outcome = inbox.deliver(order("2")).await;
     assert!(
-        matches!(outcome, testing::Outcome::DeadLetter(why) if why.contains("not a valid tenant"))
+        matches!(outcome, testing::TestOutcome::DeadLetter(why) if why.contains("not a valid tenant"))
     );
 }
 

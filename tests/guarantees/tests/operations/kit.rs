@@ -12,7 +12,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::testing::{Outcome, TestInbox};
+use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{
     Attempt, Batch, Envelope, HandlerError, MessageId, State, Steps, TableKind, Tx, inbox_handler,
 };
@@ -183,12 +183,16 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(2).await;
         let inbox =
             TestInbox::start(&sandbox.pool, |inbox| inbox.register(third_time::handler())).await;
-        let failed = |attempt| Outcome::Failed(format!("attempt {attempt}"));
+        let failed = |attempt| TestOutcome::Failed(format!("attempt {attempt}"));
         assert_eq!(
             inbox.deliver_all([order("m-1"), order("m-2")]).await,
-            [failed(1), Outcome::Waiting]
+            [failed(1), TestOutcome::Waiting]
         );
-        for (minutes, expected) in [(5, failed(1)), (10, failed(2)), (60, Outcome::Processed)] {
+        for (minutes, expected) in [
+            (5, failed(1)),
+            (10, failed(2)),
+            (60, TestOutcome::Processed),
+        ] {
             inbox.advance(minutes * MINUTE).await;
             assert_eq!(inbox.outcome(&order("m-1")).await, expected);
         }
@@ -358,7 +362,7 @@ async fn consumers_of_similar_types_run_side_by_side() {
             .register(inline::handler())
     })
     .await;
-    assert_eq!(inbox.deliver(order("m-1")).await, Outcome::Processed);
+    assert_eq!(inbox.deliver(order("m-1")).await, TestOutcome::Processed);
     assert_eq!(inbox.consumers_of(&order("m-1")).await, ["billing", "mail"]);
     assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 }
@@ -391,7 +395,7 @@ async fn an_ordering_key_that_is_not_found_is_named_once() {
     let inbox =
         TestInbox::start(&sandbox.pool, |inbox| inbox.register(misordered::handler())).await;
     let outcomes = inbox.deliver_all(["m-1", "m-2"].map(order)).await;
-    assert_eq!(outcomes, [Outcome::Processed, Outcome::Processed]);
+    assert_eq!(outcomes, [TestOutcome::Processed, TestOutcome::Processed]);
     assert_eq!(
         log.text()
             .matches(r#"`order_by = "payload:/acount"`"#)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, order};
 use inbox_runtime::handler::RetryDelays;
-use inbox_runtime::testing::{Outcome, TestInbox};
+use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{HandlerError, Tx, inbox_handler};
 use serde_json::{from_value, json};
 use sqlx::Sqlite;
@@ -43,12 +43,12 @@ async fn overrides_replace_the_timeout_attempts_and_backoff_of_the_attribute() {
         })
         .await;
         let failed = inbox.deliver(order("m-1")).await;
-        assert!(matches!(&failed, Outcome::Failed(text) if text.contains("within 7ms")));
+        assert!(matches!(&failed, TestOutcome::Failed(text) if text.contains("within 7ms")));
         inbox.advance(HOUR).await;
         assert_eq!(inbox.outcome(&order("m-1")).await, failed);
         inbox.advance(5 * HOUR).await;
         let last = inbox.outcome(&order("m-1")).await;
-        assert!(matches!(last, Outcome::DeadLetter(_)), "{last:?}");
+        assert!(matches!(last, TestOutcome::DeadLetter(_)), "{last:?}");
     }
 }
 
