@@ -24,9 +24,10 @@ pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 /// policy. Use [`retry_after`](Self::retry_after) to wait longer, [`postpone`](Self::postpone) to wait without counting
 /// an attempt, or [`reject`](Self::reject) to dead-letter the message.
 ///
-/// Any owned value that converts into [`BoxError`] converts into this type, including `anyhow::Error` and strings. Like
-/// `anyhow::Error`, it therefore cannot implement [`Error`] itself. It dereferences to `dyn Error`, so it can be the
-/// `#[source]` of your own error type, and `?` converts it into an `anyhow::Error`.
+/// Any owned value that converts into [`BoxError`] converts into this type, including `anyhow::Error`,
+/// `eyre::Report` and strings. Like the first two, it therefore cannot implement [`Error`] itself. It dereferences to
+/// `dyn Error`, so it can be the `#[source]` of your own error type. `?` and `bail!` convert it into an `anyhow::Error`
+/// or an `eyre::Report`.
 ///
 /// A handler can also return such a wrapping error. A delay or rejection anywhere in its `source()` chain still
 /// applies.
@@ -58,6 +59,26 @@ struct Outer(#[source] Marked);
 struct Marked {
     source: BoxError,
     action: ErrorAction,
+}
+
+/// Makes the outermost error of a report its source, because eyre cannot give that error up.
+#[derive(Debug)]
+struct Eyre(eyre::Report);
+
+impl fmt::Display for Eyre {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&*self.0, f)
+    }
+}
+
+impl Error for Eyre {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        match self.0.downcast_ref::<BoxError>() {
+            // `eyre!(boxed)` hides the type in the box. If the report's chain is longer, it has a context to keep.
+            Some(boxed) if chain(&**boxed).count() == self.0.chain().count() => Some(&**boxed),
+            _ => Some(&*self.0),
+        }
+    }
 }
 
 /// The way in which the inbox treats a message whose handler returned an error.
@@ -197,21 +218,40 @@ impl HandlerError {
 }
 
 impl<E: Into<BoxError> + 'static> From<E> for HandlerError {
-    fn from(mut error: E) -> Self {
-        let source = match (&mut error as &mut dyn Any).downcast_mut::<anyhow::Error>() {
-            // anyhow's own conversion hides the type of the outermost error, which is needed to classify it.
-            Some(error) => std::mem::replace(error, anyhow::Error::msg(""))
-                .reallocate_into_boxed_dyn_error_without_backtrace(),
-            None => error.into(),
-        };
+    fn from(error: E) -> Self {
+        let source = into_boxed(error);
         let marked = chain(&*source).find_map(|error| error.downcast_ref::<Marked>());
         let action = marked.map_or(ErrorAction::Retry, |marked| marked.action);
         Self(Outer(Marked { source, action }))
     }
 }
 
+/// Avoids the conversions of anyhow and eyre. They hide the type of the outermost error, which is needed to classify it.
+fn into_boxed<E: Into<BoxError> + 'static>(error: E) -> BoxError {
+    fn take<T: 'static>(slot: &mut dyn Any) -> Option<T> {
+        slot.downcast_mut::<Option<T>>()?.take()
+    }
+    let mut slot = Some(error);
+    if let Some(error) = take::<anyhow::Error>(&mut slot) {
+        error.reallocate_into_boxed_dyn_error_without_backtrace()
+    } else if let Some(report) = take(&mut slot) {
+        Box::new(Eyre(report))
+    } else {
+        // The slot is still full.
+        slot.map_or_else(|| "".into(), Into::into)
+    }
+}
+
 /// Keeps the delay or rejection. Without this conversion, `bail!` would keep only the text.
 impl From<HandlerError> for anyhow::Error {
+    fn from(error: HandlerError) -> Self {
+        Self::new(error.0)
+    }
+}
+
+/// Keeps the delay or rejection. Without this conversion, `bail!` would keep only the text.
+impl From<HandlerError> for eyre::Report {
+    #[track_caller]
     fn from(error: HandlerError) -> Self {
         Self::new(error.0)
     }

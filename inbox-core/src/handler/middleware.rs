@@ -8,10 +8,11 @@ use std::ops::DerefMut;
 use std::sync::Arc;
 
 use futures_core::future::BoxFuture;
+use futures_util::TryFutureExt as _;
 
 use super::batch::FromBatch;
 use super::incoming::Incoming;
-use super::outcome::CallError;
+use super::outcome::{CallError, IntoHandlerError};
 use crate::database::Database;
 use crate::error::HandlerError;
 use crate::message::Response;
@@ -24,6 +25,10 @@ const MIXED: &str = "the messages of the batch differ in a value that its middle
 /// Write it as an `async fn` that takes a [`HandlerCall`]. Only [`HandlerCall::run`] creates the value that it must
 /// return, so middleware can neither skip the handler nor hide its error. The middleware's own errors, panics and time
 /// count as the handler's.
+///
+/// It can return any error type that a handler can. With `anyhow::Result` or `eyre::Result`, end it with
+/// `Ok(call.run().await?)`. Your own error type must keep the [`HandlerError`] of `run` as its `#[source]`, or the inbox
+/// cannot see that the message was rejected, postponed or undecodable.
 ///
 /// # Examples
 ///
@@ -59,13 +64,17 @@ pub trait MiddlewareFn<'a, Db: Database> {
     ) -> BoxFuture<'a, Result<Handled<'a, Db>, HandlerError>>;
 }
 
-impl<'a, Db: Database, F, Running> MiddlewareFn<'a, Db> for F
+impl<'a, Db: Database, F, Running, E> MiddlewareFn<'a, Db> for F
 where
     F: Fn(HandlerCall<'a, Db>) -> Running,
-    Running: Future<Output = Result<Handled<'a, Db>, HandlerError>> + Send + 'a,
+    Running: Future<Output = Result<Handled<'a, Db>, E>> + Send + 'a,
+    E: IntoHandlerError,
 {
-    fn boxed(&self, call: HandlerCall<'a, Db>) -> BoxFuture<'a, Running::Output> {
-        Box::pin(self(call))
+    fn boxed(
+        &self,
+        call: HandlerCall<'a, Db>,
+    ) -> BoxFuture<'a, Result<Handled<'a, Db>, HandlerError>> {
+        Box::pin(self(call).err_into())
     }
 }
 

@@ -237,6 +237,9 @@ impl SourceConfig {
     /// A [rejection](HandlerError::reject) or a panic dead-letters the message. After any other error, the message
     /// [waits](crate::guide::formats#when-a-transform-fails) without spending an attempt.
     ///
+    /// The error type is fixed, so that a closure needs no annotation. To use a function that returns another one, such
+    /// as `anyhow::Result`, write `|envelope| async { Ok(decrypt(envelope).await?) }`. Its rejections still apply.
+    ///
     /// # Examples
     ///
     /// ```

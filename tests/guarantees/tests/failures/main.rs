@@ -15,6 +15,8 @@ mod dead_letters;
 #[cfg(feature = "servers")]
 mod dependencies;
 #[cfg(feature = "servers")]
+mod error_types;
+#[cfg(feature = "servers")]
 mod errors;
 #[cfg(feature = "servers")]
 mod failure_policy;
