@@ -1,6 +1,8 @@
 //! Lets a test see the statements of a handler, and make one of them fail.
 
 use std::collections::BTreeSet;
+use std::panic::Location;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Counts the statements that handlers run outside savepoints, and fails a chosen one.
@@ -9,6 +11,9 @@ pub struct StatementFault {
     state: Mutex<State>,
     /// The SQL of all statements, including those in savepoints.
     recorded: Mutex<BTreeSet<String>>,
+    /// The code that borrowed the connection, whose statements bypass this fault.
+    borrowers: Mutex<BTreeSet<&'static Location<'static>>>,
+    has_skipped: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -35,8 +40,13 @@ impl StatementFault {
         }
     }
 
-    /// Counts a statement, and returns `true` if it must fail.
-    pub(crate) fn is_due(&self) -> bool {
+    /// Counts a statement, and returns `true` if it must fail. Skips one in a savepoint, because a handler may recover
+    /// from its error.
+    pub(crate) fn is_due(&self, is_in_savepoint: bool) -> bool {
+        if is_in_savepoint {
+            self.has_skipped.store(true, Relaxed);
+            return false;
+        }
         let state = &mut *lock(&self.state);
         let State::After(left) = *state else {
             return false;
@@ -54,6 +64,20 @@ impl StatementFault {
     /// Returns the SQL of the statements that handlers have run.
     pub fn statements(&self) -> Vec<String> {
         lock(&self.recorded).iter().cloned().collect()
+    }
+
+    /// Returns `true` if a statement was skipped because it ran in a savepoint.
+    pub fn has_skipped(&self) -> bool {
+        self.has_skipped.load(Relaxed)
+    }
+
+    /// Returns the places in the source code that borrowed the connection of a handler's transaction.
+    pub fn borrowers(&self) -> Vec<&'static Location<'static>> {
+        lock(&self.borrowers).iter().copied().collect()
+    }
+
+    pub(crate) fn record_borrower(&self, place: &'static Location<'static>) {
+        lock(&self.borrowers).insert(place);
     }
 
     #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]

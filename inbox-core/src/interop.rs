@@ -22,7 +22,7 @@ impl<Db: Database> Tx<Db> {
     /// `impl Acquire`, `impl Executor` or a connection accept `&mut *tx` directly.
     ///
     /// The inbox does not see the statements that run through `Transaction`, `Acquire` or the connection. The test kit
-    /// therefore cannot make them fail.
+    /// therefore cannot make them fail, and reports them as unchecked.
     ///
     /// # Errors
     ///
@@ -45,10 +45,14 @@ impl<Db: Database> Tx<Db> {
     /// save(&mut *tx.as_sqlx().await?, 4200).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn as_sqlx(&mut self) -> Result<SqlxTx<'_, Db>, sqlx::Error> {
-        let mut transaction = Acquire::begin(self).await?;
-        driver::commit::<Db>(&mut transaction).await?;
-        Ok(SqlxTx(ManuallyDrop::new(transaction)))
+    #[track_caller] // For the test kit's report. It has no effect on an `async fn`.
+    pub fn as_sqlx(&mut self) -> impl Future<Output = Result<SqlxTx<'_, Db>, sqlx::Error>> {
+        let beginning = Acquire::begin(self);
+        async {
+            let mut transaction = beginning.await?;
+            driver::commit::<Db>(&mut transaction).await?;
+            Ok(SqlxTx(ManuallyDrop::new(transaction)))
+        }
     }
 
     /// Not available: it hides sqlx's `begin`, whose changes are silently lost without a `commit`.
@@ -66,12 +70,16 @@ impl<'t, Db: Database> Acquire<'t> for &'t mut Tx<Db> {
     type Database = Db;
     type Connection = &'t mut Db::Connection;
 
+    #[track_caller]
     fn acquire(self) -> BoxFuture<'t, sqlx::Result<Self::Connection>> {
-        Box::pin(ready(Ok(self.start_statement().0)))
+        self.start_statement();
+        Box::pin(ready(Ok(self.lend())))
     }
 
+    #[track_caller]
     fn begin(self) -> BoxFuture<'t, sqlx::Result<Transaction<'t, Db>>> {
-        Transaction::begin(self.start_statement().0, None)
+        self.start_statement();
+        Transaction::begin(self.lend(), None)
     }
 }
 

@@ -143,7 +143,7 @@ where
 
     async fn begin(&self) -> Result<Self::Transaction, DbErr> {
         let mut shared = self.lock().await?;
-        driver::begin::<Db>(shared.tx, None)
+        driver::begin::<Db>(&mut shared.tx.conn, None)
             .await
             .map_err(exec_error)?;
         shared.depth += 1;
@@ -212,7 +212,9 @@ where
 impl<Db: Database> TransactionSession for SeaOrmTx<'_, Db, true> {
     async fn commit(self) -> Result<(), DbErr> {
         let mut shared = self.lock().await?;
-        driver::commit::<Db>(shared.tx).await.map_err(exec_error)?;
+        driver::commit::<Db>(&mut shared.tx.conn)
+            .await
+            .map_err(exec_error)?;
         shared.depth -= 1;
         Ok(())
     }
@@ -221,7 +223,7 @@ impl<Db: Database> TransactionSession for SeaOrmTx<'_, Db, true> {
         let mut shared = self.shared.lock().await;
         // Includes the inner savepoints that an error has left open.
         while shared.depth >= self.depth {
-            driver::rollback::<Db>(shared.tx)
+            driver::rollback::<Db>(&mut shared.tx.conn)
                 .await
                 .map_err(exec_error)?;
             shared.depth -= 1;

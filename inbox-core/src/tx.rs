@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::{Ready, ready};
 use std::ops::{Deref, DerefMut};
+use std::panic::Location;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -40,7 +41,7 @@ use crate::tables::Tables;
 /// }
 /// ```
 pub struct Tx<Db: Database> {
-    conn: PoolConnection<Db>,
+    pub(crate) conn: PoolConnection<Db>,
     last_error: LastError,
     on_drop: OnDrop,
     pub(crate) outbox: Arc<HandlerOutbox>,
@@ -152,14 +153,20 @@ impl<Db: Database> Tx<Db> {
         }
     }
 
-    /// Returns the fault if a test wants the next statement to fail. Statements in a savepoint are skipped, because a
-    /// handler may recover from their errors.
+    /// Returns the fault if a test wants the next statement to fail.
     pub(crate) fn due_fault(&self) -> Option<Arc<StatementFault>> {
-        let is_outermost = || driver::depth::<Db>(&self.conn) <= 1;
-        let fault = self.fault.as_ref();
-        fault
-            .filter(|fault| is_outermost() && fault.is_due())
-            .cloned()
+        let fault = self.fault.as_ref()?;
+        let is_in_savepoint = driver::depth::<Db>(&self.conn) > 1;
+        fault.is_due(is_in_savepoint).then(|| Arc::clone(fault))
+    }
+
+    /// Lends the connection to the application. A test cannot see its statements, so it reports the caller instead.
+    #[track_caller]
+    pub(crate) fn lend(&mut self) -> &mut Db::Connection {
+        if let Some(fault) = &self.fault {
+            fault.record_borrower(Location::caller());
+        }
+        &mut self.conn
     }
 
     /// Fails a statement without running it.
@@ -203,8 +210,9 @@ impl<Db: Database> Deref for Tx<Db> {
 }
 
 impl<Db: Database> DerefMut for Tx<Db> {
+    #[track_caller]
     fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.conn
+        self.lend()
     }
 }
 

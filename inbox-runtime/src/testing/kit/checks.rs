@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use inbox_core::Envelope;
+use itertools::Itertools as _;
 
 use super::inbox::TestInbox;
 use super::message::TestOutcome;
-use super::process::{Process, or_panic};
+use super::process::{Process, or_panic, report};
 use crate::brokers::MemoryBroker;
 use crate::db::InboxDatabase;
 use crate::observe::FailPoint;
@@ -58,6 +59,14 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
 /// Each check first delivers a message normally and measures its effect. It then delivers more messages while injecting
 /// faults, and compares their effects with the first.
 ///
+/// # Unchecked statements
+///
+/// The checks see the statements that run on `&mut *tx`, including those of SeaORM and of functions that take
+/// `impl Executor`. They cannot see the statements of code that borrows the connection: as `&mut PgConnection`, through
+/// `Acquire`, or with [`as_sqlx`](crate::Tx::as_sqlx). A check that had to leave something out does not fail. It prints
+/// a note with the file and line to standard error, and returns it. `cargo test` shows the note even though the test
+/// passes, but nextest needs `--success-output`. To forbid unchecked statements, assert that there are no notes.
+///
 /// # Panics
 ///
 /// Each check panics if a message is not processed, has no effect, or has a different effect than the first one.
@@ -104,13 +113,14 @@ where
     Message: FnMut(i64) -> Envelope,
     Effect: AsyncFnMut() -> sqlx::Result<i64>,
 {
-    /// Runs all five checks.
-    pub async fn all(&mut self) {
+    /// Runs all five checks, and returns their notes about [unchecked statements](Self#unchecked-statements).
+    pub async fn all(&mut self) -> Vec<String> {
         self.duplicate().await;
         self.two_copies_at_once().await;
         self.crash_at_each_fail_point().await;
-        self.swallowed_errors().await;
-        self.leaked_session_state().await;
+        let mut notes = self.swallowed_errors().await;
+        notes.extend(self.leaked_session_state().await);
+        notes
     }
 
     /// Checks that a second delivery of a message has no effect.
@@ -171,8 +181,9 @@ where
 
     /// Makes each of the handler's SQL statements fail once, and checks that the handler returns the error.
     ///
-    /// Statements in a savepoint are skipped, as are those that run directly on the connection (`&mut **tx`).
-    pub async fn swallowed_errors(&mut self) {
+    /// Returns notes about [unchecked statements](Self#unchecked-statements). These include the statements in a
+    /// savepoint, because a handler may recover from their errors.
+    pub async fn swallowed_errors(&mut self) -> Vec<String> {
         let (process, baseline) = self.begin().await;
         let calls = |points: &[FailPoint]| {
             points
@@ -180,18 +191,14 @@ where
                 .filter(|point| **point == FailPoint::AfterHandler)
                 .count()
         };
-        for passed in 0.. {
+        let mut passed = 0;
+        loop {
             let trial = self.trial(&process).await;
             process.fault.after(passed);
             trial.send(&process.broker);
             finish(&process, &trial, "whose statement failed once").await;
             let Some(statement) = process.fault.take() else {
-                assert!(
-                    passed > 0,
-                    "no statement could be made to fail, so nothing was checked\n\
-                     help: run statements on `&mut *tx`, or call the other checks individually"
-                );
-                return;
+                break;
             };
             assert!(
                 calls(&process.tripwire.take_points()) > calls(&baseline.points),
@@ -200,15 +207,36 @@ where
             );
             let what = format!("that failed once at `{statement}`");
             self.expect(&process, &trial, &baseline, &what).await;
+            passed += 1;
         }
+        let mut unchecked = Vec::from_iter(borrowed(&process).map(|connection| {
+            format!("the statements on {connection}; it can fail only those on `&mut *tx` or an `impl Executor`")
+        }));
+        if process.fault.has_skipped() {
+            unchecked.push(
+                "the statements in savepoints, because a handler may recover from their errors"
+                    .to_owned(),
+            );
+        }
+        if passed == 0 && unchecked.is_empty() {
+            unchecked
+                .push("anything, because no statement ran in the handler's transaction".to_owned());
+        }
+        notes("swallowed_errors", unchecked)
     }
 
     /// Checks that a handler leaves no state on its connection, where other messages and your application would see it.
     ///
     /// This detects settings, such as `SET app.tenant` without `LOCAL`, temporary tables and session locks. See
     /// [Session state](crate::guide::databases#session-state).
-    pub async fn leaked_session_state(&mut self) {
+    ///
+    /// Returns notes about [unchecked statements](Self#unchecked-statements).
+    pub async fn leaked_session_state(&mut self) -> Vec<String> {
         let (process, _) = self.begin().await;
+        // PostgreSQL does not list custom settings. Their names come from the SQL that `Tx` saw or the session prepared.
+        let unchecked = borrowed(&process)
+            .filter(|_| <Db as sqlx::Database>::NAME == "PostgreSQL")
+            .map(|connection| format!("custom settings that unprepared SQL, such as `raw_sql`, changes on {connection}"));
         let leaked = process.leaked_state().await;
         assert!(
             leaked.is_empty(),
@@ -216,6 +244,7 @@ where
              help: undo the change before the handler returns; on PostgreSQL, use `SET LOCAL`, `set_config(.., true)`, \
              `ON COMMIT DROP` or `pg_advisory_xact_lock`"
         );
+        notes("leaked_session_state", unchecked)
     }
 
     async fn process(&self) -> Process<Db> {
@@ -282,6 +311,19 @@ impl Trial {
     fn send(&self, broker: &MemoryBroker) {
         broker.publish(&self.source, self.message.clone());
     }
+}
+
+/// Describes the connection that handlers have lent to other code, if they did.
+fn borrowed<Db: InboxDatabase>(process: &Process<Db>) -> Option<String> {
+    let places = process.fault.borrowers();
+    (!places.is_empty()).then(|| format!("the connection borrowed at {}", places.iter().join(", ")))
+}
+
+/// Prints and returns a note for each thing that `check` left out.
+fn notes(check: &str, unchecked: impl IntoIterator<Item = String>) -> Vec<String> {
+    let note = |what| format!("`{check}` did not check {what}");
+    let notes = unchecked.into_iter().map(note);
+    notes.inspect(|note| report(note)).collect()
 }
 
 /// Advances the clock until the message is processed.

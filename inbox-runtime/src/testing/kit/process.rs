@@ -1,6 +1,7 @@
 //! A running inbox with its own thread and runtime. Dropping the runtime simulates a crash.
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -303,6 +304,13 @@ impl<Db: InboxDatabase> Process<Db> {
 
 pub(super) fn or_panic<T>(result: Result<T, impl std::error::Error + 'static>) -> T {
     result.unwrap_or_else(|error| panic!("{}", with_causes(&error)))
+}
+
+/// Prints a line even if the test passes. `eprintln!` would not, because the test harness captures its output.
+pub(super) fn report(line: &str) {
+    let thread = thread::current();
+    let test = thread.name().unwrap_or("inbox");
+    let _ = writeln!(std::io::stderr().lock(), "{test}: {line}");
 }
 
 /// Returns `true` for a fault in the handler or its database that would keep a message waiting forever.

@@ -12,11 +12,12 @@ use inbox_guarantees::{
 };
 use inbox_runtime::brokers::RabbitMq;
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::testing::{TestInbox, TestOutcome};
+use inbox_runtime::testing::{TestInbox, TestOutcome, message};
 use inbox_runtime::{
     Attempt, Batch, Envelope, HandlerError, MessageId, State, Steps, TableKind, Tx, inbox_handler,
 };
-use sqlx::Postgres;
+use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
+use sqlx::{PgConnection, PgExecutor, Postgres};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -35,7 +36,7 @@ async fn check_all<Db: TestDatabase>(
     handler: fn() -> HandlerFn<Db>,
     calls: &Calls,
     effect: impl AsyncFn() -> i64,
-) {
+) -> Vec<String> {
     let inbox = TestInbox::start(&sandbox.pool, |inbox| {
         inbox.register(handler()).state(Arc::clone(calls))
     })
@@ -44,7 +45,7 @@ async fn check_all<Db: TestDatabase>(
     inbox
         .checks(message, async || Ok(effect().await))
         .all()
-        .await;
+        .await
 }
 
 fn typed(id: &str, message_type: &str) -> Envelope {
@@ -282,6 +283,92 @@ async fn stored(
 
 // The remaining tests do not depend on the database.
 
+const DEPOSIT: &str = "UPDATE accounts SET balance = balance + 1 WHERE id = 'acc-1'";
+
+async fn deposit(db: impl PgExecutor<'_>) -> sqlx::Result<()> {
+    sqlx::query(DEPOSIT).execute(db).await.map(drop)
+}
+
+async fn deposit_on(conn: &mut PgConnection) -> sqlx::Result<()> {
+    deposit(conn).await
+}
+
+/// The payload says how the handler reaches the database.
+#[inbox_handler(consumer = "billing")]
+async fn with_repository(how: String, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+    match &*how {
+        "executor" => deposit(tx).await?,
+        "connection" => deposit_on(tx).await?,
+        "transaction" => deposit_on(&mut *tx.as_sqlx().await?).await?,
+        "acquire" => deposit_on(sqlx::Acquire::acquire(tx).await?).await?,
+        "mixed" => {
+            deposit(&mut *tx).await?;
+            _ = deposit_on(tx).await;
+        }
+        "savepoint" => {
+            let mut savepoint = tx.savepoint().await?;
+            deposit(&mut *savepoint).await?;
+            savepoint.release().await?;
+        }
+        "orm" => _ = tx.sea_orm().execute_unprepared(DEPOSIT).await?,
+        _ => {
+            let db = tx.sea_orm();
+            let nested = db.begin().await?;
+            nested.execute_unprepared(DEPOSIT).await?;
+            nested.commit().await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the file and line of the only code in this file that starts with `code`.
+fn place_of(code: &str) -> String {
+    let mut lines = include_str!("kit.rs").lines();
+    let line = lines.position(|line| line.trim_start().starts_with(code));
+    format!("borrowed at {}:{}:", file!(), line.unwrap() + 1)
+}
+
+#[tokio::test]
+async fn statements_that_cannot_be_made_to_fail_are_reported() {
+    let sandbox = Postgres::fresh(2).await;
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+        inbox.register(with_repository::handler())
+    })
+    .await;
+    let checks = |how| {
+        let balance = async || Ok(sandbox.balance("acc-1").await);
+        inbox.checks(move |n| message(format!("m-{n}"), how), balance)
+    };
+    let in_savepoints = || Some("statements in savepoints".to_owned());
+    for (how, expected) in [
+        ("executor", None),
+        ("orm", None),
+        ("transaction", Some(place_of("\"transaction\" =>"))),
+        ("acquire", Some(place_of("\"acquire\" =>"))),
+        ("mixed", Some(place_of("_ = deposit_on(tx)"))),
+        ("savepoint", in_savepoints()),
+        ("nested orm", in_savepoints()),
+    ] {
+        let notes = checks(how).swallowed_errors().await;
+        match (&*notes, expected) {
+            ([], None) => {}
+            ([note], Some(expected)) if note.contains(&expected) => {}
+            (_, expected) => panic!("{how}: expected {expected:?}, but got {notes:?}"),
+        }
+    }
+    let (notes, place) = (
+        checks("connection").all().await,
+        place_of("\"connection\" =>"),
+    );
+    assert_eq!(notes.len(), 2, "{notes:?}");
+    for (note, check) in notes
+        .iter()
+        .zip(["`swallowed_errors`", "`leaked_session_state`"])
+    {
+        assert!(note.starts_with(check) && note.contains(&place), "{note}");
+    }
+}
+
 #[inbox_handler(consumer = "mail")]
 async fn mails(
     _: OrderPlaced,
@@ -303,6 +390,22 @@ async fn a_crash_reveals_an_effect_outside_the_transaction() {
     );
     let found = panic_of(check_all(&sandbox, mails::handler, &calls, async || 0)).await;
     assert!(found.contains("the effect is still 0"), "{found}");
+}
+
+#[tokio::test]
+async fn a_handler_without_statements_is_reported_as_unchecked() {
+    let (sandbox, calls) = (Postgres::fresh(2).await, Calls::default());
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+        inbox.register(mails::handler()).state(Arc::clone(&calls))
+    })
+    .await;
+    let sent = async || Ok(i64::try_from(calls.lock().unwrap().len()).unwrap());
+    let mut checks = inbox.checks(|n| order(&format!("m-{n}")), sent);
+    let notes = checks.swallowed_errors().await;
+    assert!(
+        matches!(&*notes, [note] if note.contains("no statement ran")),
+        "{notes:?}"
+    );
 }
 
 #[inbox_handler(consumer = "mail", from = "orders", batch(max = 3, linger = "10s"))]
