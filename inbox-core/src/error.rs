@@ -226,7 +226,7 @@ impl<E: Into<BoxError> + 'static> From<E> for HandlerError {
     }
 }
 
-/// Avoids the conversions of anyhow and eyre. They hide the type of the outermost error, which is needed to classify it.
+/// Avoids the conversions of anyhow and eyre, which hide the outermost error's type from classifiers.
 fn into_boxed<E: Into<BoxError> + 'static>(error: E) -> BoxError {
     fn take<T: 'static>(slot: &mut dyn Any) -> Option<T> {
         slot.downcast_mut::<Option<T>>()?.take()

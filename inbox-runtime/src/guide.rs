@@ -71,6 +71,10 @@ pub mod scaling {}
 pub mod stored_mode {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/ordering.md")]
+pub mod ordering {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/outbox.md")]
 pub mod outbox {}
 

@@ -27,8 +27,8 @@ const MIXED: &str = "the messages of the batch differ in a value that its middle
 /// count as the handler's.
 ///
 /// It can return any error type that a handler can. With `anyhow::Result` or `eyre::Result`, end it with
-/// `Ok(call.run().await?)`. Your own error type must keep the [`HandlerError`] of `run` as its `#[source]`, or the inbox
-/// cannot see that the message was rejected, postponed or undecodable.
+/// `Ok(call.run().await?)`. Your own error type must keep the [`HandlerError`] of `run` as its `#[source]`, or the
+/// inbox cannot see that the message was rejected, postponed or undecodable.
 ///
 /// # Examples
 ///

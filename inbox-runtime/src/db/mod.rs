@@ -46,7 +46,7 @@ pub(crate) use operations::find::{Search, existing_ids};
 pub(crate) use operations::retention::{Expiry, PurgeBatch, PurgePosition, Purged, read_expiries};
 pub use operations::statistics::Unfinished;
 pub(crate) use operations::statistics::{StatisticsRows, TableSize};
-pub(crate) use operations::testing::TestRows;
+pub(crate) use operations::testing::{Due, TestRows};
 pub(crate) use startup::inspect::{Finding, InspectOptions, Inspection, Severity};
 pub use startup::migrate::MigrationError;
 pub(crate) use startup::migrate::migrations;

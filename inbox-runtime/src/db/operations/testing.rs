@@ -7,7 +7,7 @@ use inbox_core::{TableKind, Tables};
 
 use crate::db::database::InboxDatabase;
 use crate::db::driver::dialect::{Dialect, age, list};
-use crate::db::driver::query::{Query, one_row, run};
+use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{self, ClaimKey};
 use crate::db::tables::dead_letters::IS_BLOCKING;
@@ -17,6 +17,14 @@ use crate::db::values::dead_letter::DeadLetterReason;
 pub(crate) struct TestRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     tables: &'c TableNames,
+}
+
+/// The messages that count as due when their time has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Due {
+    All,
+    /// Those that have not been delayed or replayed.
+    New,
 }
 
 /// A snapshot of the unfinished work in the messages table.
@@ -61,12 +69,16 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         Ok(())
     }
 
-    pub(crate) async fn unfinished(&mut self) -> sqlx::Result<WorkLeft> {
+    pub(crate) async fn unfinished(&mut self, due: Due) -> sqlx::Result<WorkLeft> {
+        let is_pending = match due {
+            Due::All => "status = 'pending'",
+            Due::New => "status = 'pending' AND is_retry = 0",
+        };
         let first = |condition: &str| {
             let (messages, until) = (&self.tables.messages, until::<Db>("next_attempt_at"));
             format!("(SELECT min({until}) FROM {messages} WHERE {condition})")
         };
-        let [lease, due] = ["claimed_at IS NOT NULL", "status = 'pending'"].map(first);
+        let [lease, due] = ["claimed_at IS NOT NULL", is_pending].map(first);
         let row =
             one_row::<Db>(self.conn, format!("SELECT {lease} AS lease, {due} AS due")).await?;
         let (lease, due) = (row.optional_integer("lease")?, row.optional_integer("due")?);
@@ -75,6 +87,23 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             has_stale: lease.is_some_and(|left| left <= 0),
             next_due: due.map(|left| Duration::from_micros(left.try_into().unwrap_or(0))),
         })
+    }
+
+    /// Returns the rows that wait only for their time, oldest first.
+    pub(crate) async fn pending(&mut self) -> sqlx::Result<Vec<i64>> {
+        let messages = &self.tables.messages;
+        let select = format!("SELECT id FROM {messages} WHERE status = 'pending' ORDER BY id");
+        let rows = all_rows::<Db>(self.conn, select).await?;
+        rows.iter().map(|row| row.integer(0)).collect()
+    }
+
+    /// Makes a pending row due and [new](Due::New), so that it can run without the other retries.
+    pub(crate) async fn make_new(&mut self, row: i64) -> sqlx::Result<()> {
+        let (messages, past) = (&self.tables.messages, Db::now_plus("-1000"));
+        let update = format!(
+            "UPDATE {messages} SET is_retry = 0, next_attempt_at = {past} WHERE id = {row} AND status = 'pending'"
+        );
+        run::<Db>(self.conn, update).await
     }
 
     pub(crate) async fn state(&mut self, key: ClaimKey<'_>) -> sqlx::Result<MessageState> {

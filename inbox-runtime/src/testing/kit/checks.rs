@@ -233,10 +233,11 @@ where
     /// Returns notes about [unchecked statements](Self#unchecked-statements).
     pub async fn leaked_session_state(&mut self) -> Vec<String> {
         let (process, _) = self.begin().await;
-        // PostgreSQL does not list custom settings. Their names come from the SQL that `Tx` saw or the session prepared.
-        let unchecked = borrowed(&process)
-            .filter(|_| <Db as sqlx::Database>::NAME == "PostgreSQL")
-            .map(|connection| format!("custom settings that unprepared SQL, such as `raw_sql`, changes on {connection}"));
+        // PostgreSQL does not list custom settings, so their names come from the SQL that was seen or prepared.
+        let is_postgres = <Db as sqlx::Database>::NAME == "PostgreSQL";
+        let unchecked = borrowed(&process).filter(|_| is_postgres).map(|connection| {
+            format!("custom settings that unprepared SQL, such as `raw_sql`, changes on {connection}")
+        });
         let leaked = process.leaked_state().await;
         assert!(
             leaked.is_empty(),
@@ -270,12 +271,7 @@ where
     async fn trial(&mut self, process: &Process<Db>) -> Trial {
         let message = (self.message)(self.inbox.setup.numbered.fetch_add(1, Relaxed) + 1);
         let route = process.route(self.inbox.source.as_deref(), &message).await;
-        assert!(
-            process.outcome(route, &message).await != TestOutcome::Processed,
-            "the id of the message {:?} was processed before\nhelp: derive the id from the closure's argument, and put \
-             it where the handler's `id` option or the source's format reads it",
-            message.id.as_deref().unwrap_or_default()
-        );
+        process.assert_new(route, &message).await;
         process.tripwire.take_points();
         Trial {
             source: route.source.clone(),

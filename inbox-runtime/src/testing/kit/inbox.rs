@@ -54,7 +54,7 @@ use crate::observe::Monitor;
 /// ```
 pub struct TestInbox<'a, Db: InboxDatabase> {
     // Declared first, so that the process stops before its tables are dropped.
-    process: Arc<Process<Db>>,
+    pub(super) process: Arc<Process<Db>>,
     pub(super) setup: Arc<Setup<'a, Db>>,
     pub(super) source: Option<String>,
 }

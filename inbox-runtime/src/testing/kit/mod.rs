@@ -3,6 +3,7 @@
 mod checks;
 mod inbox;
 mod message;
+mod ordering;
 mod process;
 mod setup;
 mod tripwire;

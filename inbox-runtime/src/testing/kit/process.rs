@@ -21,7 +21,7 @@ use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::MemoryBroker;
 use crate::context::Context;
-use crate::db::{DeadLetterReason, InboxDatabase, Received, TestRows};
+use crate::db::{DeadLetterReason, Due, InboxDatabase, Received, TestRows};
 use crate::dispatch::{Dispatcher, Route};
 use crate::inbox::Inbox;
 use crate::observe::AlertKind;
@@ -191,12 +191,30 @@ impl<Db: InboxDatabase> Process<Db> {
 
     /// Waits until no message is due, or until a crash. Returns the time until the next message is due.
     pub(super) async fn work(&self) -> Option<Duration> {
+        self.work_on(Due::All).await
+    }
+
+    /// Like [`work`](Self::work), but leaves retries waiting even if their delay has passed.
+    pub(super) async fn work_without_retries(&self) {
+        self.work_on(Due::New).await;
+    }
+
+    /// Runs each waiting message once, oldest first and one at a time, regardless of its delay.
+    pub(super) async fn retry_each(&self) {
+        let pending = or_panic(self.rows(&mut self.connection().await).pending().await);
+        for row in pending {
+            or_panic(self.rows(&mut self.connection().await).make_new(row).await);
+            self.work_without_retries().await;
+        }
+    }
+
+    async fn work_on(&self, due: Due) -> Option<Duration> {
         let (mut time_limit, backlog) = (TimeLimit::new(TIME_LIMIT), &self.dispatcher.backlog);
         let conn = &mut self.connection().await;
         while !self.thread.0.is_cancelled() {
             // Check the broker first, because a message leaves it only after the database has it.
             let is_delivered = self.broker.until_idle().now_or_never().is_some();
-            let found = or_panic(self.rows(conn).unfinished().await);
+            let found = or_panic(self.rows(conn).unfinished(due).await);
             let health = self.cx.monitor.health();
             let faults = health.alerts.iter().filter(|alert| fails_test(alert.kind));
             let faults = Vec::from_iter(faults.map(ToString::to_string));
@@ -205,11 +223,12 @@ impl<Db: InboxDatabase> Process<Db> {
                 backlog.record_stale();
             }
             if found.next_due == Some(Duration::ZERO) {
-                backlog
-                    .lanes
-                    .iter()
-                    .flat_map(|lane| [&lane.new, &lane.retries])
-                    .for_each(|rows| backlog.record_due(rows));
+                for lane in &backlog.lanes {
+                    backlog.record_due(&lane.new);
+                    if due == Due::All {
+                        backlog.record_due(&lane.retries);
+                    }
+                }
             } else if is_delivered && !found.has_leases {
                 return found.next_due;
             }
@@ -291,6 +310,17 @@ impl<Db: InboxDatabase> Process<Db> {
     pub(super) async fn outcome(&self, route: &Route<Db>, message: &Envelope) -> TestOutcome {
         let outcomes = self.outcomes(route, message).await;
         outcomes.into_iter().max().unwrap_or(TestOutcome::Ignored)
+    }
+
+    /// Panics if a consumer has processed the message's id. A check would then pass without running that handler.
+    pub(super) async fn assert_new(&self, route: &Route<Db>, message: &Envelope) {
+        let outcomes = self.outcomes(route, message).await;
+        assert!(
+            !outcomes.contains(&TestOutcome::Processed),
+            "the id of the message {:?} was processed before\nhelp: give each message its own id, derive it from the \
+             closure's argument, and put it where the handler's `id` option or the source's format reads it",
+            message.id.as_deref().unwrap_or_default()
+        );
     }
 
     async fn connection(&self) -> PoolConnection<Db> {

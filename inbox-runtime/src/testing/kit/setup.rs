@@ -28,7 +28,7 @@ pub(super) struct Setup<'a, Db: InboxDatabase> {
     pub(super) prefix: String,
     /// Set after the first call of `configure`, which may choose a schema.
     pub(super) tables: OnceLock<Tables>,
-    /// The number of the last message that a check generated.
+    /// The number of the last message or run that a check generated.
     pub(super) numbered: AtomicI64,
 }
 

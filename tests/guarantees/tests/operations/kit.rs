@@ -24,11 +24,24 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Effects outside the transaction.
 type Calls = Arc<Mutex<Vec<String>>>;
 
-async fn panic_of(test: impl Future) -> String {
+pub(super) async fn panic_of(test: impl Future) -> String {
     let Err(panic) = AssertUnwindSafe(test).catch_unwind().await else {
         panic!("the kit found nothing");
     };
     *panic.downcast().unwrap()
+}
+
+/// Asserts that `file` has the guide's example from `start` to its end, apart from white space.
+pub(super) fn assert_copied(guide: &str, start: &str, file: &str) {
+    let squeezed = |code: &str| String::from_iter(code.split_whitespace());
+    let example = guide[guide.find(start).unwrap()..]
+        .split("```")
+        .next()
+        .unwrap();
+    assert!(
+        squeezed(file).contains(&squeezed(example)),
+        "the guide differs:\n{example}"
+    );
 }
 
 async fn check_all<Db: TestDatabase>(

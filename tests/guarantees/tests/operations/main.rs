@@ -26,9 +26,13 @@ mod kit;
 #[cfg(feature = "servers")]
 mod manifest;
 #[cfg(feature = "servers")]
+mod ordering;
+#[cfg(feature = "servers")]
 mod orm;
 #[cfg(feature = "servers")]
 mod pausing;
+#[cfg(feature = "servers")]
+mod rate_limit;
 mod retention;
 mod settings;
 #[cfg(feature = "servers")]
