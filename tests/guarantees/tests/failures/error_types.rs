@@ -125,6 +125,7 @@ macro_rules! with_library {
                 let builder = sandbox
                     .builder()
                     .source("orders", source)
+                    .circuit_breaker(None)
                     .register(
                         single::handler()
                             .middleware(passes_on)
