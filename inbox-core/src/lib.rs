@@ -70,6 +70,27 @@ pub use publish::{MAX_DESTINATION_BYTES, Publish, Publishing};
 pub use tables::{InvalidTableNames, TableKind, Tables};
 pub use tx::{Savepoint, Tx};
 
+/// Turns an `async fn` into an inbox handler, in a crate that does not depend on `inbox-runtime`.
+///
+/// The parameters, options and compile errors are the same as for `inbox_runtime::inbox_handler`, which has
+/// [the reference](https://docs.rs/inbox-runtime/0.1/inbox_runtime/attr.inbox_handler.html).
+///
+/// # Examples
+///
+/// ```
+/// use inbox_core::{Tx, inbox_handler};
+///
+/// #[derive(serde::Deserialize)]
+/// pub struct AccountClosed {
+///     account: String,
+/// }
+///
+/// #[inbox_handler(consumer = "billing")]
+/// pub async fn close(event: AccountClosed, tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> {
+///     let delete = sqlx::query("DELETE FROM accounts WHERE id = $1").bind(event.account);
+///     delete.execute(&mut *tx).await?;
+///     Ok(())
+/// }
+/// ```
 #[cfg(feature = "macros")]
-#[doc = include_str!("../docs/inbox_handler.md")]
 pub use inbox_macros::inbox_handler;

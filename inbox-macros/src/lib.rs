@@ -1,4 +1,4 @@
-//! The `#[inbox_handler]` attribute. It is documented where `inbox-core` and `inbox-runtime` re-export it.
+//! The `#[inbox_handler]` attribute. It is documented where `inbox-runtime` re-exports it.
 #![deny(
     clippy::unwrap_used,
     clippy::expect_used,

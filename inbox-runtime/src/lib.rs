@@ -216,10 +216,10 @@ pub mod monitor {
     };
 }
 
-// The attribute's documentation is shared with `inbox-core`, and links to these names at the crate root.
+// The attribute's documentation links to these names at the crate root.
 #[cfg(doc)]
 use handler::{Batched, FromBatch, FromDelivery, HandlerFn, Message};
 
 #[doc(inline)]
-#[doc = include_str!("../docs/inbox_handler.md")]
+#[doc = include_str!("../docs/attribute.md")]
 pub use inbox_macros::inbox_handler_runtime as inbox_handler;

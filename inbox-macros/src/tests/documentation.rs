@@ -61,6 +61,6 @@ fn the_documented_expansion_matches_the_macro_output() {
 }
 
 fn document() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../inbox-core/docs/inbox_handler.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../inbox-runtime/docs/attribute.md");
     std::fs::read_to_string(path).expect("the documentation of the attribute")
 }
