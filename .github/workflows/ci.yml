@@ -3,18 +3,23 @@ name: CI
 on:
   push:
     branches: [main]
+    tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   tests:
     name: ${{ matrix.command }}
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
     # The tests run on Debian's builds of the servers. --init reaps the servers that the tests kill.
     container:
@@ -46,6 +51,7 @@ jobs:
 
   without-servers:
     name: cargo test on ${{ matrix.os }}
+    if: github.event_name != 'schedule'
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     strategy:
@@ -57,3 +63,70 @@ jobs:
       - run: rustup toolchain install # the version in rust-toolchain.toml
       - uses: Swatinem/rust-cache@v2
       - run: cargo test
+
+  # Users do not get our lock file or our compiler, so a release by someone else can break them at any time.
+  newest:
+    name: newest dependencies, ${{ matrix.command }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1.95.0-bookworm
+      options: --init --shm-size=1g
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # The first keeps our compiler, whose messages the compile-fail tests compare. The second installs the newest.
+        command: [tests/run, tests/release]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add rustfmt clippy
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+      - run: cargo update
+      - run: ${{ matrix.command }}
+
+  # Leaves the archives as artifacts of the run. It publishes nothing.
+  cli:
+    name: CLI for ${{ matrix.target }}
+    if: github.ref_type == 'tag'
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          # The Linux binaries are static, so that they run in any container.
+          - { os: ubuntu-latest, target: x86_64-unknown-linux-musl }
+          - { os: ubuntu-24.04-arm, target: aarch64-unknown-linux-musl }
+          - { os: macos-latest, target: aarch64-apple-darwin }
+          - { os: windows-latest, target: x86_64-pc-windows-msvc, suffix: .exe }
+    defaults:
+      run:
+        shell: bash
+    env:
+      TARGET: ${{ matrix.target }}
+      PROGRAM: inbox${{ matrix.suffix }}
+      CARGO_PROFILE_RELEASE_STRIP: symbols
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install && rustup target add "$TARGET"
+      - if: runner.os == 'Linux'
+        run: |
+          sudo apt-get update && sudo apt-get install --yes musl-tools
+          echo TARGET_CC=musl-gcc >>"$GITHUB_ENV"
+      - run: cargo build --locked --release --target "$TARGET" -p inbox-runtime --features cli --bin inbox
+      - name: Check the version, and create the archive
+        run: |
+          cp "target/$TARGET/release/$PROGRAM" .
+          test "$("./$PROGRAM" --version)" = "inbox ${GITHUB_REF_NAME#v}"
+          tar -czf "inbox-$GITHUB_REF_NAME-$TARGET.tar.gz" "$PROGRAM" LICENSE-APACHE LICENSE-MIT
+      - uses: actions/upload-artifact@v4
+        with:
+          name: inbox-${{ matrix.target }}
+          path: inbox-*.tar.gz
+          if-no-files-found: error
