@@ -22,6 +22,8 @@ mod dead_letter_store;
 #[cfg(feature = "servers")]
 mod durability;
 #[cfg(feature = "servers")]
+mod frozen;
+#[cfg(feature = "servers")]
 mod kit;
 #[cfg(feature = "servers")]
 mod manifest;

@@ -1,0 +1,218 @@
+//! Every later version must process the rows that version 0.1 left in its tables.
+//!
+//! The folder `v0.1` has those rows for each database, as [`record`] made the library write them. **Once 0.1 is released,
+//! those files and the results that this test expects must never change.** Until then, record them again after a change
+//! to the first migration or to a stored format:
+//!
+//! ```sh
+//! INBOX_RECORD_ROWS=1 tests/run --test operations frozen::
+//! ```
+
+mod dump;
+mod record;
+mod service;
+
+use std::fs;
+
+use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::{
+    BuilderExt as _, DROP_INBOX_TABLES, Sandbox, TestDatabase, on_each_database_tiered,
+};
+use inbox_runtime::admin::{DeadLetterState, Filter, OutboxState, Period};
+use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::{Admin, SourceConfig, TableKind, Tables, migrate};
+use sha2::{Digest as _, Sha256};
+
+use self::service::{Api, Handlers, Release, messages, queue};
+
+/// Everything that the new release must do, once each. The ids and the key were computed without the library.
+const LEDGER: [&str; 15] = [
+    "billing delayed-1",                         // parked
+    "billing eu/rejected-1 of acme",             // a dead letter with a scope and a tenant
+    "billing unknown-1",                         // a dead letter without a consumer
+    "books blocked-1",                           // behind a dead letter
+    "books booked-1",                            // a rerun
+    "books delayed-2",                           // stored, and waiting for a retry
+    "books local/local-1",                       // in the outbox, for a local destination
+    "books rejected-2",                          // a stored dead letter
+    "imports wrapped/untransformed-1",           // parked without an id
+    "sent 571cf25a-e322-832d-93f6-19b321b2819e", // in the outbox
+    "sent 64b437d8-4cc2-836b-b886-a1d739b49031", // derived from delayed-1
+    "sent 228de683-6810-87a2-95ef-0eaa591593b0", // derived from eu/rejected-1
+    "sent 58c4f0c4-d678-8f4e-a74f-66d31d192904", // derived from the rerun
+    "sent published-1",                          // in the outbox, with a delay
+    "shipping with the Old label and the key 30ed5ed9e3bbd50d2a34cdb9d712e13fb073bac327ed972f77cf4f6dbb1203af",
+];
+
+fn tables<Db: TestDatabase>() -> Vec<String> {
+    let exists = |kind: &&_| **kind != TableKind::Partitioned || Db::NAME == "PostgreSQL";
+    let kinds = TableKind::ALL.iter().filter(exists);
+    Vec::from_iter(kinds.map(|kind| Tables::default().name(*kind).to_owned()))
+}
+
+/// One database's frozen rows, and the migration that created their tables.
+struct Fixture {
+    path: String,
+    migration: String,
+}
+
+impl Fixture {
+    const CHECKSUM: &str = "-- SHA-256 of the first migration, without comments: ";
+    const TIME: &str = "-- Recorded at: ";
+
+    fn of<Db: TestDatabase>() -> Self {
+        let (root, database) = (env!("CARGO_MANIFEST_DIR"), Db::URL_SCHEMES[0]);
+        let migration = format!("{root}/../../inbox-runtime/migrations/{database}/0001_inbox.sql");
+        Self {
+            path: format!("{root}/tests/operations/frozen/v0.1/{database}.sql"),
+            migration: fs::read_to_string(migration).unwrap(),
+        }
+    }
+
+    fn checksum(&self) -> String {
+        let code = self.migration.lines().filter(|it| !it.starts_with("--"));
+        hex::encode(Sha256::digest(String::from_iter(code)))
+    }
+
+    fn write(&self, time: u64, rows: &str) {
+        let header = [
+            "-- The rows that version 0.1 wrote. Do not edit them; see ../mod.rs.".to_owned(),
+            format!("{}{}", Self::CHECKSUM, self.checksum()),
+            format!("{}{time}", Self::TIME),
+        ];
+        fs::write(&self.path, format!("{}\n{rows}", header.join("\n"))).unwrap();
+    }
+
+    /// Replaces the inbox's tables with those of version 0.1, and returns when their rows were recorded.
+    async fn load<Db: TestDatabase>(&self, sandbox: &Sandbox<Db>) -> u64 {
+        let sql = fs::read_to_string(&self.path).unwrap();
+        let header = |name| sql.lines().find_map(|it| it.strip_prefix(name)).unwrap();
+        assert_eq!(
+            header(Self::CHECKSUM),
+            self.checksum(),
+            "the first migration has changed: add another instead or, until 0.1 is released, set INBOX_RECORD_ROWS=1"
+        );
+        for statements in [DROP_INBOX_TABLES, &self.migration, &sql] {
+            sandbox.run(statements).await;
+        }
+        header(Self::TIME).parse().unwrap()
+    }
+}
+
+/// Reads every kind of row. Nothing here depends on the rows' age.
+async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<Db>) {
+    let check = Admin::check(&sandbox.pool, &Tables::default()).await;
+    assert_eq!(check.unwrap().problems, [""; 0]);
+    // The status leaves out processes that have not reported recently.
+    let now = Db::in_seconds(0);
+    let refresh = format!("UPDATE inbox_reports SET written_at = {now} WHERE kind = 'process'");
+    sandbox.run(&refresh).await;
+    let status = admin.status().await.unwrap();
+    assert_eq!(
+        status.alerts.subjects(AlertKind::MessagesMissed),
+        ["orders"]
+    );
+    assert_eq!(status.alerts.subjects(AlertKind::Paused), ["books"]);
+    assert!(!status.processes.is_empty());
+    admin.history("billing", Period::Day).await.unwrap();
+    assert_eq!(admin.consumers().await.unwrap().len(), 6);
+    assert_eq!(admin.audit_log(100).await.unwrap().len(), 5);
+
+    let (all, stored) = (Filter::new(), admin.messages());
+    let letters = admin.dead_letters();
+    let mut reasons = Vec::new();
+    for entry in letters.list(&all).await.unwrap().entries {
+        letters.get(entry.id).await.unwrap();
+        reasons.push(entry.reason.to_string());
+    }
+    reasons.sort();
+    assert_eq!(
+        reasons,
+        ["invalid_id", "rejected", "rejected", "unknown_type"]
+    );
+    let discarded = Filter::new().state(DeadLetterState::Discarded);
+    assert_eq!(letters.list(&discarded).await.unwrap().entries.len(), 1);
+
+    assert_eq!(stored.blocked(&all).await.unwrap().entries.len(), 1);
+    let waiting = stored.waiting(&all).await.unwrap();
+    let parked = waiting
+        .iter()
+        .find(|it| it.message_id.as_deref() == Some("delayed-1"));
+    let parked = parked.unwrap();
+    assert_eq!(parked.attempts, 1);
+    let envelope = stored.get(parked.id).await.unwrap().envelope;
+    assert_eq!(envelope, service::with_every_property("delayed-1"));
+
+    for (state, count) in [(OutboxState::Pending, 2), (OutboxState::Scheduled, 1)] {
+        let unsent = admin.outbox().list(state, &all).await.unwrap();
+        assert_eq!(unsent.entries.len(), count, "{state:?}");
+    }
+}
+
+async fn upgrade_and_process<Db: Handlers>() {
+    let sandbox = &Db::fresh(10).await;
+    let recorded_at = Fixture::of::<Db>().load(sandbox).await;
+    migrate(&sandbox.pool).await.unwrap();
+    for table in tables::<Db>() {
+        assert!(sandbox.count(&table).await > 0, "{table} has no sample row");
+    }
+    let admin = sandbox.admin().await;
+    assert_readable(sandbox, &admin).await;
+
+    let api = Api::listen().await;
+    let open = |name: &str| SourceConfig::new(queue(sandbox, name));
+    let builder = service::builder(sandbox, Release::New, &api, open);
+    let builder = builder.source("charges", open("charges"));
+    let running = Db::register(builder, Release::New).start().await;
+    running.until_ready().await;
+
+    let all = Filter::new().all_consumers();
+    admin.resume("books", "bob").await.unwrap();
+    admin.messages().retry_now(&all, "bob", drop).await.unwrap();
+    let letters = admin.dead_letters();
+    for entry in letters.list(&all).await.unwrap().entries {
+        match &*entry.reason.to_string() {
+            "invalid_id" => continue,
+            // Without a consumer, it needs force once it is older than the retention.
+            "unknown_type" => letters.force_replay(entry.id, "bob").await.unwrap(),
+            _ => letters.replay(entry.id, "bob").await.unwrap(),
+        };
+    }
+    sandbox.until_count(LEDGER.len() as i64, "ledger").await;
+
+    // Every old message with an id is a duplicate by now, or is still discarded or scheduled.
+    for (queue, message) in messages(recorded_at) {
+        sandbox.broker.publish(queue, message);
+    }
+    sandbox.until_acked().await;
+    let response = api.pay().await;
+    assert_eq!((response.status, &*response.body), (201, &b"Old"[..]));
+    assert_eq!(response.headers["location"], "/payments/1");
+    sandbox
+        .until_count(1, "inbox_messages WHERE status NOT IN ('done', 'dead')")
+        .await;
+    running.stop().await;
+
+    let (mut ledger, mut expected) = (sandbox.ledger().await, LEDGER);
+    let position = |entry| ledger.iter().position(|it| it == entry);
+    assert!(position("books rejected-2") < position("books blocked-1"));
+    ledger.sort();
+    expected.sort_unstable();
+    assert_eq!(ledger, expected);
+    // A claim whose payload hash no longer matched would be reported as a collision.
+    let open = letters.list(&all).await.unwrap().entries;
+    let reasons = Vec::from_iter(open.iter().map(|entry| entry.reason.to_string()));
+    assert_eq!(reasons, ["invalid_id"; 2]);
+}
+
+on_each_database_tiered!(
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_rows_of_version_0_1_are_processed_after_an_upgrade() {
+        if std::env::var_os("INBOX_RECORD_ROWS").is_some() {
+            let (sandbox, now) = (Db::fresh(10).await, service::seconds_since_1970());
+            record::run_old_release(&sandbox, now).await;
+            Fixture::of::<Db>().write(now, &dump::dump(&sandbox).await);
+        }
+        upgrade_and_process::<Db>().await;
+    }
+);

@@ -1,0 +1,101 @@
+//! Runs the old release until it has left rows of every kind.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use inbox_guarantees::{BuilderExt as _, Sandbox, from_orders, order};
+use inbox_runtime::adapter::{Assignment, Capabilities, Gap, Source, SourceError};
+use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::brokers::MemorySource;
+use inbox_runtime::{Outcome, Place, Publish as _, SourceConfig};
+
+use super::service::{self, Api, Handlers, Release, messages, queue};
+
+/// A source whose broker deleted messages before they were delivered.
+struct WithGap(MemorySource);
+
+#[async_trait::async_trait]
+impl Source for WithGap {
+    fn system(&self) -> &'static str {
+        self.0.system()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities()
+    }
+
+    fn id_places(&self) -> Vec<Place> {
+        self.0.id_places()
+    }
+
+    async fn gap(&self) -> Result<Option<Gap>, SourceError> {
+        Ok(Some(Gap::new("reader", 7, "messages 5 and 6 were deleted")))
+    }
+
+    async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
+        self.0.open(prefetch).await
+    }
+}
+
+pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u64) {
+    // Every recording then has the same derived ids.
+    sandbox
+        .run("UPDATE inbox_namespace SET namespace = 'frozen'")
+        .await;
+    let old_release = |api| {
+        let open = |name: &str| SourceConfig::new(WithGap(queue(sandbox, name)));
+        let builder = service::builder(sandbox, Release::Old, api, open);
+        Db::register(builder, Release::Old).report_interval(Duration::from_secs(1))
+    };
+    let (api, unused_api) = (Api::listen().await, Api::listen().await);
+    let admin = sandbox.admin().await;
+
+    let running = old_release(&api).start().await;
+    running.until_ready().await;
+    assert_eq!(api.pay().await.status, 201);
+    for (queue, message) in messages(now) {
+        sandbox.broker.publish(queue, message);
+    }
+    for (count, rows) in [
+        (5, "inbox_dead_letters"),
+        (
+            4,
+            "inbox_messages WHERE status = 'pending' AND last_error IS NOT NULL",
+        ),
+        (3, "inbox_outbox WHERE status = 'sent'"),
+        (1, "inbox_messages WHERE status = 'waiting'"),
+        (1, "ledger WHERE msg_id LIKE 'archive%'"),
+        (3, "inbox_reports WHERE kind = 'gap'"),
+    ] {
+        sandbox.until_count(count, rows).await;
+    }
+    for source in ["eu", "wrapped"] {
+        assert!(admin.clear_missed(source, "ada").await.unwrap());
+    }
+    let kinds = "(SELECT DISTINCT kind FROM inbox_reports) AS kinds";
+    sandbox.until_count(7, kinds).await;
+    running.stop().await;
+
+    // Nothing runs from here on, so the next rows stay unsent and unprocessed.
+    let inbox = old_release(&unused_api).build().await.unwrap();
+    let outcome = inbox.process(from_orders(order("paid-2"))).await;
+    assert_eq!(outcome.unwrap(), Outcome::Processed);
+    drop(inbox);
+
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    let payload = order("").payload;
+    let local = tx.publish_bytes("local", payload.clone()).id("local-1");
+    local.message_type("Booked").key("e").await.unwrap();
+    let scheduled = tx.publish_bytes("charges", payload).id("published-1");
+    scheduled.delay(Duration::from_secs(1)).await.unwrap();
+    tx.commit().await.unwrap();
+
+    let with_id = |id| Filter::new().all_consumers().message_ids([id]);
+    let (letters, stored) = (admin.dead_letters(), admin.messages());
+    let discarded = with_id("rejected-and-discarded");
+    letters.discard_all(&discarded, "ada", drop).await.unwrap();
+    let rerun = ReplayRequest::new("ticket-7", "ada", "a wrong rate");
+    let booked = Filter::new().consumer("books").message_ids(["booked-1"]);
+    stored.replay(&booked, rerun, drop).await.unwrap();
+    admin.pause("books", "ada").await.unwrap();
+}
