@@ -35,7 +35,7 @@ const LEDGER: [&str; 15] = [
     "books delayed-2",                           // stored, and waiting for a retry
     "books local/local-1",                       // in the outbox, for a local destination
     "books rejected-2",                          // a stored dead letter
-    "imports wrapped/untransformed-1",           // parked without an id
+    "imports wrapped/wrapped:0:7",               // parked with only the id of its broker
     "sent 571cf25a-e322-832d-93f6-19b321b2819e", // in the outbox
     "sent 64b437d8-4cc2-836b-b886-a1d739b49031", // derived from delayed-1
     "sent 228de683-6810-87a2-95ef-0eaa591593b0", // derived from eu/rejected-1

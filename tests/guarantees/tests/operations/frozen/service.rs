@@ -61,7 +61,7 @@ pub(super) fn messages(created_at: u64) -> Vec<(&'static str, Envelope)> {
         ("orders", scheduled),
         ("orders", of_type("Shipped", "delayed-3")),
         ("orders", archived),
-        ("wrapped", order("untransformed-1")),
+        ("wrapped", order("unused").broker_id("wrapped:0:7")),
     ]
 }
 
@@ -70,6 +70,7 @@ pub(super) fn with_every_property(id: &str) -> Envelope {
         .content_type("application/json")
         .correlation_id("größe")
         .key("acc-1")
+        .broker_id("orders:0:3")
         .header("binary", vec![0, 255]);
     message.published_at = Some(UNIX_EPOCH + DAY);
     message
@@ -82,7 +83,7 @@ pub(super) fn seconds_since_1970() -> u64 {
 /// Returns a source that cannot delay messages, so that they are parked.
 pub(super) fn queue<Db: TestDatabase>(sandbox: &Sandbox<Db>, name: &str) -> MemorySource {
     let source = sandbox.broker.queue(name);
-    source.with_capabilities(Capabilities::new())
+    source.with_capabilities(Capabilities::new().has_broker_ids(true))
 }
 
 /// An idempotent endpoint, and its client.
@@ -117,7 +118,7 @@ pub(super) fn builder<Db: TestDatabase>(
     api: &Api,
     open: impl Fn(&str) -> SourceConfig,
 ) -> InboxBuilder<Db> {
-    let wrapped = open("wrapped").id([Place::IdProperty]);
+    let wrapped = open("wrapped").id([Place::BrokerId]);
     let wrapped = wrapped.transform(move |envelope| async move {
         match release {
             Release::Old => Err(HandlerError::retry_after(DAY / 2, "no schema")),
