@@ -31,6 +31,10 @@ pub mod handlers {}
 pub mod testing {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/porting.md")]
+pub mod porting {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/sources.md")]
 pub mod sources {}
 
@@ -83,14 +87,6 @@ pub mod outbox {}
 pub mod external_calls {}
 
 #[doc = include_str!("../docs/guide-links.md")]
-#[doc = include_str!("../docs/guide/existing-service.md")]
-pub mod existing_service {}
-
-#[doc = include_str!("../docs/guide-links.md")]
-#[doc = include_str!("../docs/guide/migrating.md")]
-pub mod migrating {}
-
-#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/production.md")]
 pub mod production {}
 
@@ -117,10 +113,6 @@ pub mod monitoring {}
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/guarantee.md")]
 pub mod guarantee {}
-
-#[doc = include_str!("../docs/guide-links.md")]
-#[doc = include_str!("../docs/guide/choosing.md")]
-pub mod choosing {}
 
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/retention.md")]

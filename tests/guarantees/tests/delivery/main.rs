@@ -23,6 +23,8 @@ mod neighbors;
 #[cfg(feature = "servers")]
 mod ordering;
 #[cfg(feature = "servers")]
+mod porting;
+#[cfg(feature = "servers")]
 mod producers;
 mod recipes;
 #[cfg(feature = "servers")]
