@@ -113,7 +113,7 @@ async fn main() -> Result<(), BoxError> {
         .await
         .map_err(|error| format!("cannot listen on {ADDRESS}: {error}"))?;
     println!(
-        "listening on http://{ADDRESS}/bank; run the README's `curl` command twice, then press Ctrl-C"
+        "listening on http://{ADDRESS}/bank; run the `curl` command in this example's README twice, then press Ctrl-C"
     );
     run(&pool, listener, inbox_runtime::shutdown_signal()).await?;
     println!("\nbookings: {:?}", bookings(&pool).await?);

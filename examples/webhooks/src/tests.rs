@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test]
 async fn the_readme_curl_command_sent_twice_takes_effect_once() -> Result<(), BoxError> {
-    let readme = include_str!("../../../README.md");
+    let readme = include_str!("../README.md");
     let rest = &readme[readme.find("\ncurl ").unwrap()..];
     let (line, _) = rest.split_once("\n```").unwrap();
 
