@@ -40,7 +40,7 @@ async fn start(
 }
 
 async fn route(inboxes: &Inboxes, message: Envelope) -> Result<Outcome, BoxError> {
-    let tenant = message.tenant_in(&Place::header("x-tenant"))?;
+    let tenant = Tenant::new(message.headers.get_str("x-tenant").unwrap_or_default())?;
     let inbox = inboxes.get(&tenant).ok_or("the tenant has no database")?;
     Ok(inbox.process(message).await?)
 }
