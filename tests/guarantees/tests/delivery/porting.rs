@@ -2,7 +2,7 @@
 
 use inbox_guarantees::TestDatabase as _;
 use inbox_runtime::brokers::RabbitMq;
-use inbox_runtime::testing::{Outcome, TestInbox};
+use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, SourceConfig, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};
 
@@ -48,8 +48,8 @@ async fn a_job_is_assigned_once(pool: PgPool) {
         let body = format!(r#"{{"event_id":"e-{n}","kind":"job.taken","courier":7,"job":{n}}}"#);
         Envelope::new(body)
     };
-    assert_eq!(inbox.deliver(taken(0)).await, Outcome::Processed);
-    assert_eq!(inbox.deliver(taken(0)).await, Outcome::Duplicate);
+    assert_eq!(inbox.deliver(taken(0)).await, TestOutcome::Processed);
+    assert_eq!(inbox.deliver(taken(0)).await, TestOutcome::Duplicate);
 
     let jobs = || sqlx::query_scalar("SELECT count(*) FROM jobs").fetch_one(&pool);
     inbox.checks(taken, jobs).all().await;
