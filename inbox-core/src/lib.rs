@@ -46,12 +46,12 @@ pub use error::{BoxError, ErrorAction, HandlerError};
 #[cfg(feature = "prost")]
 pub use handler::Protobuf;
 pub use handler::{
-    AfterDeadLetter, Attempt, Batch, BatchLimits, Batched, CallError, DeadLetterHook, DecodeError,
-    ExtractError, FailedMessage, FromBatch, FromDelivery, Handled, Handler, HandlerCall, HandlerFn,
-    HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks,
-    IdempotencyKey, Incoming, IntoHandlerError, Isolation, Message, Messages, Middleware, Mode,
-    RawBytes, Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State, StateMap,
-    StateRequirement, Steps, StepsTx,
+    AfterDeadLetter, Attempt, Batch, BatchLimits, Batched, CallError, DeadLetterHook, DecodeBatch,
+    DecodeError, ExtractError, FailedMessage, FromBatch, FromDelivery, Handled, Handler,
+    HandlerCall, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps,
+    HandlerTx, Hooks, IdempotencyKey, Incoming, IntoHandlerError, Isolation, Message, Middleware,
+    Mode, RawBytes, Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State,
+    StateMap, StateRequirement, Steps, StepsTx,
 };
 pub use interop::SqlxTx;
 pub use message::{

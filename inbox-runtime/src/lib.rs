@@ -200,12 +200,12 @@ pub mod handler {
     #[doc(inline)]
     pub use inbox_core::{
         AfterDeadLetter, BatchLimits, Batched, CallError, ConsumerName, Database, DeadLetterHook,
-        DecodeError, ExtractError, FromBatch, FromDelivery, Handler, HandlerFn, HandlerFuture,
-        HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks, IdProblem,
-        Incoming, IntoHandlerError, InvalidConsumerName, InvalidCreatedAt, InvalidMessageId,
-        InvalidTenant, InvalidTime, Isolation, Message, Messages, Middleware, Mode, Requirements,
-        RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage, SqlxTx, StateMap,
-        StateRequirement, StepsTx, UnreadablePayload,
+        DecodeBatch, DecodeError, ExtractError, FromBatch, FromDelivery, Handler, HandlerFn,
+        HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks,
+        IdProblem, Incoming, IntoHandlerError, InvalidConsumerName, InvalidCreatedAt,
+        InvalidMessageId, InvalidTenant, InvalidTime, Isolation, Message, Middleware, Mode,
+        Requirements, RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage, SqlxTx,
+        StateMap, StateRequirement, StepsTx, UnreadablePayload,
     };
 }
 

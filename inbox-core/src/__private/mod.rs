@@ -9,9 +9,9 @@ pub use constants::{Names, consumer_name};
 pub use process::ProcessOne;
 
 pub use crate::handler::{
-    AfterDeadLetter, BatchLimits, CallError, FromBatch, FromDelivery, HandlerFn, HandlerOutcome,
-    HandlerSpec, HandlerSteps, HandlerTx, Incoming, Isolation, Message, Messages, Mode, Rejected,
-    Requirements, RetryDelays, SingleMessage,
+    AfterDeadLetter, BatchLimits, CallError, DecodeBatch, FromBatch, FromDelivery, HandlerFn,
+    HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Incoming, Isolation, Message, Mode,
+    Rejected, Requirements, RetryDelays, SingleMessage,
 };
 pub use crate::message::Place;
 pub use crate::tx::Tx;

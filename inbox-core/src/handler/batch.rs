@@ -136,7 +136,7 @@ impl<'a, M> IntoIterator for &'a Batch<M> {
     label = "not a batch",
     note = "write `Batch<M>`, where `M` is the type of one message, or remove `batch(..)` from the attribute"
 )]
-pub trait Messages: Sized {
+pub trait DecodeBatch: Sized {
     /// Decodes the messages of a batch.
     ///
     /// # Errors
@@ -146,7 +146,7 @@ pub trait Messages: Sized {
     fn decode_all(incoming: &[Incoming<'_>]) -> Result<Self, CallError>;
 }
 
-impl<M: Message> Messages for Batch<M> {
+impl<M: Message> DecodeBatch for Batch<M> {
     fn decode_all(incoming: &[Incoming<'_>]) -> Result<Self, CallError> {
         let mut batch = Vec::with_capacity(incoming.len());
         let mut undecodable = Vec::new();

@@ -14,7 +14,7 @@ mod spec;
 mod state;
 mod steps;
 
-pub use batch::{Batch, Batched, FromBatch, Messages, SingleMessage};
+pub use batch::{Batch, Batched, DecodeBatch, FromBatch, SingleMessage};
 #[cfg(feature = "prost")]
 pub use decode::Protobuf;
 pub use decode::{Message, RawBytes};

@@ -122,7 +122,7 @@ impl Roles {
     fn of(handler: &Handler<'_>) -> Self {
         if handler.takes_batch {
             return Self {
-                message: "Messages",
+                message: "DecodeBatch",
                 decode: "decode_all",
                 extractor: "FromBatch",
                 extract: "from_batch",

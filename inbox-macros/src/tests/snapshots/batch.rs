@@ -29,7 +29,7 @@ impl post {
                     __tx,
                     <Batch<
                         OrderPlaced,
-                    > as ::inbox_core::__private::Messages>::decode_all,
+                    > as ::inbox_core::__private::DecodeBatch>::decode_all,
                     <State<Rates> as ::inbox_core::__private::FromBatch>::from_batch,
                     post,
                 ),
