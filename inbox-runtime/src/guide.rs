@@ -135,5 +135,9 @@ pub mod tables {}
 pub mod settings {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/stability.md")]
+pub mod stability {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/glossary.md")]
 pub mod glossary {}
