@@ -86,6 +86,7 @@ impl Error for Eyre {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::handler::ErrorAction;
 /// # use inbox_core::*;
 /// assert_eq!(HandlerError::reject("the amount is negative").action(), ErrorAction::Reject);
 /// ```
@@ -327,7 +328,7 @@ macro_rules! debug_as_display {
     ($error:ty) => {
         impl ::std::fmt::Debug for $error {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
-                f.write_str(&$crate::__private::with_causes(self))
+                f.write_str(&$crate::__internal::with_causes(self))
             }
         }
     };

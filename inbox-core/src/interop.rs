@@ -15,7 +15,7 @@ impl<Db: Database> Tx<Db> {
     /// Borrows this transaction as sqlx's [`Transaction`], for a function that takes `&mut Transaction<'_, Db>`.
     ///
     /// It is the same transaction, so there is nothing to commit. Messages that the function
-    /// [publishes](crate::Publish) are treated like the handler's own.
+    /// [publishes](crate::outbox::Publish) are treated like the handler's own.
     ///
     /// This takes two round trips, because sqlx creates a `Transaction` only together with a savepoint, which is
     /// released immediately. Keep the result in a variable to call several functions. Functions that take

@@ -7,12 +7,14 @@
 //!
 //! | feature | default | enables |
 //! |---|---|---|
-//! | `postgres` | yes | [`Database`] for PostgreSQL |
-//! | `mysql` | no | [`Database`] for MariaDB and MySQL |
-//! | `sqlite` | no | [`Database`] for SQLite |
+//! | `postgres` | yes | [`Database`](handler::Database) for PostgreSQL |
+//! | `mysql` | no | [`Database`](handler::Database) for MariaDB and MySQL |
+//! | `sqlite` | no | [`Database`](handler::Database) for SQLite |
 //! | `macros` | yes | the [`macro@inbox_handler`] attribute |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[doc(hidden)]
+pub mod __internal;
 #[doc(hidden)]
 pub mod __private;
 mod broker;
@@ -23,7 +25,7 @@ mod error;
 #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
 mod executor;
 mod fault;
-mod handler;
+pub mod handler;
 mod interop;
 mod message;
 #[cfg(all(
@@ -36,39 +38,57 @@ mod publish;
 mod tables;
 mod tx;
 
-pub use broker::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Gap,
-    Peer, PublishError, Publisher, Purpose, QueueDepth, Reply, Reservation, Settle, SettleError,
-    SettleToken, Source, SourceError,
-};
-pub use database::Database;
-pub use error::{BoxError, ErrorAction, HandlerError};
-#[cfg(feature = "prost")]
-pub use handler::Protobuf;
-pub use handler::{
-    AfterDeadLetter, Attempt, Batch, BatchLimits, Batched, CallError, DeadLetterHook, DecodeBatch,
-    DecodeError, ExtractError, FailedMessage, FromBatch, FromDelivery, Handled, Handler,
-    HandlerCall, HandlerFn, HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps,
-    HandlerTx, Hooks, IdempotencyKey, Incoming, IntoHandlerError, Isolation, Message, Middleware,
-    Mode, RawBytes, Requirements, RetryDelays, SameDatabase, SharedState, SingleMessage, State,
-    StateMap, StateRequirement, Steps, StepsTx,
-};
-pub use interop::SqlxTx;
-pub use message::{
-    CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, Envelope, Headers, IdProblem,
-    InvalidConsumerName, InvalidCreatedAt, InvalidDocument, InvalidMessageId, InvalidTenant,
-    InvalidTime, MAX_CREATED_AHEAD, MAX_ID_BYTES, MessageId, PayloadHash, Place, Response, Tenant,
-    UnreadablePayload, broker_side_identifier,
-};
-#[cfg(all(
-    feature = "sea-orm",
-    any(feature = "postgres", feature = "sqlite", feature = "mysql")
-))]
-pub use orm::SeaOrmTx;
-pub use outgoing::{CAUSATION_ID, CREATED_AT, TENANT_ID};
-pub use publish::{MAX_DESTINATION_BYTES, Publish, Publishing};
-pub use tables::{InvalidTableNames, TableKind, Tables};
-pub use tx::{Savepoint, Tx};
+pub use error::{BoxError, HandlerError};
+pub use handler::batch::Batch;
+pub use handler::extract::State;
+pub use handler::steps::Steps;
+pub use message::{Envelope, MessageId, Place};
+pub use tx::Tx;
+
+/// Traits and types for writing a broker adapter. Start with [`Source`](adapter::Source).
+pub mod adapter {
+    pub use crate::broker::{
+        Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
+        Gap, Peer, PublishError, Publisher, Purpose, QueueDepth, Reply, Reservation, Settle,
+        SettleError, SettleToken, Source, SourceError,
+    };
+}
+
+/// Parameters and payload formats for handlers, and the errors of reading a message.
+///
+/// Implement [`Message`](extract::Message) for a custom payload format, or [`FromDelivery`](extract::FromDelivery) for a
+/// custom extractor.
+pub mod extract {
+    pub use crate::handler::batch::{Batched, FromBatch};
+    #[cfg(feature = "prost")]
+    pub use crate::handler::decode::Protobuf;
+    pub use crate::handler::decode::{Message, RawBytes};
+    pub use crate::handler::extract::{Attempt, FromDelivery, IdempotencyKey};
+    pub use crate::handler::incoming::Incoming;
+    pub use crate::handler::outcome::{DecodeError, ExtractError};
+    pub use crate::handler::state::{Requirements, SharedState};
+    pub use crate::message::{
+        Headers, InvalidCreatedAt, InvalidMessageId, InvalidTenant, InvalidTime, Tenant,
+        UnreadablePayload,
+    };
+}
+
+/// Code that wraps handlers inside their transaction. Start with [`Middleware`](middleware::Middleware).
+pub mod middleware {
+    pub use crate::handler::middleware::{Handled, HandlerCall, Middleware};
+}
+
+/// Publishing messages in a transaction.
+pub mod outbox {
+    pub use crate::handler::spec::AfterDeadLetter;
+    pub use crate::outgoing::{CAUSATION_ID, CREATED_AT, TENANT_ID};
+    pub use crate::publish::{Publish, Publishing};
+}
+
+/// The names of the inbox's tables.
+pub mod schema {
+    pub use crate::tables::{InvalidTableNames, TableKind, Tables};
+}
 
 /// Turns an `async fn` into an inbox handler, in a crate that does not depend on `inbox-runtime`.
 ///

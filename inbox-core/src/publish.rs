@@ -29,11 +29,11 @@ impl<Db: Database> Tx<Db> {
     /// Publishes `message` as JSON if this transaction commits.
     ///
     /// Awaiting the returned [`Publishing`] writes the message to the outbox, and the relay sends it after the commit.
-    /// The format of `destination` depends on the relay's [`Publisher`](crate::Publisher), for example a Kafka topic.
+    /// The format of `destination` depends on the relay's [`Publisher`](crate::adapter::Publisher), for example a Kafka topic.
     ///
     /// Published messages inherit the correlation id, `traceparent` and `tracestate` of the message being handled. If
     /// that message has no correlation id, its id is used instead. Its id also becomes the
-    /// [`causation-id`](crate::CAUSATION_ID) header. A batch handler names that message with
+    /// [`causation-id`](crate::outbox::CAUSATION_ID) header. A batch handler names that message with
     /// [`caused_by`](Publishing::caused_by). Its [tenant](Publishing::tenant) is inherited too.
     ///
     /// See [`Publishing`] for errors and cancel safety.
@@ -86,7 +86,7 @@ impl<Db: Database> Tx<Db> {
 /// # Examples
 ///
 /// ```no_run
-/// use inbox_core::Publish as _;
+/// use inbox_core::outbox::Publish as _;
 ///
 /// # async fn example(pool: sqlx::PgPool) -> Result<(), sqlx::Error> {
 /// let mut tx = pool.begin().await?;
@@ -286,12 +286,12 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     /// In a handler, this defaults to the tenant of the message being handled. Elsewhere, it defaults to no tenant.
     ///
     /// The tenant is the value of the header in which the handler's inbox reads tenants, or else of
-    /// [`tenant-id`](crate::TENANT_ID). If the receiver reads another [`header`](Self::header), add that one as well.
+    /// [`tenant-id`](crate::outbox::TENANT_ID). If the receiver reads another [`header`](Self::header), add that one as well.
     ///
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, tenant: inbox_core::Tenant) -> sqlx::Result<()> {
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, tenant: inbox_core::extract::Tenant) -> sqlx::Result<()> {
     /// tx.publish("shipments", &1001).id("order-1001-shipped").tenant(&tenant).await?;
     /// # Ok(()) }
     /// ```
@@ -405,7 +405,7 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     ///
     /// ```no_run
     /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
-    /// # use inbox_core::Tables;
+    /// # use inbox_core::schema::Tables;
     /// let tables = Tables::default().prefix("billing");
     /// tx.publish("orders", &order).tables(&tables).await?;
     /// # Ok(()) }

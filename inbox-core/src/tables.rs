@@ -10,7 +10,7 @@ const MAX_PREFIX_BYTES: usize = Tables::MAX_BYTES - "_dead_letters".len();
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::{TableKind, Tables};
+/// # use inbox_core::schema::{TableKind, Tables};
 /// assert_eq!(Tables::default().name(TableKind::Processed), "inbox_processed_messages");
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -95,7 +95,7 @@ impl TableKind {
 /// # Examples
 ///
 /// ```
-/// use inbox_core::{TableKind, Tables};
+/// use inbox_core::schema::{TableKind, Tables};
 ///
 /// let tables = Tables::default().schema("my-app").prefix("billing");
 /// assert_eq!(tables.name(TableKind::Outbox), "billing_outbox");
@@ -130,6 +130,7 @@ impl Tables {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::schema::Tables;
     /// # use inbox_core::*;
     /// let tables = Tables::default().schema("messaging");
     /// assert_eq!(tables.schema_name(), Some("messaging"));
@@ -150,6 +151,7 @@ impl Tables {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::schema::{TableKind, Tables};
     /// # use inbox_core::*;
     /// let tables = Tables::default().prefix("billing");
     /// assert_eq!(tables.name(TableKind::DeadLetters), "billing_dead_letters");
@@ -174,6 +176,7 @@ impl Tables {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::schema::{TableKind, Tables};
     /// # use inbox_core::*;
     /// let tables = Tables::default().processed("handled_events");
     /// assert_eq!(tables.name(TableKind::Processed), "handled_events");
@@ -193,6 +196,7 @@ impl Tables {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::schema::Tables;
     /// # use inbox_core::*;
     /// let tables = Tables::default().colocate_with("orders");
     /// assert_eq!(tables.colocated_with(), Some("orders"));
@@ -270,7 +274,7 @@ fn problem_of(role: &str, name: &str, max_bytes: usize) -> Option<String> {
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::Tables;
+/// # use inbox_core::schema::Tables;
 /// if let Err(error) = Tables::default().processed("").check() {
 ///     println!("{error}");
 /// }

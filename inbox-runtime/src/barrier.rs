@@ -12,7 +12,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::StoredId;
+use inbox_core::__internal::StoredId;
 use inbox_core::Envelope;
 use sqlx::{Connection as _, Pool};
 use tokio::sync::oneshot;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) use crate::db::ConnectionGuard;
 use futures_util::future::BoxFuture;
-use inbox_core::__private::driver;
+use inbox_core::__internal::driver;
 use sqlx::{Connection as _, Database, Pool};
 
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};

@@ -35,7 +35,8 @@ use crate::stored::{Leaser, Poller, listen, run_store};
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{BuildError, InboxBuilder, InboxDatabase, shutdown_signal};
+/// # use inbox_runtime::config::BuildError;
+/// # use inbox_runtime::{InboxBuilder, InboxDatabase, shutdown_signal};
 /// # async fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) -> Result<(), BuildError> {
 /// let inbox = builder.build().await?;
 /// let monitor = inbox.monitor();
@@ -114,7 +115,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     ///   call.
     /// - The caller controls concurrency and order. Calls share the inbox's [connections](Self::builder), and the
     ///   outcome is `Retry` if none becomes free within the pool's `acquire_timeout`. On SQLite, calls take turns.
-    /// - The [circuit breaker](crate::CircuitBreaker) does not apply. While a consumer is
+    /// - The [circuit breaker](crate::config::CircuitBreaker) does not apply. While a consumer is
     ///   [paused](Admin::pause), the outcome of its messages is `Retry`.
     /// - The purge, replays of dead letters and the relay need [`run_until`](Self::run_until) in some process, or the
     ///   [CLI](crate::guide::operating) for the purge. To call `process` while this inbox runs, use a
@@ -192,7 +193,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     ///
     /// 1. No new transaction starts, and messages that have not started are nacked.
     /// 2. Running handlers get the [shutdown timeout](crate::InboxBuilder::shutdown_timeout) to finish. After that,
-    ///    they are rolled back, and messages that still wait for [standbys](crate::Durability) are nacked.
+    ///    they are rolled back, and messages that still wait for [standbys](crate::config::Durability) are nacked.
     /// 3. The relay gets up to 5 seconds of the remaining time to send the messages left in the outbox.
     ///
     /// This method does not fail. If the database or a broker is unavailable, the inbox keeps reconnecting, and reports

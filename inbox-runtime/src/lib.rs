@@ -14,7 +14,7 @@
 //! ```no_run
 //! # #[cfg(all(feature = "postgres", feature = "rabbitmq"))]
 //! # mod example {
-//! use inbox_runtime::brokers::{QueueKind, RabbitMq};
+//! use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 //! use inbox_runtime::{HandlerError, Inbox, Tx, inbox_handler, shutdown_signal};
 //! use sqlx::{PgPool, Postgres};
 //!
@@ -50,9 +50,9 @@
 //!   an idempotency key, and send messages with [`Tx::publish`].
 //! - The producer must give each message an id, and reuse that id when it resends the message.
 //! - Ids are remembered for 15 days by default. A later duplicate is processed again.
-//! - A failover can lose an acknowledged message, unless replication is synchronous or you set a [`Durability`].
+//! - A failover can lose an acknowledged message, unless replication is synchronous or you set a [`Durability`](config::Durability).
 //!
-//! See [The guarantee](guide::guarantee) for details.
+//! See [The guarantee](guide::guarantee) for details, and [Stability](guide::stability) for what an upgrade keeps.
 //!
 //! # API overview
 //!
@@ -61,31 +61,32 @@
 //! - [`#[inbox_handler]`](macro@inbox_handler) turns an async function into a handler.
 //! - [`Tx`] is the handler's transaction.
 //! - [`HandlerError`] wraps any error, and can also delay the next attempt or reject the message.
-//! - [`State`], [`MessageId`], [`Headers`], [`Attempt`] and [`IdempotencyKey`] are extractors: optional parameters that
-//!   provide shared state and details of the message.
+//! - [`State`], [`MessageId`] and the types in [`extract`] are optional parameters that provide shared state and
+//!   details of the message.
 //! - [`Batch`] passes many messages to one call of a handler.
 //! - [`Steps`] runs calls to external services and stores their results.
+//! - [`handler`] has options, hooks and responses, and [`middleware`] wraps handlers.
 //!
 //! To run handlers:
 //!
-//! - [`InboxBuilder`] configures sources, handlers and settings. [`InboxSettings`] reads settings from a file.
+//! - [`InboxBuilder`] configures sources, handlers and settings. [`config`] has its policies, and reads files.
 //! - [`Inbox`] receives messages and runs the handlers. [`Inbox::process`] handles a message that your own code
 //!   received.
 //! - [`brokers`] has the sources and publishers for each broker. [`SourceConfig`] says how to read their messages.
-//! - [`migrate`] creates or upgrades the inbox's tables.
+//! - [`migrate`] creates or upgrades the inbox's tables. [`schema`] changes their names.
 //! - [`shutdown_signal`] waits for Ctrl-C or SIGTERM.
 //! - [`LOG_FILTER`] is a `tracing` filter that shows the inbox's logs and silences the broker clients.
 //!
 //! To send messages:
 //!
 //! - [`Envelope`] holds a payload with its id, type and headers.
-//! - [`Publish`] lets any sqlx transaction publish through the outbox.
+//! - [`Publish`](outbox::Publish) lets any sqlx transaction publish through the outbox.
 //!
 //! To test and operate a service:
 //!
 //! - [`TestInbox`](testing::TestInbox) runs handlers in tests, with duplicates, crashes and a simulated clock.
-//! - [`Monitor`] provides counters and health checks.
-//! - [`Admin`] manages dead letters, stored messages and the outbox.
+//! - [`Monitor`](monitor::Monitor) provides counters and health checks.
+//! - [`Admin`](admin::Admin) manages dead letters, stored messages and the outbox.
 //!
 //! A library that only defines handlers can depend on `inbox-core` instead, which has the attribute and `Tx` but no
 //! broker clients.
@@ -100,26 +101,26 @@
 //! | `mysql` | MariaDB and MySQL |
 //! | `sqlite` | SQLite |
 //! | `sea-orm` | [`Tx::sea_orm`]: SeaORM 2 in the handler's transaction |
-//! | `prost` | [`Protobuf`]: Protocol Buffers as a handler's message |
-//! | `kafka` | [`brokers::Kafka`]. Builds librdkafka from source, which needs C and C++ compilers and `make`. |
-//! | `rabbitmq` | [`brokers::RabbitMq`] |
-//! | `nats` | [`brokers::Nats`] |
-//! | `redis` | [`brokers::Redis`] |
+//! | `prost` | [`Protobuf`](extract::Protobuf): Protocol Buffers as a handler's message |
+//! | `kafka` | [`brokers::kafka`]. Builds librdkafka from source, which needs C and C++ compilers and `make`. |
+//! | `rabbitmq` | [`brokers::rabbitmq`] |
+//! | `nats` | [`brokers::nats`] |
+//! | `redis` | [`brokers::redis`] |
 //! | `tls` | [TLS](guide::tls) for these four brokers. With `kafka`, it needs the OpenSSL headers and `pkg-config`. |
-//! | `sqs` | [`brokers::Sqs`]. Your AWS client provides HTTP and TLS. |
-//! | `cron` | [`brokers::Cron`], a source of scheduled messages |
+//! | `sqs` | [`brokers::sqs`]. Your AWS client provides HTTP and TLS. |
+//! | `cron` | [`brokers::cron`], a source of scheduled messages |
 //! | `webhooks` | [`brokers::webhooks`]: webhooks and idempotent endpoints as axum 0.8 routers |
 //! | `metrics` | [Metrics](guide::monitoring) through the `metrics` facade |
-//! | `dashboard` | [`Dashboard`], a web interface for operators, as an axum 0.8 router |
+//! | `dashboard` | [`Dashboard`](dashboard::Dashboard), a web interface for operators, as an axum 0.8 router |
 //! | `cli` | [The `inbox` command-line tool](guide::operating), for `cargo install` |
-//! | `testing` | The [`testing`] module, for testing your handlers |
+//! | `testing` | The [`testing`] module and [`brokers::memory`], for testing your handlers |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod admin;
 mod backoff;
 mod barrier;
 pub mod brokers;
-mod config;
+pub mod config;
 mod connection;
 #[cfg(feature = "dashboard")]
 mod console;
@@ -142,34 +143,24 @@ mod stored;
 pub mod testing;
 mod wording;
 
-#[doc(inline)]
-pub use admin::{Admin, AdminError};
-pub use config::{BuildError, InboxBuilder, InboxSettings};
-#[cfg(feature = "dashboard")]
-pub use console::Dashboard;
+pub use config::builder::InboxBuilder;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use console::cli;
-pub use db::{InboxDatabase, MigrationError};
+pub use db::InboxDatabase;
 pub use dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
-pub use inbox::{Inbox, ShutdownReport};
-pub use maintenance::{migrate, migrate_tables, migration_sql};
-pub use observe::{LOG_FILTER, Monitor};
-pub use settings::{
-    CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy, SourceConfig,
-};
+pub use inbox::Inbox;
+pub use maintenance::migrate;
+pub use observe::LOG_FILTER;
+pub use settings::SourceConfig;
 pub use signal::shutdown_signal;
 
 #[doc(hidden)]
-pub use inbox_core::__private;
-#[cfg(feature = "prost")]
-#[doc(inline)]
-pub use inbox_core::Protobuf;
+pub use inbox_core::{__internal, __private};
 #[doc(inline)]
 pub use inbox_core::{
-    Attempt, Batch, BoxError, Envelope, ErrorAction, FailedMessage, Handled, HandlerCall,
-    HandlerError, Headers, IdempotencyKey, InvalidTableNames, MessageId, Place, Publish, RawBytes,
-    Response, State, Steps, TableKind, Tables, Tenant, Tx,
+    Batch, BoxError, Envelope, HandlerError, MessageId, Place, State, Steps, Tx, extract, handler,
+    middleware,
 };
 
 /// Traits and types for writing a broker adapter.
@@ -179,46 +170,34 @@ pub use inbox_core::{
 pub mod adapter {
     pub use crate::settings::IntoSourceConfig;
     #[doc(inline)]
-    pub use inbox_core::{
+    pub use inbox_core::adapter::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
         Gap, Peer, Purpose, QueueDepth, Reply, Reservation, Settle, SettleError, SettleToken,
         Source, SourceError,
     };
 }
 
-/// Traits and types for extending handlers.
-///
-/// Implement [`handler::Message`] for a custom payload format, [`handler::FromDelivery`] for a custom extractor, or
-/// [`handler::Handler`] to write a handler without the attribute.
-pub mod handler {
-    #[cfg(all(
-        feature = "sea-orm",
-        any(feature = "postgres", feature = "sqlite", feature = "mysql")
-    ))]
-    #[doc(inline)]
-    pub use inbox_core::SeaOrmTx;
-    #[doc(inline)]
-    pub use inbox_core::{
-        AfterDeadLetter, BatchLimits, Batched, CallError, ConsumerName, Database, DeadLetterHook,
-        DecodeBatch, DecodeError, ExtractError, FromBatch, FromDelivery, Handler, HandlerFn,
-        HandlerFuture, HandlerOn, HandlerOutcome, HandlerSpec, HandlerSteps, HandlerTx, Hooks,
-        IdProblem, Incoming, IntoHandlerError, InvalidConsumerName, InvalidCreatedAt,
-        InvalidMessageId, InvalidTenant, InvalidTime, Isolation, Message, Middleware, Mode,
-        Requirements, RetryDelays, SameDatabase, Savepoint, SharedState, SingleMessage, SqlxTx,
-        StateMap, StateRequirement, StepsTx, UnreadablePayload,
-    };
+/// A web interface for operators.
+#[cfg(feature = "dashboard")]
+pub mod dashboard {
+    pub use crate::console::Dashboard;
 }
 
-/// The health, alert and counter types that a [`Monitor`] returns, and the trait for trace propagation.
+/// Counters, health checks, alerts and trace propagation. Start with [`Monitor`](monitor::Monitor).
 pub mod monitor {
+    pub use crate::inbox::ShutdownReport;
     pub use crate::observe::{
-        Alert, AlertKind, Condition, Counts, Health, Propagator, RelayStatus, Subject,
+        Alert, AlertKind, Condition, Counts, Health, Monitor, Propagator, RelayStatus, Subject,
     };
 }
 
-// The attribute's documentation links to these names at the crate root.
-#[cfg(doc)]
-use handler::{Batched, FromBatch, FromDelivery, HandlerFn, Message};
+/// The names and migrations of the inbox's tables. To create them with the default names, call [`migrate`].
+pub mod schema {
+    pub use crate::db::MigrationError;
+    pub use crate::maintenance::{migrate_tables, migration_sql};
+    #[doc(inline)]
+    pub use inbox_core::schema::{InvalidTableNames, TableKind, Tables};
+}
 
 #[doc(inline)]
 #[doc = include_str!("../docs/attribute.md")]

@@ -8,11 +8,12 @@
 #![allow(dead_code, reason = "naming a function in a static instantiates it")]
 
 use futures_util::future::BoxFuture;
-use inbox_core::Tables;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 use tokio::task::JoinHandle;
 
-use crate::config::{BuildError, InboxBuilder};
+use crate::config::BuildError;
+use crate::config::builder::InboxBuilder;
 use crate::db::{InboxDatabase, MigrationError};
 use crate::dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
 use crate::inbox::{Inbox, ShutdownReport};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::HandlerSpec;
+use inbox_core::__internal::HandlerSpec;
 
 /// Formats a handler as `name (file:line)`.
 pub(crate) fn place(spec: &HandlerSpec) -> String {

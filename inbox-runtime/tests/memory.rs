@@ -9,7 +9,8 @@ use inbox_runtime::Envelope;
 use inbox_runtime::adapter::{
     Assignment, Capabilities, Delivery, Disposition, SettleError, SettleToken, Source,
 };
-use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker, MemorySource, Publisher};
+use inbox_runtime::brokers::Publisher;
+use inbox_runtime::brokers::memory::{Effect, LostAck, MemoryBroker, MemorySource};
 use inbox_runtime::testing::TimeLimit;
 use tokio::time::{Instant, timeout};
 

@@ -14,10 +14,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use damage::{damaged, damaged_text};
 use flate2::Compression;
 use flate2::read::{GzEncoder, ZlibEncoder};
-use inbox_core::{
-    CLOUD_EVENTS_JSON, CONTENT_ENCODING, Envelope, MAX_CREATED_AHEAD, MAX_ID_BYTES, MessageId,
-    Place, Tenant,
+use inbox_core::__internal::{
+    CLOUD_EVENTS_JSON, CONTENT_ENCODING, MAX_CREATED_AHEAD, MAX_ID_BYTES,
 };
+use inbox_core::extract::Tenant;
+use inbox_core::{Envelope, MessageId, Place};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use inbox_runtime::{Inbox, Publish as _, Tables};
+use inbox_runtime::Inbox;
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::schema::Tables;
 use sqlx::PgPool;
 
 use crate::broker::{Broker, ORDERS};

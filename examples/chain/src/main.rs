@@ -15,8 +15,9 @@ mod world;
 use std::path::Path;
 use std::time::Duration;
 
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{BoxError, Inbox, InboxBuilder, RetryPolicy};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::{BoxError, Inbox, InboxBuilder};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{AssertSqlSafe, Sqlite, SqlitePool};
 use tokio::sync::watch;

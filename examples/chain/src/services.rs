@@ -1,6 +1,7 @@
 //! Three services, each with its own database. This file is all of their application code.
 
-use inbox_runtime::{HandlerError, Publish as _, State, Steps, Tx, inbox_handler};
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::{HandlerError, State, Steps, Tx, inbox_handler};
 use serde::{Deserialize, Serialize};
 use sqlx::{Sqlite, SqlitePool};
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use inbox_runtime::brokers::{MemoryBroker, PublishError, Publisher};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::{Envelope, HandlerError};
 use serde::{Deserialize, Serialize};
 

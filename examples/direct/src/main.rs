@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::{
-    Attempt, BoxError, Envelope, HandlerError, Inbox, Outcome, ProcessRequest, Tx, inbox_handler,
+    BoxError, Envelope, HandlerError, Inbox, Outcome, ProcessRequest, Tx, inbox_handler,
 };
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{Sqlite, SqlitePool};

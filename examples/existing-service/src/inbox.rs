@@ -1,10 +1,10 @@
 //! Connects the queue of orders to the repository.
 
-use inbox_runtime::brokers::RabbitMq;
-use inbox_runtime::{
-    ErrorAction, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder, Place, Protobuf, Tenant,
-    Tx, inbox_handler,
-};
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
+use inbox_runtime::extract::{Protobuf, Tenant};
+use inbox_runtime::handler::ErrorAction;
+use inbox_runtime::middleware::{Handled, HandlerCall};
+use inbox_runtime::{HandlerError, Inbox, InboxBuilder, Place, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};
 
 use crate::Config;

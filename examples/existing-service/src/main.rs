@@ -19,7 +19,8 @@ mod repository;
 mod tests;
 
 use config::{ConfigError, Environment, File};
-use inbox_runtime::{BoxError, InboxSettings, LOG_FILTER, shutdown_signal};
+use inbox_runtime::config::InboxSettings;
+use inbox_runtime::{BoxError, LOG_FILTER, shutdown_signal};
 use sqlx::PgPool;
 use tokio::net::TcpListener;
 

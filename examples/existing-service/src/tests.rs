@@ -2,7 +2,7 @@ use inbox_guarantees::http::Client;
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{TestDatabase as _, environment, eventually};
 use inbox_runtime::Envelope;
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use prost::Message as _;
 use sqlx::Postgres;
 

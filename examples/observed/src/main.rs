@@ -17,10 +17,10 @@ use std::time::{Duration, SystemTime};
 use axum::Router;
 use axum::routing::get;
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::{
-    Attempt, BoxError, Envelope, HandlerError, Inbox, InboxBuilder, Tx, inbox_handler,
-    shutdown_signal,
+    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, Tx, inbox_handler, shutdown_signal,
 };
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};

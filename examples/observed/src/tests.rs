@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{Running, all_acked, eventually};
+use inbox_runtime::Batch;
 use inbox_runtime::admin::{Admin, ReplayOutcome};
-use inbox_runtime::brokers::RabbitMq;
-use inbox_runtime::{Batch, Tables};
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
+use inbox_runtime::schema::Tables;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{SpanId, Status};
 use opentelemetry_sdk::trace::SpanData;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use inbox_runtime::Headers;
+use inbox_runtime::extract::Headers;
 use inbox_runtime::monitor::Propagator;
 use opentelemetry::Context;
 use opentelemetry::propagation::TextMapPropagator as _;

@@ -6,8 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use inbox_runtime::admin::Admin;
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{BoxError, Dashboard, Tables, shutdown_signal};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::dashboard::Dashboard;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{BoxError, shutdown_signal};
 use sqlx::SqlitePool;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{Effect, LostAck, MemoryBroker};
+use inbox_runtime::brokers::memory::{Effect, LostAck, MemoryBroker};
 
 use crate::QUEUE;
 use crate::orders::{Ledger, Orders};

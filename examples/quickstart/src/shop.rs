@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Steps, Tx, inbox_handler,
 };

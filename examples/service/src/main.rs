@@ -2,7 +2,7 @@
 
 use std::env;
 
-use inbox_runtime::brokers::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 use inbox_runtime::{
     HandlerError, Inbox, InboxBuilder, LOG_FILTER, Tx, inbox_handler, shutdown_signal,
 };

@@ -14,8 +14,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{BoxError, Envelope, Inbox, Tables};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{BoxError, Envelope, Inbox};
 use serde_json::json;
 use sqlx::Sqlite;
 use tokio::io::{AsyncBufReadExt as _, BufReader};

@@ -7,7 +7,9 @@ use std::future::{Future, ready};
 
 use futures_util::FutureExt as _;
 
-use crate::handler::{CallError, DecodeError, ExtractError, HandlerFuture, Incoming};
+use crate::handler::function::HandlerFuture;
+use crate::handler::incoming::Incoming;
+use crate::handler::outcome::{CallError, DecodeError, ExtractError};
 use crate::message::Response;
 
 /// The result of a handler call, as the runtime receives it.

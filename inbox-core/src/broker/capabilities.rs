@@ -29,7 +29,7 @@ pub struct Capabilities {
     /// The adapter sends heartbeats automatically until the delivery is settled or the assignment ends. After that, the
     /// broker redelivers unsettled messages once this time has passed.
     pub lease: Option<Duration>,
-    /// Whether every delivery reports its [`earlier_deliveries`](crate::Delivery::earlier_deliveries).
+    /// Whether every delivery reports its [`earlier_deliveries`](crate::adapter::Delivery::earlier_deliveries).
     pub counts_deliveries: bool,
     /// Whether every delivery has a [`broker_id`](crate::Envelope::broker_id()). If not, `build()` rejects
     /// [`Place::BrokerId`](crate::Place::BrokerId).
@@ -216,7 +216,7 @@ impl Default for Capabilities {
     }
 }
 
-/// The limits of an inbox, which [`Source::inspect`](crate::Source::inspect) compares with the broker's settings.
+/// The limits of an inbox, which [`Source::inspect`](crate::adapter::Source::inspect) compares with the broker's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerLimits {
@@ -247,7 +247,7 @@ impl ConsumerLimits {
     }
 }
 
-/// The result of [`Source::inspect`](crate::Source::inspect).
+/// The result of [`Source::inspect`](crate::adapter::Source::inspect).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerInfo {
@@ -296,7 +296,7 @@ impl BrokerInfo {
     /// # Examples
     ///
     /// ```
-    /// # let info = inbox_core::BrokerInfo::new(inbox_core::Capabilities::new());
+    /// # let info = inbox_core::adapter::BrokerInfo::new(inbox_core::adapter::Capabilities::new());
     /// let info = info.not_checked("the eviction policy", "`INFO` is denied");
     /// assert_eq!(info.warnings, ["not checked: the eviction policy, because `INFO` is denied"]);
     /// ```
@@ -310,7 +310,7 @@ impl BrokerInfo {
     /// # Examples
     ///
     /// ```
-    /// # let info = inbox_core::BrokerInfo::new(inbox_core::Capabilities::new());
+    /// # let info = inbox_core::adapter::BrokerInfo::new(inbox_core::adapter::Capabilities::new());
     /// let info = info.unknown_window("`sqs:GetQueueAttributes` is denied");
     /// ```
     #[must_use]

@@ -1,13 +1,13 @@
 //! The number of messages that wait at a broker.
 
-/// A broker's count of waiting messages, returned by [`Source::queue_depth`](crate::Source::queue_depth).
+/// A broker's count of waiting messages, returned by [`Source::queue_depth`](crate::adapter::Source::queue_depth).
 ///
 /// A count covers the whole queue or consumer group, not one process's share. It excludes delayed messages.
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::QueueDepth;
+/// # use inbox_core::adapter::QueueDepth;
 /// # let ready = Some(12);
 /// let depth = ready.map_or(QueueDepth::Unknown, QueueDepth::Ready);
 /// ```

@@ -4,14 +4,14 @@ use crate::message::Envelope;
 
 /// Messages that a source can no longer deliver, for example because the broker deleted them before they were read.
 ///
-/// Return it from [`Source::gap`](crate::Source::gap) or [`Source::skipped`](crate::Source::skipped). The inbox keeps
+/// Return it from [`Source::gap`](crate::adapter::Source::gap) or [`Source::skipped`](crate::adapter::Source::skipped). The inbox keeps
 /// consuming, and raises an alert until an operator clears it. Report only gaps that the broker's positions prove. A
 /// jump between two deliveries is no proof, because compaction and filters also cause one.
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::Gap;
+/// # use inbox_core::adapter::Gap;
 /// let gap = Gap::new("billing/orders/0", 12, "8 records expired before they were read; raise the retention");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,7 +14,8 @@ const IN_FLIGHT: usize = 64;
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::{Envelope, PublishError, Publisher};
+/// # use inbox_core::adapter::{PublishError, Publisher};
+/// # use inbox_core::Envelope;
 /// # async fn example(publisher: impl Publisher) -> Result<(), PublishError> {
 /// let order = Envelope::new("{}").id("order-1").message_type("OrderPlaced");
 /// publisher.publish("orders", &order).await?;
@@ -40,7 +41,7 @@ pub trait Publisher: Send + Sync {
     /// # Examples
     ///
     /// ```
-    /// # fn example(publisher: impl inbox_core::Publisher) {
+    /// # fn example(publisher: impl inbox_core::adapter::Publisher) {
     /// println!("publishing to {}", publisher.broker_name());
     /// # }
     /// ```
@@ -53,7 +54,7 @@ pub trait Publisher: Send + Sync {
     /// # Examples
     ///
     /// ```
-    /// # fn example(publisher: impl inbox_core::Publisher) {
+    /// # fn example(publisher: impl inbox_core::adapter::Publisher) {
     /// println!("publishing to {}", publisher.system());
     /// # }
     /// ```
@@ -96,7 +97,8 @@ pub trait Publisher: Send + Sync {
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::{Envelope, PublishError, Publisher};
+/// # use inbox_core::adapter::{PublishError, Publisher};
+/// # use inbox_core::Envelope;
 /// # async fn example(publisher: impl Publisher, order: Envelope) {
 /// if let Err(PublishError::Unroutable { destination, .. }) = publisher.publish("orders", &order).await {
 ///     println!("create the queue {destination} first");

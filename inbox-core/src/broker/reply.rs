@@ -17,7 +17,7 @@ use crate::message::Response;
 ///
 /// An error reply is a nack with a [`Reply`] that gives the reason. Nothing is written to the database for it.
 ///
-/// A source whose peer is a `Sender` or `Client` supports an unlimited [delay](crate::Capabilities::max_delay) and does
+/// A source whose peer is a `Sender` or `Client` supports an unlimited [delay](crate::adapter::Capabilities::max_delay) and does
 /// not count nacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -34,7 +34,7 @@ pub enum Peer {
     Client,
 }
 
-/// The reply that a waiting peer receives with the ack or nack. See [`Settle::reply`](crate::Settle::reply).
+/// The reply that a waiting peer receives with the ack or nack. See [`Settle::reply`](crate::adapter::Settle::reply).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reply {

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use super::reply::Reply;
 use crate::error::BoxError;
 
-/// The half of an [`Assignment`](crate::Assignment) that acks and nacks its deliveries.
+/// The half of an [`Assignment`](crate::adapter::Assignment) that acks and nacks its deliveries.
 ///
 /// # Settling in batches
 ///
@@ -46,7 +46,7 @@ pub trait Settle: Send + Sync {
         dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>>;
 
-    /// Records the reply for a waiting [`Peer`](crate::Peer).
+    /// Records the reply for a waiting [`Peer`](crate::adapter::Peer).
     ///
     /// The inbox settles the delivery afterward. Send the reply together with that ack or nack, never before it. If a
     /// delivery gets several replies, send any one of them. This method is never called if the peer is a broker.
@@ -63,7 +63,7 @@ pub trait Settle: Send + Sync {
 
     /// Returns `true` if this delivery is known to be revoked, even if its assignment is still active.
     ///
-    /// For example, its partition moved to another member of the group, or its [client](crate::Peer::Client) stopped
+    /// For example, its partition moved to another member of the group, or its [client](crate::adapter::Peer::Client) stopped
     /// waiting. The inbox calls this before starting a delivery, and neither starts nor settles a revoked one.
     fn is_revoked(&self, token: &SettleToken) -> bool {
         let _ = token;
@@ -98,7 +98,7 @@ pub enum Disposition {
     /// Asks the broker to redeliver the message.
     Nack {
         /// The minimum time until the redelivery, or `None` to redeliver immediately. It never exceeds
-        /// [`Capabilities::max_delay`](crate::Capabilities::max_delay).
+        /// [`Capabilities::max_delay`](crate::adapter::Capabilities::max_delay).
         delay: Option<Duration>,
     },
 }

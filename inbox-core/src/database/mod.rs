@@ -24,7 +24,8 @@ use crate::tables::{TableKind, Tables};
 /// # Examples
 ///
 /// ```
-/// use inbox_core::{Database, Tx};
+/// use inbox_core::handler::Database;
+/// use inbox_core::Tx;
 ///
 /// async fn announce<Db: Database>(tx: &mut Tx<Db>, order: i64) -> Result<(), sqlx::Error> {
 ///     tx.publish("orders", &order).await?;

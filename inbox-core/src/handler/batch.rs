@@ -200,6 +200,7 @@ impl<T: Message> SingleMessage for T {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::{ExtractError, FromBatch, Incoming};
 /// # use inbox_core::*;
 /// struct TotalBytes(usize);
 ///

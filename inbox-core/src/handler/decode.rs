@@ -24,6 +24,7 @@ use super::outcome::DecodeError;
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::{DecodeError, Incoming, Message};
 /// # use inbox_core::*;
 /// struct Text(String);
 ///
@@ -62,6 +63,7 @@ impl<T: DeserializeOwned> Message for T {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::RawBytes;
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// #[inbox_handler(consumer = "archive")]
@@ -91,6 +93,7 @@ impl Message for RawBytes {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::Protobuf;
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// #[derive(prost::Message)]

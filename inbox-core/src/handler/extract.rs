@@ -15,7 +15,7 @@ use crate::message::{Envelope, Headers, MessageId, Tenant};
 /// # Examples
 ///
 /// ```
-/// use inbox_core::{ExtractError, FromDelivery, Incoming};
+/// use inbox_core::extract::{ExtractError, FromDelivery, Incoming};
 ///
 /// struct Region(String);
 ///
@@ -128,6 +128,7 @@ impl FromDelivery for Envelope {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::Attempt;
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
@@ -160,6 +161,7 @@ impl FromDelivery for Attempt {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::IdempotencyKey;
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
@@ -196,6 +198,7 @@ impl IdempotencyKey {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::extract::IdempotencyKey;
     /// # use inbox_core::*;
     /// let key = IdempotencyKey::new("shop", "billing", "order-17");
     /// assert_eq!(key.step("charge").len(), 64);

@@ -80,7 +80,8 @@ pub(super) fn failed_call(why: &'static str) -> HandlerFuture<'static> {
 ///
 /// ```
 /// # #[cfg(feature = "postgres")] {
-/// use inbox_core::{HandlerError, HandlerFn, Tx, inbox_handler};
+/// use inbox_core::handler::HandlerFn;
+/// use inbox_core::{HandlerError, Tx, inbox_handler};
 /// use sqlx::Postgres;
 ///
 /// #[inbox_handler(consumer = "billing")]
@@ -113,6 +114,8 @@ impl<Db: Database> HandlerFn<Db> {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::handler::{Database, HandlerFn};
+    /// # use inbox_core::middleware::Middleware;
     /// # use inbox_core::*;
     /// # fn example<Db: Database>(handler: HandlerFn<Db>, audit: impl Middleware<Db>) {
     /// let handler = handler.middleware(audit);
@@ -131,6 +134,7 @@ impl<Db: Database> HandlerFn<Db> {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::handler::{Database, DeadLetterHook, HandlerFn};
     /// # use inbox_core::*;
     /// # fn example<Db: Database>(handler: HandlerFn<Db>, mark_failed: impl DeadLetterHook<Db>) {
     /// let handler = handler.dead_letter_hook(mark_failed);
@@ -146,6 +150,7 @@ impl<Db: Database> HandlerFn<Db> {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::handler::{Database, HandlerFn, RetryDelays};
     /// # use inbox_core::*;
     /// # use std::time::Duration;
     /// # fn example<Db: Database>(handler: HandlerFn<Db>) {

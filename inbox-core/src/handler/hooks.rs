@@ -17,7 +17,7 @@ use crate::tx::Tx;
 
 /// Code that runs in the transaction that dead-letters a message, for example to mark an order as failed.
 ///
-/// Write it as an `async fn`, and pass it to [`HandlerFn::dead_letter_hook`](crate::HandlerFn::dead_letter_hook). It
+/// Write it as an `async fn`, and pass it to [`HandlerFn::dead_letter_hook`](crate::handler::HandlerFn::dead_letter_hook). It
 /// runs for a message that was rejected or ran out of attempts, with the handler's middleware, isolation level and
 /// timeout. It commits once per message, even if a replay fails again.
 ///
@@ -27,6 +27,7 @@ use crate::tx::Tx;
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::handler::{DeadLetterHook, FailedMessage};
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// # #[derive(serde::Deserialize)] struct Order { id: i64 }
@@ -140,12 +141,12 @@ impl<'a> FailedMessage<'a> {
     }
 }
 
-/// The middleware and the dead-letter hook of one handler, as returned by [`Handler::hooks`](crate::Handler::hooks).
+/// The middleware and the dead-letter hook of one handler, as returned by [`Handler::hooks`](crate::__internal::Handler::hooks).
 ///
 /// # Examples
 ///
 /// ```
-/// let hooks = inbox_core::Hooks::<sqlx::Postgres>::default();
+/// let hooks = inbox_core::__internal::Hooks::<sqlx::Postgres>::default();
 /// assert!(hooks.middleware.is_empty() && hooks.dead_letter.is_none());
 /// ```
 #[non_exhaustive]

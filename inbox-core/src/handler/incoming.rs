@@ -10,7 +10,7 @@ use crate::message::{Envelope, MessageId};
 
 /// The message being handled and its context, as passed to decoders and extractors.
 ///
-/// See [`Message`](crate::Message) and [`FromDelivery`](crate::FromDelivery) for examples.
+/// See [`Message`](crate::extract::Message) and [`FromDelivery`](crate::extract::FromDelivery) for examples.
 #[derive(Debug, Clone, Copy)]
 pub struct Incoming<'a> {
     namespace: &'a str,
@@ -30,6 +30,7 @@ impl<'a> Incoming<'a> {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::extract::{Attempt, Incoming};
     /// # use inbox_core::*;
     /// let (envelope, id) = (Envelope::new("{}"), MessageId::new("order-17")?);
     /// let incoming = Incoming::for_test(&envelope, &id);

@@ -33,6 +33,8 @@ const MIXED: &str = "the messages of the batch differ in a value that its middle
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::Tenant;
+/// # use inbox_core::middleware::{Handled, HandlerCall, Middleware};
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// async fn with_tenant(mut call: HandlerCall<'_, Postgres>) -> Result<Handled<'_, Postgres>, HandlerError> {
@@ -145,6 +147,7 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::middleware::HandlerCall;
     /// # use inbox_core::*;
     /// # fn example(mut call: HandlerCall<'_, sqlx::Postgres>) -> Result<(), HandlerError> {
     /// let region = call.common(|message| message.envelope().text_at("/region"))?;
@@ -168,7 +171,7 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
         self.messages.iter().copied()
     }
 
-    /// Runs an extractor that applies to all messages, such as [`State`](crate::State) or [`Tenant`](crate::Tenant).
+    /// Runs an extractor that applies to all messages, such as [`State`](crate::State) or [`Tenant`](crate::extract::Tenant).
     ///
     /// # Errors
     ///
@@ -177,6 +180,7 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::middleware::HandlerCall;
     /// # use inbox_core::*;
     /// # #[derive(Clone)] struct Rates;
     /// # fn example(call: HandlerCall<'_, sqlx::Postgres>) -> Result<(), HandlerError> {
@@ -187,7 +191,7 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
         Ok(T::from_batch(self.messages).map_err(CallError::from)?)
     }
 
-    /// Returns `true` if this call runs the handler's [dead-letter hook](crate::DeadLetterHook) instead of the handler.
+    /// Returns `true` if this call runs the handler's [dead-letter hook](crate::handler::DeadLetterHook) instead of the handler.
     #[must_use]
     pub const fn is_dead_letter_hook(&self) -> bool {
         self.is_dead_letter_hook
@@ -231,6 +235,7 @@ impl<Db: Database> fmt::Debug for HandlerCall<'_, Db> {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::middleware::{Handled, HandlerCall};
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// async fn check_balance(call: HandlerCall<'_, Postgres>) -> Result<Handled<'_, Postgres>, HandlerError> {

@@ -1,31 +1,31 @@
-//! Handlers: their options, their parameters, and how the inbox calls them.
+//! The options, hooks and responses of a handler, and the types that borrow its transaction.
 
-mod batch;
-mod decode;
-mod extract;
-mod function;
-mod hooks;
-mod incoming;
-mod isolation;
-mod middleware;
-mod outcome;
-mod registration;
-mod spec;
-mod state;
-mod steps;
+pub(crate) mod batch;
+pub(crate) mod decode;
+pub(crate) mod extract;
+pub(crate) mod function;
+pub(crate) mod hooks;
+pub(crate) mod incoming;
+pub(crate) mod isolation;
+pub(crate) mod middleware;
+pub(crate) mod outcome;
+pub(crate) mod registration;
+pub(crate) mod spec;
+pub(crate) mod state;
+pub(crate) mod steps;
 
-pub use batch::{Batch, Batched, DecodeBatch, FromBatch, SingleMessage};
-#[cfg(feature = "prost")]
-pub use decode::Protobuf;
-pub use decode::{Message, RawBytes};
-pub use extract::{Attempt, FromDelivery, IdempotencyKey, State};
-pub use function::{Handler, HandlerFn, HandlerFuture, HandlerSteps, HandlerTx};
-pub use hooks::{DeadLetterHook, FailedMessage, Hooks};
-pub use incoming::Incoming;
-pub use isolation::Isolation;
-pub use middleware::{Handled, HandlerCall, Middleware, TxGuard, with_middleware};
-pub use outcome::{CallError, DecodeError, ExtractError, HandlerOutcome, IntoHandlerError};
-pub use registration::{HandlerOn, Rejected, SameDatabase};
-pub use spec::{AfterDeadLetter, BatchLimits, HandlerSpec, Mode, RetryDelays};
-pub use state::{Requirements, SharedState, StateMap, StateRequirement};
-pub use steps::{StepRequest, StepResult, Steps, StepsTx, lend_tx, worker_steps};
+pub use crate::database::Database;
+pub use crate::error::ErrorAction;
+pub use crate::interop::SqlxTx;
+pub use crate::message::Response;
+#[cfg(all(
+    feature = "sea-orm",
+    any(feature = "postgres", feature = "sqlite", feature = "mysql")
+))]
+pub use crate::orm::SeaOrmTx;
+pub use crate::tx::Savepoint;
+pub use function::HandlerFn;
+pub use hooks::{DeadLetterHook, FailedMessage};
+pub use outcome::IntoHandlerError;
+pub use spec::RetryDelays;
+pub use steps::StepsTx;

@@ -9,7 +9,7 @@ use crate::message::{Response, without_values};
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::DecodeError;
+/// # use inbox_core::extract::DecodeError;
 /// fn text(payload: &[u8]) -> Result<&str, DecodeError> {
 ///     std::str::from_utf8(payload).map_err(DecodeError::new)
 /// }
@@ -34,7 +34,7 @@ impl DecodeError {
 
 /// The error returned when an extractor fails, which blames either the message or the configuration.
 ///
-/// See [`FromDelivery`](crate::FromDelivery) for an example.
+/// See [`FromDelivery`](crate::extract::FromDelivery) for an example.
 #[derive(Debug, thiserror::Error)]
 #[error("a handler argument cannot be provided: {source}")]
 pub struct ExtractError {

@@ -14,6 +14,8 @@ use crate::message::Place;
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::__internal::HandlerSpec;
+/// # use inbox_core::handler::RetryDelays;
 /// # use inbox_core::*;
 /// # use std::time::Duration;
 /// let spec = HandlerSpec::new("billing", "charge")
@@ -297,6 +299,7 @@ impl RetryDelays {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::__internal::{BatchLimits, HandlerSpec};
 /// # use inbox_core::*;
 /// # use std::time::Duration;
 /// let limits = BatchLimits::new(500).linger(Duration::from_millis(5));

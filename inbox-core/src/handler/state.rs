@@ -36,7 +36,7 @@ impl Requirements {
         });
     }
 
-    /// Requires the peer of the handler's sources to be a [client](crate::Peer::Client), which waits for a response.
+    /// Requires the peer of the handler's sources to be a [client](crate::adapter::Peer::Client), which waits for a response.
     pub const fn client(&mut self) {
         self.needs_client = true;
     }
@@ -48,7 +48,7 @@ impl Requirements {
         self.needs_client
     }
 
-    /// Requires the handler's messages to have a [tenant](crate::Tenant).
+    /// Requires the handler's messages to have a [tenant](crate::extract::Tenant).
     pub const fn tenant(&mut self) {
         self.needs_tenant = true;
     }
@@ -77,6 +77,7 @@ impl Requirements {
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::__internal::StateMap;
 /// # use inbox_core::*;
 /// let mut state = StateMap::new();
 /// state.insert(7_u64);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::__internal::ConsumerName;
 /// # use inbox_core::*;
 /// assert!(ConsumerName::new("billing-eu.v2").is_ok());
 /// assert!(ConsumerName::new("billing eu").is_err());

@@ -164,7 +164,7 @@ fn shortened(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::CLOUD_EVENTS_JSON;
+    use crate::__internal::CLOUD_EVENTS_JSON;
 
     /// 2022-02-22T19:22:22Z, the time of the example in RFC 9562.
     const THEN: u64 = 1_645_557_742_000;

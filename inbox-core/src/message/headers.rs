@@ -14,6 +14,7 @@ use bytes::Bytes;
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::Headers;
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// # #[derive(serde::Deserialize)] struct Order { cents: i64 }

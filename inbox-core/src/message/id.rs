@@ -52,6 +52,7 @@ impl MessageId {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::extract::InvalidMessageId;
     /// # use inbox_core::*;
     /// assert!(MessageId::new("order-17").is_ok());
     /// assert_eq!(MessageId::new(""), Err(InvalidMessageId::Empty));
@@ -81,6 +82,7 @@ impl MessageId {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::extract::Tenant;
     /// # use inbox_core::*;
     /// let id = MessageId::new("order-17")?.with_tenant(&Tenant::new("acme")?)?;
     /// assert_eq!((id.as_str(), id.tenant()), ("order-17", Some("acme")));

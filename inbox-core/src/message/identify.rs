@@ -97,6 +97,7 @@ impl Envelope {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::extract::InvalidTenant;
     /// # use inbox_core::*;
     /// let envelope = Envelope::new(r#"{"shop":17}"#);
     /// assert_eq!(envelope.tenant_in(&Place::payload("/shop"))?.as_str(), "17");

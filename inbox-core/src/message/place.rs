@@ -171,7 +171,7 @@ mod tests {
         ] {
             assert!(broker_side_time(name).is_some(), "{name}");
         }
-        for name in [crate::CREATED_AT, "ce-time", "x-occurred-at"] {
+        for name in [crate::outbox::CREATED_AT, "ce-time", "x-occurred-at"] {
             assert!(broker_side_time(name).is_none(), "{name}");
         }
     }

@@ -18,7 +18,8 @@ use crate::error::HandlerError;
 /// # Examples
 ///
 /// ```
-/// # use inbox_core::{Response, HandlerError};
+/// # use inbox_core::handler::Response;
+/// # use inbox_core::HandlerError;
 /// let created = Response::json(201, &[17])?.header("location", "/payments/17");
 /// let declined = Response::new(402).body("the card was declined");
 /// # assert_eq!((&*created.body, declined.status), (&b"[17]"[..], 402));
@@ -41,6 +42,7 @@ impl Response {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::handler::Response;
     /// # use inbox_core::*;
     /// let response = Response::new(204);
     /// assert!(response.body.is_empty());
@@ -63,6 +65,7 @@ impl Response {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::handler::Response;
     /// # use inbox_core::*;
     /// let response = Response::json(201, &serde_json::json!({ "payment": 17 }))?;
     /// assert_eq!(response.body, r#"{"payment":17}"#);
@@ -80,6 +83,7 @@ impl Response {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::handler::Response;
     /// # use inbox_core::*;
     /// let response = Response::new(201).header("location", "/payments/17");
     /// ```
@@ -94,6 +98,7 @@ impl Response {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::handler::Response;
     /// # use inbox_core::*;
     /// let response = Response::new(402).body("the card was declined");
     /// ```

@@ -17,6 +17,7 @@ const MAX_BYTES: usize = 128;
 /// # Examples
 ///
 /// ```
+/// # use inbox_core::extract::Tenant;
 /// # use inbox_core::*;
 /// # use sqlx::Postgres;
 /// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
@@ -41,6 +42,7 @@ impl Tenant {
     /// # Examples
     ///
     /// ```
+    /// # use inbox_core::extract::{InvalidTenant, Tenant};
     /// # use inbox_core::*;
     /// assert_eq!(Tenant::new("acme")?.as_str(), "acme");
     /// assert!(Tenant::new("").is_err());

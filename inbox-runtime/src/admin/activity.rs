@@ -21,7 +21,8 @@ use crate::settings::Subscription;
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for (name, consumer) in admin.status().await?.consumers {
 ///     println!("{name}: {:.1} messages per second", consumer.per_second);
@@ -82,12 +83,12 @@ impl ConsumerStatus {
 #[non_exhaustive]
 #[serde(rename_all = "snake_case")]
 pub enum ConsumerState {
-    /// An operator has [paused](crate::Admin::pause) the consumer.
+    /// An operator has [paused](crate::admin::Admin::pause) the consumer.
     Paused,
     /// No process is running the consumer.
     #[default]
     NotRunning,
-    /// The [circuit breaker](crate::CircuitBreaker) of one of its handlers is open in at least one process.
+    /// The [circuit breaker](crate::config::CircuitBreaker) of one of its handlers is open in at least one process.
     BreakerOpen,
     /// The consumer is [behind](crate::monitor::AlertKind::Behind).
     Behind,
@@ -100,7 +101,8 @@ pub enum ConsumerState {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for (name, source) in admin.status().await?.sources {
 ///     println!("{name}: {:?} waiting", source.backlog);

@@ -13,7 +13,8 @@ use crate::settings::RoutingEntry;
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for record in admin.consumers().await? {
 ///     println!("{} is paused: {}", record.name, record.paused_at.is_some());
@@ -43,7 +44,7 @@ pub struct ConsumerRecord {
     /// The creation time from which messages are claimed in partitions, or `None` if the consumer is not partitioned.
     #[serde(with = "crate::serde_time")]
     pub partitioned_from: Option<SystemTime>,
-    /// A description of the [standbys](crate::Durability) that the consumer waits for, or `None` if it needs none.
+    /// A description of the [standbys](crate::config::Durability) that the consumer waits for, or `None` if it needs none.
     pub standbys: Option<String>,
     /// When the consumer was paused, according to the database's clock, or `None` if it is not paused.
     #[serde(with = "crate::serde_time")]
@@ -107,7 +108,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.pause("billing", "ada").await?;
     /// // After deploying the fix:
@@ -145,7 +147,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         self.audited(by, action, work, summary).await
     }
 
-    /// Closes the [circuit breakers](crate::CircuitBreaker) of a consumer and of its sources, in all processes.
+    /// Closes the [circuit breakers](crate::config::CircuitBreaker) of a consumer and of its sources, in all processes.
     ///
     /// Each process does so within its [poll interval](crate::InboxBuilder::poll_interval). If messages still fail,
     /// they are dead-lettered until the breaker opens again. That includes a message that
@@ -160,7 +162,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.close_breaker("billing", "ada").await?;
     /// # Ok(()) }
@@ -195,7 +198,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.accept_ids("billing", "3fa85f645717", "ada").await?;
     /// # Ok(()) }
@@ -254,7 +258,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.reset_retention("billing", "ada").await?;
     /// # Ok(()) }
@@ -271,7 +276,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         self.audited(by, action, work, |()| "done".to_owned()).await
     }
 
-    /// Lets a consumer wait for fewer [standbys](crate::Durability).
+    /// Lets a consumer wait for fewer [standbys](crate::config::Durability).
     ///
     /// The consumer's processes and all relays wait for every standby that one of its processes has required. This
     /// method clears that record, so call it after you have deployed the new setting. Each running inbox records its own
@@ -287,7 +292,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.reset_durability("billing", "ada").await?;
     /// # Ok(()) }

@@ -50,7 +50,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let rows = admin.erase(&Filter::new().all_consumers().tenant("acme"), "ada").await?;
     /// # Ok(()) }

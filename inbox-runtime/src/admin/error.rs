@@ -1,6 +1,6 @@
 //! The error type of `Admin`.
 
-use inbox_core::InvalidTableNames;
+use inbox_core::schema::InvalidTableNames;
 
 use crate::db::{MessageRecord, ReplayRecord};
 
@@ -13,7 +13,8 @@ use crate::db::{MessageRecord, ReplayRecord};
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// match admin.dead_letters().discard(7, "ada").await {
 ///     Ok(()) | Err(AdminError::DeadLetterNotFound { .. }) => println!("the dead letter is gone"),
@@ -216,7 +217,7 @@ pub enum AdminError {
         /// The requested name.
         name: String,
     },
-    /// No inbox has run this consumer with [`Retention::partitioned`](crate::Retention::partitioned).
+    /// No inbox has run this consumer with [`Retention::partitioned`](crate::config::Retention::partitioned).
     #[error(
         "the consumer `{name}` is not configured for partitions; first deploy it with `created_at` on its handlers and \
          `Retention::partitioned`"

@@ -22,7 +22,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// for record in admin.find(&Filter::new().message_ids(["1001"])).await? {
     ///     println!("{:?}: {:?}", record.consumer, record.kind);

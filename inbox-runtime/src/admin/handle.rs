@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{Isolation, Tables};
+use inbox_core::__internal::Isolation;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 use tokio::sync::Mutex;
 
@@ -44,9 +45,9 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")]
-/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::AdminError> {
-/// use inbox_runtime::admin::Filter;
-/// use inbox_runtime::{Admin, Tables};
+/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::admin::AdminError> {
+/// use inbox_runtime::admin::{Admin, Filter};
+/// use inbox_runtime::schema::Tables;
 ///
 /// let admin = Admin::open(pool, &Tables::default()).await?;
 /// for alert in admin.status().await?.alerts {
@@ -77,7 +78,9 @@ type CachedStats = (Instant, Vec<TableStats>);
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase, Tables};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::schema::Tables;
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(pool: sqlx::Pool<Db>) -> Result<(), AdminError> {
 /// let report = Admin::<Db>::check(&pool, &Tables::default()).await?;
 /// for problem in report.problems {
@@ -167,7 +170,9 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, Tables};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::schema::Tables;
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(pool: sqlx::Pool<Db>) -> Result<(), AdminError> {
     /// let report = Admin::<Db>::check(&pool, &Tables::default()).await?;
     /// for problem in &report.problems {

@@ -65,7 +65,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// use inbox_runtime::admin::Period;
     ///

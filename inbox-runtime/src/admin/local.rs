@@ -16,7 +16,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.outbox().set_local("receipts", false, "ada").await?;
     /// # Ok(()) }
@@ -47,7 +48,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.outbox().unsubscribe("receipts", "fax", "ada").await?;
     /// # Ok(()) }

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use inbox_core::MAX_CREATED_AHEAD;
+use inbox_core::__internal::MAX_CREATED_AHEAD;
 
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, Periods};
@@ -37,7 +37,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
     /// admin.accept_lost_partitions("billing", None, "ada").await?;
     /// # Ok(()) }
     /// ```

@@ -56,4 +56,4 @@ pub use crate::maintenance::reports::MessageCounts;
 pub use crate::observe::LastError;
 pub use crate::settings::Subscription;
 #[doc(inline)]
-pub use inbox_core::InvalidDocument;
+pub use inbox_core::__internal::InvalidDocument;

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{Envelope, MAX_DESTINATION_BYTES};
+use inbox_core::__internal::MAX_DESTINATION_BYTES;
+use inbox_core::Envelope;
 
 use super::transaction::BATCH_PAUSE;
 use super::validate::{check_filter, check_text};
@@ -30,7 +31,8 @@ const SUBJECT: &str = "the outbox";
 /// # Examples
 ///
 /// ```no_run
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// use inbox_runtime::admin::{Filter, OutboxState};
 ///
@@ -261,7 +263,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let filter = Filter::new().destination("charges");
     /// let report = admin.outbox().resend(&filter, "ada", |progress| println!("{progress}")).await?;
@@ -351,7 +354,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Lets relays start that know the outbox's broker under another name, for example after its address changed.
     ///
-    /// `name` is the [broker name](inbox_core::Publisher::broker_name) from the error of `build()`. Earlier names stay
+    /// `name` is the [broker name](inbox_core::adapter::Publisher::broker_name) from the error of `build()`. Earlier names stay
     /// accepted, so you can roll back. **Any running relay may send any message**, so do not accept the broker of
     /// another service. Returns `false` if the name was already accepted.
     ///
@@ -364,7 +367,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.outbox().accept_broker("rabbitmq:rabbit.internal:5672", "ada").await?;
     /// # Ok(()) }
@@ -402,7 +406,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.outbox().reset_retention("ada").await?;
     /// # Ok(()) }
@@ -430,7 +435,8 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.outbox().reset_durability("ada").await?;
     /// # Ok(()) }

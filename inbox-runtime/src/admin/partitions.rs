@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::MAX_CREATED_AHEAD;
+use inbox_core::__internal::MAX_CREATED_AHEAD;
 
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, Partition, Session, period_start};
@@ -14,7 +14,7 @@ const MAX_AHEAD: Duration = Duration::from_hours(366 * 24);
 const CLOCK_MARGIN: Duration = Duration::from_hours(1);
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Returns the [partitions](crate::Retention::partitioned) of all consumers, sorted by consumer and time.
+    /// Returns the [partitions](crate::config::Retention::partitioned) of all consumers, sorted by consumer and time.
     ///
     /// # Errors
     ///
@@ -23,7 +23,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
     /// for partition in admin.partitions().await? {
     ///     println!("{}: {} bytes", partition.name, partition.bytes);
     /// }
@@ -50,7 +50,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
     /// admin.create_partitions(std::time::Duration::from_hours(7 * 24), "cron").await?;
     /// # Ok(()) }
     /// ```
@@ -86,13 +86,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::NotPartitioned`] unless an inbox has run the consumer with
-    /// [`Retention::partitioned`](crate::Retention::partitioned). Also returns an error if the consumer does not
+    /// [`Retention::partitioned`](crate::config::Retention::partitioned). Also returns an error if the consumer does not
     /// exist or a statement fails.
     ///
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
     /// let from = admin.start_partitioning("billing", "ada").await?;
     /// # Ok(()) }
     /// ```

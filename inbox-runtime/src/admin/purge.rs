@@ -19,7 +19,8 @@ const MAX_COUNT: u64 = 1_000_000;
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+/// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let expired = admin.count_expired(&Filter::new()).await?;
 /// println!("a purge would delete at least {} rows", expired.rows);
@@ -88,7 +89,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let deleted = admin.purge(&Filter::new().consumer("billing"), "ada", |progress| println!("{progress}")).await?;
     /// println!("deleted {deleted} rows");

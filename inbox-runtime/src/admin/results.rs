@@ -11,7 +11,8 @@ use crate::db::DeadLetterId;
 /// # Examples
 ///
 /// ```no_run
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+/// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let mut next = Some(Filter::new());
 /// while let Some(filter) = next {
@@ -45,8 +46,8 @@ impl<T> Page<T> {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
-/// # use inbox_runtime::admin::{Filter, Progress};
+/// # use inbox_runtime::admin::{Admin, AdminError, Filter, Progress};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let show = |progress: Progress| println!("{} of {}", progress.done, progress.total);
 /// admin.dead_letters().replay_all(&Filter::new().consumer("billing"), "ada", show).await?;
@@ -72,8 +73,8 @@ impl fmt::Display for Progress {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
-/// # use inbox_runtime::admin::Filter;
+/// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let report = admin.dead_letters().replay_all(&Filter::new().consumer("billing"), "ada", |_| {}).await?;
 /// for (id, error) in report.errors {
@@ -105,7 +106,8 @@ impl fmt::Display for BulkReport {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for table in admin.table_stats().await? {
 ///     println!("{}: {} rows, {} bytes", table.name, table.rows, table.bytes);

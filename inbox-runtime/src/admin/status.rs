@@ -19,7 +19,8 @@ const MAX_AGE: Duration = Duration::from_mins(10);
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for alert in admin.status().await?.alerts {
 ///     println!("{alert}");
@@ -58,7 +59,8 @@ pub struct Status {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for process in admin.status().await?.processes {
 ///     println!("{} runs {:?}", process.name, process.consumers);
@@ -92,8 +94,8 @@ pub struct ProcessStatus {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
-/// # use inbox_runtime::admin::ProcessState;
+/// # use inbox_runtime::admin::{Admin, AdminError, ProcessState};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let processes = admin.status().await?.processes;
 /// let running = processes.iter().filter(|process| process.state == ProcessState::Running).count();
@@ -121,7 +123,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let status = admin.status().await?;
     /// for (name, consumer) in &status.consumers {
@@ -186,7 +189,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// println!("connected to {}", admin.installation().await?);
     /// # Ok(()) }
@@ -208,7 +212,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// if admin.stopped_by_pausing("billing").await?.is_empty() {
     ///     admin.pause("billing", "ada").await?;

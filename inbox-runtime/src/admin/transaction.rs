@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 use tokio::time::{Instant, sleep};
 
 use super::handle::CLAIM_TIMEOUT;

@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use inbox_core::{
-    BoxError, Disposition, Envelope, Gap, Headers, Place, PublishError, Purpose, Reservation,
-    SettleToken, SourceError,
+use inbox_core::adapter::{
+    Disposition, Gap, PublishError, Purpose, Reservation, SettleToken, SourceError,
 };
+use inbox_core::extract::Headers;
+use inbox_core::{BoxError, Envelope, Place};
 use tokio::sync::Notify;
 
 /// How long a publisher waits for the broker's confirmation, by default.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
-use inbox_core::{BoxError, SourceError};
+use inbox_core::BoxError;
+use inbox_core::adapter::SourceError;
 
 use super::tls::Tls;
 

@@ -4,7 +4,8 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use inbox_core::{BrokerInfo, Capabilities, ConsumerName, Isolation};
+use inbox_core::__internal::{ConsumerName, Isolation};
+use inbox_core::adapter::{BrokerInfo, Capabilities};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -5,8 +5,9 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use inbox_core::__private::with_causes;
-use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, TableKind, Tables};
+use inbox_core::__internal::with_causes;
+use inbox_core::adapter::{BrokerInfo, Capabilities, ConsumerLimits};
+use inbox_core::schema::{TableKind, Tables};
 
 use super::assemble::assemble;
 use super::checks;

@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::{
-    ErrorAction, HandlerOn, Middleware, Place, Publisher, Requirements, SharedState, Tables,
-};
+use inbox_core::__internal::HandlerOn;
+use inbox_core::Place;
+use inbox_core::adapter::Publisher;
+use inbox_core::extract::{Requirements, SharedState};
+use inbox_core::handler::ErrorAction;
+use inbox_core::middleware::Middleware;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 use super::build::{BuildError, build};
@@ -62,8 +66,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
 /// ```
 /// # #[cfg(all(feature = "postgres", feature = "rabbitmq"))]
 /// # mod example {
-/// # use inbox_runtime::brokers::RabbitMq;
-/// # use inbox_runtime::{BuildError, Inbox, Tx, inbox_handler};
+/// # use inbox_runtime::brokers::rabbitmq::RabbitMq;
+/// # use inbox_runtime::config::BuildError;
+/// # use inbox_runtime::{Inbox, Tx, inbox_handler};
 /// # #[inbox_handler(consumer = "billing")]
 /// # async fn charge(_cents: i64, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> { Ok(()) }
 /// # async fn run(pool: sqlx::PgPool) -> Result<(), BuildError> {
@@ -93,7 +98,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ```
     /// # #[cfg(feature = "rabbitmq")]
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let builder = builder.source("orders", broker.queue("shop.orders"));
     /// # }
     /// ```
@@ -107,7 +112,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Reads each message's [tenant](crate::guide::tenants) from `place`. By default, messages have no tenant.
     ///
     /// Message ids, ordering keys and idempotency keys then apply within a tenant, and no handler's transaction mixes
-    /// tenants. Handlers can take a [`Tenant`](crate::Tenant), and published messages inherit it. A message without a
+    /// tenants. Handlers can take a [`Tenant`](crate::extract::Tenant), and published messages inherit it. A message without a
     /// valid tenant is dead-lettered.
     ///
     /// The place is read after the source's transform. A source can [override it](crate::SourceConfig::tenant).
@@ -192,7 +197,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{Handled, HandlerCall, HandlerError, InboxBuilder};
+    /// # use inbox_runtime::middleware::{Handled, HandlerCall};
+    /// # use inbox_runtime::{HandlerError, InboxBuilder};
     /// # use sqlx::Postgres;
     /// async fn as_app(mut call: HandlerCall<'_, Postgres>) -> Result<Handled<'_, Postgres>, HandlerError> {
     ///     sqlx::query("SET LOCAL ROLE app").execute(call.tx()).await?;
@@ -217,7 +223,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{ErrorAction, InboxBuilder};
+    /// # use inbox_runtime::handler::ErrorAction;
+    /// # use inbox_runtime::InboxBuilder;
     /// #[derive(Debug, thiserror::Error)]
     /// enum OrderError {
     ///     #[error("the account is closed")]
@@ -274,7 +281,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ```
     /// # #[cfg(feature = "rabbitmq")]
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let builder = builder.relay(broker.publisher());
     /// # }
     /// ```
@@ -389,7 +396,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::Tables;
+    /// # use inbox_runtime::schema::Tables;
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
     /// let builder = builder.tables(Tables::default().schema("messaging"));
     /// # }
@@ -423,7 +430,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Makes [`build`](Self::build) create or upgrade the inbox's tables. Off by default.
     ///
     /// Several processes can do this concurrently. To migrate in a separate deployment step instead, use
-    /// [`migrate`](crate::migrate) or [`migration_sql`](crate::migration_sql).
+    /// [`migrate`](crate::migrate) or [`migration_sql`](crate::schema::migration_sql).
     ///
     /// # Examples
     ///
@@ -650,13 +657,13 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// Standby durability needs PostgreSQL without Citus, and a role with the privileges of `pg_read_all_stats`. The
     /// standbys are recorded, so the other processes of these consumers and all relays wait for them too, whatever their
-    /// own setting. To require fewer, deploy that and call [`reset_durability`](crate::Admin::reset_durability). See
+    /// own setting. To require fewer, deploy that and call [`reset_durability`](crate::admin::Admin::reset_durability). See
     /// [Durability](crate::guide::databases#durability) in the guide.
     ///
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::Durability;
+    /// # use inbox_runtime::config::Durability;
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
     /// let builder = builder.durability(Durability::standbys(1));
     /// # }
@@ -697,7 +704,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # use inbox_runtime::RetryPolicy;
+    /// # use inbox_runtime::config::RetryPolicy;
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
     /// let builder = builder.retry(RetryPolicy::default().max_delay(Duration::from_mins(1)));
     /// # }
@@ -735,7 +742,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::CircuitBreaker;
+    /// # use inbox_runtime::config::CircuitBreaker;
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
     /// let builder = builder.circuit_breaker(CircuitBreaker::default().failure_threshold(100));
     /// # }
@@ -818,7 +825,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Sets how much work may wait for a consumer before it is [behind](crate::monitor::AlertKind::Behind).
     ///
     /// The alert appears when the backlog divided by the throughput stays above this time for twelve [report
-    /// intervals](Self::report_interval). It does not affect this process's [health](crate::Monitor::health). If a
+    /// intervals](Self::report_interval). It does not affect this process's [health](crate::monitor::Monitor::health). If a
     /// consumer's processes disagree, the lowest threshold applies. The count of due messages stops at 100,000, so a
     /// consumer is also behind if that many are due for this long.
     ///
@@ -916,7 +923,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
     /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
     /// are logged as warnings. The database must accept a trial claim, which is rolled back. A valid configuration is
-    /// still rejected if it changes id rules that were used, until an operator [accepts](crate::Admin::accept_ids) the
+    /// still rejected if it changes id rules that were used, until an operator [accepts](crate::admin::Admin::accept_ids) the
     /// change.
     ///
     /// # Cancel safety
@@ -927,7 +934,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{BuildError, InboxBuilder, InboxDatabase, shutdown_signal};
+    /// # use inbox_runtime::config::BuildError;
+    /// # use inbox_runtime::{InboxBuilder, InboxDatabase, shutdown_signal};
     /// # async fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) -> Result<(), BuildError> {
     /// let inbox = builder.build().await?;
     /// inbox.run_until(shutdown_signal()).await;

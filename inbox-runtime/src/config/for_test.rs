@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__private::StatementFault;
-use inbox_core::{Capabilities, Peer, Place, Tables};
+use inbox_core::__internal::StatementFault;
+use inbox_core::Place;
+use inbox_core::adapter::{Capabilities, Peer};
+use inbox_core::schema::Tables;
 
 use super::builder::InboxBuilder;
 use super::values::Config;
-use crate::brokers::{MemoryBroker, MemorySource};
+use crate::brokers::memory::{MemoryBroker, MemorySource};
 use crate::db::InboxDatabase;
 use crate::process::listens_to;
 use crate::settings::{Durability, SourceConfig};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::HandlerSpec;
+use inbox_core::__internal::HandlerSpec;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, Unexpected, Visitor};
 
@@ -26,7 +26,7 @@ use crate::wording::parse_duration;
 /// # Examples
 ///
 /// ```
-/// let settings: inbox_runtime::InboxSettings = serde_json::from_str(
+/// let settings: inbox_runtime::config::InboxSettings = serde_json::from_str(
 ///     r#"{ "concurrency": 8, "consumers": { "billing": { "timeout": "5s", "max_attempts": 10 } } }"#,
 /// )?;
 /// # Ok::<(), serde_json::Error>(())

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use inbox_core::{HandlerSpec, Peer};
+use inbox_core::__internal::HandlerSpec;
+use inbox_core::adapter::Peer;
 
 use super::values::{Config, identifies_for};
 use crate::db::{Destination, Destinations, InboxDatabase};

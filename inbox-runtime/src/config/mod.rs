@@ -1,8 +1,9 @@
-//! The builder, the validation of its settings, and the assembly of an inbox.
+//! The policies and settings that an [`InboxBuilder`](crate::InboxBuilder) takes, and the error of building an inbox.
 
+// This module also has the builder itself, the validation of its settings, and the assembly of an inbox.
 mod assemble;
 mod build;
-mod builder;
+pub(crate) mod builder;
 mod checks;
 #[cfg(feature = "testing")]
 mod for_test;
@@ -11,5 +12,8 @@ mod manifest;
 mod values;
 
 pub use build::BuildError;
-pub use builder::InboxBuilder;
 pub use loaded::InboxSettings;
+
+pub use crate::settings::{
+    CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy,
+};

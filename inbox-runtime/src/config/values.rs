@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__private::StatementFault;
-use inbox_core::{
-    HandlerOn, HandlerSpec, Hooks, Middleware, Place, Publisher, Requirements, StateMap, Tables,
-};
+use inbox_core::__internal::{HandlerOn, HandlerSpec, Hooks, StateMap, StatementFault};
+use inbox_core::Place;
+use inbox_core::adapter::Publisher;
+use inbox_core::extract::Requirements;
+use inbox_core::middleware::Middleware;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 use crate::context::Classifiers;

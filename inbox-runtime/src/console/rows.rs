@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use inbox_core::__private::with_causes;
+use inbox_core::__internal::with_causes;
 
 use super::format::{self, plural};
 use super::outcome::{Outcome, total};

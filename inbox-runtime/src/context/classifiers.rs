@@ -2,8 +2,9 @@
 
 use std::error::Error;
 
-use inbox_core::__private::chain;
-use inbox_core::{ErrorAction, HandlerError};
+use inbox_core::__internal::chain;
+use inbox_core::HandlerError;
+use inbox_core::handler::ErrorAction;
 
 /// Returns `None` for an error of another type.
 type Classifier = Box<dyn Fn(&(dyn Error + 'static)) -> Option<ErrorAction> + Send + Sync>;

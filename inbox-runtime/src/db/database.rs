@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use inbox_core::__private::WorkerTx;
-use inbox_core::{Database, Isolation, Tables};
+use inbox_core::__internal::{Isolation, WorkerTx};
+use inbox_core::handler::Database;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 use super::driver::begin::Begin;
@@ -36,7 +37,8 @@ use super::worker::durability::{Replication, Server};
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::{InboxDatabase, MigrationError};
+/// use inbox_runtime::schema::MigrationError;
+/// use inbox_runtime::InboxDatabase;
 ///
 /// async fn set_up<Db: InboxDatabase>(pool: &sqlx::Pool<Db>) -> Result<(), MigrationError> {
 ///     inbox_runtime::migrate(pool).await

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{QueueDepth, Source};
+use inbox_core::adapter::{QueueDepth, Source};
 
 use super::source_checks::ask;
 use crate::context::Context;

@@ -5,8 +5,8 @@
 
 use std::slice::from_ref;
 
-use inbox_core::__private::inventory;
-use inbox_core::{Envelope, HandlerSpec, IdProblem, MessageId, Place};
+use inbox_core::__internal::{HandlerSpec, IdProblem, inventory};
+use inbox_core::{Envelope, MessageId, Place};
 
 use super::route::Route;
 use crate::db::{DeadLetterReason, FailureText, INVENTORY, InboxDatabase};

@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
+use inbox_core::__internal::HandlerSpec;
 use inbox_core::__private::ProcessOne;
-use inbox_core::{Envelope, HandlerSpec, MessageId};
+use inbox_core::{Envelope, MessageId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;

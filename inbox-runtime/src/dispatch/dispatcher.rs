@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use inbox_core::{ConsumerName, MessageId};
+use inbox_core::__internal::ConsumerName;
+use inbox_core::MessageId;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use inbox_core::__private::{ErrorClass, with_causes};
+use inbox_core::__internal::{ErrorClass, with_causes};
 
 use super::dispatcher::Dispatcher;
 use super::id_rules::{IdChange, Rules};

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Envelope, Gap, Source};
+use inbox_core::Envelope;
+use inbox_core::adapter::{Gap, Source};
 
 use super::route::Route;
 use super::source_checks::ask;

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use inbox_core::{Envelope, Mode};
+use inbox_core::__internal::Mode;
+use inbox_core::Envelope;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dispatcher::Dispatcher;

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{AfterDeadLetter, MessageId, Reply, UnreadablePayload};
+use inbox_core::MessageId;
+use inbox_core::adapter::Reply;
+use inbox_core::extract::UnreadablePayload;
+use inbox_core::outbox::AfterDeadLetter;
 
 use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;

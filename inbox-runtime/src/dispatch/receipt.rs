@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use inbox_core::{Delivery, Disposition, Envelope, Peer, Settle, SettleToken};
+use inbox_core::Envelope;
+use inbox_core::adapter::{Delivery, Disposition, Peer, Settle, SettleToken};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::process::{LeasedRow, Revocable};

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::{Assignment, Mode, Source, SourceError};
+use inbox_core::__internal::Mode;
+use inbox_core::adapter::{Assignment, Source, SourceError};
 
 use super::depth;
 use super::dispatcher::Dispatcher;

@@ -11,9 +11,10 @@ use std::iter::once;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Disposition, Envelope, MessageId, PayloadHash, Peer, Reply, Response, Settle, SettleToken,
-};
+use inbox_core::__internal::PayloadHash;
+use inbox_core::adapter::{Disposition, Peer, Reply, Settle, SettleToken};
+use inbox_core::handler::Response;
+use inbox_core::{Envelope, MessageId};
 
 use super::dispatcher::Dispatcher;
 use super::job::{Job, Status};

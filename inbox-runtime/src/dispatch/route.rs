@@ -6,10 +6,10 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once};
 use std::time::{Instant, SystemTime};
 
-use inbox_core::__private::stored_id;
-use inbox_core::{
-    Capabilities, Envelope, HandlerSpec, InvalidTenant, MessageId, Mode, Place, Tenant,
-};
+use inbox_core::__internal::{HandlerSpec, Mode, stored_id};
+use inbox_core::adapter::Capabilities;
+use inbox_core::extract::{InvalidTenant, Tenant};
+use inbox_core::{Envelope, MessageId, Place};
 use tokio::sync::watch;
 
 use super::breaker::Breaker;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use inbox_core::{Disposition, MessageId, Settle, SettleToken};
+use inbox_core::MessageId;
+use inbox_core::adapter::{Disposition, Settle, SettleToken};
 use smallvec::SmallVec;
 
 use super::dispatcher::Dispatcher;

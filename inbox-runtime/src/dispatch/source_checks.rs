@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_core::{BrokerInfo, Capabilities, ConsumerLimits, HandlerSpec, SourceError};
+use inbox_core::__internal::HandlerSpec;
+use inbox_core::adapter::{BrokerInfo, Capabilities, ConsumerLimits, SourceError};
 
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
 use crate::wording::{format_duration, place};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Capabilities, Peer};
+use inbox_core::adapter::{Capabilities, Peer};
 
 use crate::backoff::PERSISTENT_AFTER;
 use crate::process::{Cause, DEFAULT_MAX_ATTEMPTS, Fault};

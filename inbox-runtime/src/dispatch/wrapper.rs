@@ -6,7 +6,7 @@
 use std::any::{TypeId, type_name};
 use std::sync::Arc;
 
-use inbox_core::HandlerSpec;
+use inbox_core::__internal::HandlerSpec;
 
 use super::direct::ProcessError;
 use crate::db::InboxDatabase;

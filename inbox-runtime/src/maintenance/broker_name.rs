@@ -1,6 +1,6 @@
 //! Decides whether two processes use the same broker, although a cluster's nodes change over time.
 
-use inbox_core::Publisher;
+use inbox_core::adapter::Publisher;
 
 /// Starts a recorded name that the user gave.
 const GIVEN: &str = "named:";
@@ -38,7 +38,7 @@ impl BrokerName {
     }
 }
 
-/// Compares two results of [`Source::queue_name`](inbox_core::Source::queue_name).
+/// Compares two results of [`Source::queue_name`](inbox_core::adapter::Source::queue_name).
 pub(crate) fn is_same_queue(one: &str, other: &str) -> bool {
     match (one.rsplit_once(" on "), other.rsplit_once(" on ")) {
         (Some((queue, broker)), Some((other_queue, other_broker))) => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use super::relay::DeclaredRelay;
 use super::reports::ProcessReport;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__private::{ErrorClass, with_causes};
-use inbox_core::{HandlerSpec, TableKind, Tables};
+use inbox_core::__internal::{ErrorClass, HandlerSpec, with_causes};
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::Pool;
 
 use crate::connection::{ConnectionGuard, with_timeout};

@@ -3,7 +3,7 @@
 //! A process only adds to the record. It cannot tell a retired consumer from one in another role, or a move to the
 //! broker from an older version, so those changes are an operator's.
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use super::relay::{read_record, update_record};
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! Creates or upgrades the inbox tables.
 
 use futures_util::future::BoxFuture;
-use inbox_core::Tables;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 use crate::db::{InboxDatabase, MigrationError, migrations, without_statement_cache};
@@ -30,7 +30,7 @@ use crate::db::{InboxDatabase, MigrationError, migrations, without_statement_cac
 ///
 /// ```
 /// # #[cfg(feature = "postgres")]
-/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::MigrationError> {
+/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::schema::MigrationError> {
 /// inbox_runtime::migrate(&pool).await?;
 /// # Ok(()) }
 /// ```
@@ -54,9 +54,9 @@ pub async fn migrate<Db: InboxDatabase>(pool: &Pool<Db>) -> Result<(), Migration
 ///
 /// ```
 /// # #[cfg(feature = "postgres")]
-/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::MigrationError> {
-/// let tables = inbox_runtime::Tables::default().schema("messaging");
-/// inbox_runtime::migrate_tables(&pool, &tables).await?;
+/// # async fn example(pool: sqlx::PgPool) -> Result<(), inbox_runtime::schema::MigrationError> {
+/// let tables = inbox_runtime::schema::Tables::default().schema("messaging");
+/// inbox_runtime::schema::migrate_tables(&pool, &tables).await?;
 /// # Ok(()) }
 /// ```
 pub async fn migrate_tables<Db: InboxDatabase>(
@@ -78,9 +78,10 @@ pub async fn migrate_tables<Db: InboxDatabase>(
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{InboxDatabase, MigrationError, Tables};
+/// # use inbox_runtime::schema::{MigrationError, Tables};
+/// # use inbox_runtime::InboxDatabase;
 /// # fn example<Db: InboxDatabase>() -> Result<(), MigrationError> {
-/// for sql in inbox_runtime::migration_sql::<Db>(&Tables::default())? {
+/// for sql in inbox_runtime::schema::migration_sql::<Db>(&Tables::default())? {
 ///     println!("{sql}");
 /// }
 /// # Ok(()) }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 use sqlx::Connection as _;
 use sqlx::pool::PoolConnection;
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::with_causes;
+use inbox_core::__internal::with_causes;
 use sqlx::Pool;
 
 use super::broker_name::BrokerName;

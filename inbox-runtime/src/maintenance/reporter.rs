@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 use tokio_util::sync::CancellationToken;
 
 use super::estimate::Trends;

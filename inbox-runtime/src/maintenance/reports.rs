@@ -34,7 +34,7 @@ pub(crate) struct ProcessReport {
     pub(crate) inline: BTreeSet<Subscription>,
     /// The waiting messages that the process takes.
     pub(crate) leases: Vec<Subscriptions>,
-    /// The [queue name](inbox_core::Source::queue_name) of each source that has one.
+    /// The [queue name](inbox_core::adapter::Source::queue_name) of each source that has one.
     pub(crate) queues: BTreeMap<String, String>,
 }
 
@@ -146,7 +146,8 @@ pub(crate) struct Limits {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for (name, consumer) in admin.status().await?.consumers {
 ///     let counts = consumer.last_hour();

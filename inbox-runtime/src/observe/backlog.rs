@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use inbox_core::QueueDepth;
+use inbox_core::adapter::QueueDepth;
 
 /// One process's view of a backlog. The total is the freshest `at_broker` plus the `prefetched` of every process.
 #[derive(Debug, Clone, Copy)]

@@ -38,13 +38,13 @@ const SOURCE_IS_OPEN: &str =
 
 /// Counts of message outcomes in this process since the inbox was built.
 ///
-/// Returned by [`Monitor::total`](crate::Monitor::total) and [`Monitor::consumer`](crate::Monitor::consumer). A message
+/// Returned by [`Monitor::total`](crate::monitor::Monitor::total) and [`Monitor::consumer`](crate::monitor::Monitor::consumer). A message
 /// that is retried can appear in several counts.
 ///
 /// # Examples
 ///
 /// ```
-/// # fn example(monitor: inbox_runtime::Monitor) {
+/// # fn example(monitor: inbox_runtime::monitor::Monitor) {
 /// if let Some(counts) = monitor.consumer("billing") {
 ///     println!("{} processed, {} duplicates", counts.processed, counts.duplicates);
 /// }

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use super::alerts::{Alert, AlertKind, Alerts, Subject};
 use crate::db::FailureText;
 
-/// A snapshot of an inbox's health. Returned by [`Monitor::health`](crate::Monitor::health).
+/// A snapshot of an inbox's health. Returned by [`Monitor::health`](crate::monitor::Monitor::health).
 ///
 /// Use [`is_ready`](Self::is_ready) for readiness probes, and [`needs_attention`](Self::needs_attention) for alerting.
 ///
 /// # Examples
 ///
 /// ```
-/// # fn example(monitor: inbox_runtime::Monitor) {
+/// # fn example(monitor: inbox_runtime::monitor::Monitor) {
 /// let health = monitor.health();
 /// let probe_status = if health.is_ready() { 200 } else { 503 };
 /// for alert in health.alerts {
@@ -65,7 +65,7 @@ impl Health {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Monitor, monitor::Condition};
+/// # use inbox_runtime::monitor::{Condition, Monitor};
 /// # fn example(monitor: Monitor) {
 /// if let Condition::Down { error, .. } = &monitor.health().database {
 ///     println!("the database is down: {error}");

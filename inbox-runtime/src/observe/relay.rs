@@ -14,12 +14,12 @@ use crate::wording::count_of;
 /// An outbox lag this long raises an alert.
 const MAX_LAG: Duration = Duration::from_mins(1);
 
-/// The state of an inbox's [relay](crate::InboxBuilder::relay). Returned by [`Monitor::relay`](crate::Monitor::relay).
+/// The state of an inbox's [relay](crate::InboxBuilder::relay). Returned by [`Monitor::relay`](crate::monitor::Monitor::relay).
 ///
 /// # Examples
 ///
 /// ```
-/// # fn example(monitor: inbox_runtime::Monitor) {
+/// # fn example(monitor: inbox_runtime::monitor::Monitor) {
 /// if let Some(relay) = monitor.relay() {
 ///     println!("{} sent, {} pending", relay.sent, relay.outbox.pending);
 /// }

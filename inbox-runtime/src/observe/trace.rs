@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use inbox_core::{Envelope, Headers, MessageId};
+use inbox_core::extract::Headers;
+use inbox_core::{Envelope, MessageId};
 use tracing::Span;
 use tracing::field::Empty;
 
@@ -17,7 +18,8 @@ use tracing::field::Empty;
 /// This propagator logs the incoming trace context, and forwards it unchanged:
 ///
 /// ```
-/// # use inbox_runtime::{Headers, monitor::Propagator};
+/// # use inbox_runtime::extract::Headers;
+/// # use inbox_runtime::monitor::Propagator;
 /// # use tracing::Span;
 /// struct LogParent;
 ///

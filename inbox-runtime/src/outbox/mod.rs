@@ -13,5 +13,7 @@ mod task;
 
 pub use crate::settings::RelayPolicy;
 #[doc(inline)]
-pub use inbox_core::{CAUSATION_ID, CREATED_AT, Publishing};
+pub use inbox_core::outbox::{
+    AfterDeadLetter, CAUSATION_ID, CREATED_AT, Publish, Publishing, TENANT_ID,
+};
 pub(crate) use task::Relay;

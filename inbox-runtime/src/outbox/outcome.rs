@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_core::{AfterDeadLetter, PublishError};
+use inbox_core::adapter::PublishError;
+use inbox_core::outbox::AfterDeadLetter;
 
 use super::send::Attempt;
 use crate::backoff;

@@ -4,7 +4,7 @@ use std::io;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use super::local;
 use super::outcome::{outage, outcome_of, report};

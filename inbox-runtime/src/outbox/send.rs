@@ -11,7 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
-use inbox_core::{Envelope, PublishError, Publisher};
+use inbox_core::Envelope;
+use inbox_core::adapter::{PublishError, Publisher};
 use tokio::task::JoinError;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;

@@ -5,8 +5,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::{ErrorClass, application_writes};
-use inbox_core::{Isolation, Publisher, Tables};
+use inbox_core::__internal::{ErrorClass, Isolation, application_writes};
+use inbox_core::adapter::Publisher;
+use inbox_core::schema::Tables;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -5,8 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::__private::chain;
-use inbox_core::{CallError, ErrorAction, HandlerError, Response};
+use inbox_core::__internal::{CallError, chain};
+use inbox_core::HandlerError;
+use inbox_core::handler::{ErrorAction, Response};
 
 use super::failure::{Failure, FailureKind};
 use crate::context::Context;

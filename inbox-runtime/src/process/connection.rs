@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use super::outcome::Retry;

@@ -1,6 +1,6 @@
 //! Names failures for the `error.type` attribute of spans. A message that only has to wait has not failed.
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use super::call::Unhandled;
 use super::failure::{Failure, FailureKind};

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::__private::ErrorClass;
-use inbox_core::{HandlerError, HandlerSpec};
+use inbox_core::__internal::{ErrorClass, HandlerSpec};
+use inbox_core::HandlerError;
 
 use super::outcome::{Fault, Retry};
 use crate::db::{FailureText, InboxDatabase, Session};

@@ -5,8 +5,9 @@
 
 use std::time::Instant;
 
-use inbox_core::__private::Cause;
-use inbox_core::{Headers, Incoming, MessageId};
+use inbox_core::__internal::Cause;
+use inbox_core::MessageId;
+use inbox_core::extract::{Headers, Incoming};
 use smallvec::SmallVec;
 
 use super::connection::Connection;

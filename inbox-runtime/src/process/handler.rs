@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
-use inbox_core::{ConsumerName, HandlerOn, HandlerSpec, Hooks, MessageId};
+use inbox_core::__internal::{ConsumerName, HandlerOn, HandlerSpec, Hooks};
+use inbox_core::MessageId;
 
 use super::attempts::Attempts;
 use super::connection::Turnstiles;

@@ -4,7 +4,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::{HandlerSpec, MessageId, PayloadHash, Response};
+use inbox_core::__internal::{HandlerSpec, PayloadHash};
+use inbox_core::MessageId;
+use inbox_core::handler::Response;
 
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, PERSISTENT_AFTER};

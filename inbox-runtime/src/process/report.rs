@@ -1,6 +1,6 @@
 //! Runs the inbox's own statements with a time limit, and reports their errors.
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use super::message::Message;
 use super::outcome::Retry;

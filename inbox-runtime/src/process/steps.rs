@@ -7,8 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use inbox_core::__private::StepResult;
-use inbox_core::PayloadHash;
+use inbox_core::__internal::{PayloadHash, StepResult};
 
 use super::connection::Connection;
 use super::failure::Abort;

@@ -6,10 +6,12 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::{
-    StepRequest, StepResult, TxGuard, lend_tx, with_middleware, worker_steps,
+use inbox_core::__internal::{
+    CallError, HandlerFuture, StepRequest, StepResult, TxGuard, lend_tx, with_middleware,
+    worker_steps,
 };
-use inbox_core::{CallError, HandlerFuture, IdempotencyKey, Incoming, Response, StepsTx};
+use inbox_core::extract::{IdempotencyKey, Incoming};
+use inbox_core::handler::{Response, StepsTx};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
 use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::{restore_unsigned, take_unsigned};
+use inbox_core::__internal::{restore_unsigned, take_unsigned};
 use inbox_core::Envelope;
 
 use super::call::{Interrupted, failure_of, supervise};

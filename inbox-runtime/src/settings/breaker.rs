@@ -22,14 +22,15 @@ use crate::wording::out_of_range;
 /// panics and errors also count, and so do repeated schema errors in inline mode.
 /// [Rejections](crate::HandlerError::reject) and copies of dead letters never count. The breaker applies only to
 /// messages from brokers and from the database, and its state is local to the process. An operator can
-/// [close it](crate::Admin::close_breaker) in all processes.
+/// [close it](crate::admin::Admin::close_breaker) in all processes.
 ///
 /// # Examples
 ///
 /// ```
 /// # #[cfg(feature = "postgres")]
 /// # fn example(pool: sqlx::PgPool) {
-/// use inbox_runtime::{CircuitBreaker, Inbox};
+/// use inbox_runtime::config::CircuitBreaker;
+/// use inbox_runtime::Inbox;
 ///
 /// let builder = Inbox::builder(pool).circuit_breaker(CircuitBreaker::default());
 /// # }
@@ -55,7 +56,7 @@ impl CircuitBreaker {
     /// # Examples
     ///
     /// ```
-    /// let breaker = inbox_runtime::CircuitBreaker::default().failure_threshold(100);
+    /// let breaker = inbox_runtime::config::CircuitBreaker::default().failure_threshold(100);
     /// ```
     #[must_use]
     pub const fn failure_threshold(mut self, failures: u32) -> Self {
@@ -71,7 +72,7 @@ impl CircuitBreaker {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let breaker = inbox_runtime::CircuitBreaker::default().probe_interval(Duration::from_secs(10));
+    /// let breaker = inbox_runtime::config::CircuitBreaker::default().probe_interval(Duration::from_secs(10));
     /// ```
     #[must_use]
     pub const fn probe_interval(mut self, interval: Duration) -> Self {

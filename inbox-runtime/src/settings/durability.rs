@@ -13,7 +13,7 @@ use crate::db::Standbys;
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::Durability;
+/// # use inbox_runtime::config::Durability;
 /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
 /// let builder = builder.durability(Durability::standbys(1));
 /// # }
@@ -28,7 +28,7 @@ impl Durability {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::Durability;
+    /// # use inbox_runtime::config::Durability;
     /// assert_eq!(Durability::primary(), Durability::default());
     /// ```
     pub const fn primary() -> Self {
@@ -43,7 +43,7 @@ impl Durability {
     /// # Examples
     ///
     /// ```
-    /// let durability = inbox_runtime::Durability::standbys(1);
+    /// let durability = inbox_runtime::config::Durability::standbys(1);
     /// ```
     pub const fn standbys(count: usize) -> Self {
         let names = BTreeSet::new();
@@ -58,7 +58,7 @@ impl Durability {
     /// # Examples
     ///
     /// ```
-    /// let durability = inbox_runtime::Durability::named_standbys(["zone_b", "zone_c"]);
+    /// let durability = inbox_runtime::config::Durability::named_standbys(["zone_b", "zone_c"]);
     /// ```
     pub fn named_standbys(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let names = names.into_iter().map(Into::into).collect();

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__private::unreadable_at;
-use inbox_core::{Envelope, HandlerError, Place, UnreadablePayload};
+use inbox_core::__internal::unreadable_at;
+use inbox_core::extract::UnreadablePayload;
+use inbox_core::{Envelope, HandlerError, Place};
 
 type Transform =
     dyn Fn(Envelope) -> BoxFuture<'static, Result<Envelope, HandlerError>> + Send + Sync;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::AfterDeadLetter;
+use inbox_core::outbox::AfterDeadLetter;
 
 /// Settings that decide when a [relay](crate::InboxBuilder::relay) dead-letters a message.
 ///
@@ -22,8 +22,7 @@ use inbox_core::AfterDeadLetter;
 ///
 /// ```
 /// # use std::time::Duration;
-/// use inbox_runtime::handler::AfterDeadLetter;
-/// use inbox_runtime::outbox::RelayPolicy;
+/// use inbox_runtime::outbox::{AfterDeadLetter, RelayPolicy};
 ///
 /// let policy = RelayPolicy::default()
 ///     .unroutable_for(Duration::from_mins(10))
@@ -74,7 +73,7 @@ impl RelayPolicy {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{handler::AfterDeadLetter, outbox::RelayPolicy};
+    /// # use inbox_runtime::outbox::{AfterDeadLetter, RelayPolicy};
     /// let policy = RelayPolicy::default().after_dead_letter(AfterDeadLetter::Continue);
     /// ```
     #[must_use]

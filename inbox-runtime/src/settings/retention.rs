@@ -16,14 +16,14 @@ const MAX_PARTITIONS: u32 = 1000;
 /// converts into the default retention with that time for [processed](Self::processed) messages.
 ///
 /// `build()` records these times for each of the inbox's consumers, and every purge uses the records. A longer time
-/// applies immediately, and a shorter one only after [`Admin::reset_retention`](crate::Admin::reset_retention).
+/// applies immediately, and a shorter one only after [`Admin::reset_retention`](crate::admin::Admin::reset_retention).
 ///
 /// # Examples
 ///
 /// ```
 /// use std::time::Duration;
 ///
-/// use inbox_runtime::Retention;
+/// use inbox_runtime::config::Retention;
 ///
 /// const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 ///
@@ -69,7 +69,7 @@ impl Retention {
     ///
     /// ```
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.retention(inbox_runtime::Retention::forever());
+    /// let builder = builder.retention(inbox_runtime::config::Retention::forever());
     /// # }
     /// ```
     #[must_use]
@@ -95,7 +95,7 @@ impl Retention {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let retention = inbox_runtime::Retention::default().processed(Duration::from_hours(30 * 24));
+    /// let retention = inbox_runtime::config::Retention::default().processed(Duration::from_hours(30 * 24));
     /// ```
     #[must_use]
     pub const fn processed(mut self, time: Duration) -> Self {
@@ -112,7 +112,7 @@ impl Retention {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let retention = inbox_runtime::Retention::default().stored(Duration::from_hours(48));
+    /// let retention = inbox_runtime::config::Retention::default().stored(Duration::from_hours(48));
     /// ```
     #[must_use]
     pub const fn stored(mut self, time: Duration) -> Self {
@@ -129,7 +129,7 @@ impl Retention {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let retention = inbox_runtime::Retention::default().sent(Duration::from_hours(1));
+    /// let retention = inbox_runtime::config::Retention::default().sent(Duration::from_hours(1));
     /// ```
     #[must_use]
     pub const fn sent(mut self, time: Duration) -> Self {
@@ -143,12 +143,12 @@ impl Retention {
     /// claims are not partitioned. The [processed](Self::processed) time may span up to 1,000 partitions.
     ///
     /// A new consumer is partitioned immediately, and one that has run before only after
-    /// [`Admin::start_partitioning`](crate::Admin::start_partitioning). It stays partitioned if you remove this setting.
+    /// [`Admin::start_partitioning`](crate::admin::Admin::start_partitioning). It stays partitioned if you remove this setting.
     ///
     /// # Examples
     ///
     /// ```
-    /// use inbox_runtime::{Partitions, Retention};
+    /// use inbox_runtime::config::{Partitions, Retention};
     ///
     /// let retention = Retention::default().partitioned(Partitions::Daily);
     /// ```
@@ -167,7 +167,7 @@ impl Retention {
     ///
     /// ```
     /// // A scheduled job runs `inbox purge` instead.
-    /// let retention = inbox_runtime::Retention::default().purge(None);
+    /// let retention = inbox_runtime::config::Retention::default().purge(None);
     /// ```
     #[must_use]
     pub fn purge(mut self, policy: impl Into<Option<PurgePolicy>>) -> Self {
@@ -233,7 +233,7 @@ impl Partitions {
 ///
 /// ```
 /// # use std::time::Duration;
-/// use inbox_runtime::{PurgePolicy, Retention};
+/// use inbox_runtime::config::{PurgePolicy, Retention};
 ///
 /// let gentle = PurgePolicy::default().rows(1000).pause(Duration::from_millis(500));
 /// let retention = Retention::default().purge(gentle);
@@ -261,7 +261,7 @@ impl PurgePolicy {
     /// # Examples
     ///
     /// ```
-    /// let policy = inbox_runtime::PurgePolicy::default().rows(1000);
+    /// let policy = inbox_runtime::config::PurgePolicy::default().rows(1000);
     /// ```
     #[must_use]
     pub const fn rows(mut self, rows: u32) -> Self {
@@ -276,7 +276,7 @@ impl PurgePolicy {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let policy = inbox_runtime::PurgePolicy::default().pause(Duration::from_millis(500));
+    /// let policy = inbox_runtime::config::PurgePolicy::default().pause(Duration::from_millis(500));
     /// ```
     #[must_use]
     pub const fn pause(mut self, pause: Duration) -> Self {
@@ -293,7 +293,7 @@ impl PurgePolicy {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let policy = inbox_runtime::PurgePolicy::default().interval(Duration::from_mins(10));
+    /// let policy = inbox_runtime::config::PurgePolicy::default().interval(Duration::from_mins(10));
     /// ```
     #[must_use]
     pub const fn interval(mut self, interval: Duration) -> Self {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::RetryDelays;
+use inbox_core::handler::RetryDelays;
 
 use crate::backoff;
 use crate::wording::out_of_range;
@@ -20,7 +20,7 @@ use crate::wording::out_of_range;
 ///
 /// ```
 /// # use std::time::Duration;
-/// let policy = inbox_runtime::RetryPolicy::default()
+/// let policy = inbox_runtime::config::RetryPolicy::default()
 ///     .first_delay(Duration::from_millis(200))
 ///     .max_delay(Duration::from_mins(1));
 /// ```
@@ -55,7 +55,7 @@ impl RetryPolicy {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let policy = inbox_runtime::RetryPolicy::default().first_delay(Duration::from_millis(200));
+    /// let policy = inbox_runtime::config::RetryPolicy::default().first_delay(Duration::from_millis(200));
     /// ```
     #[must_use]
     pub const fn first_delay(mut self, delay: Duration) -> Self {
@@ -69,7 +69,7 @@ impl RetryPolicy {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let policy = inbox_runtime::RetryPolicy::default().max_delay(Duration::from_hours(1));
+    /// let policy = inbox_runtime::config::RetryPolicy::default().max_delay(Duration::from_hours(1));
     /// ```
     #[must_use]
     pub const fn max_delay(mut self, delay: Duration) -> Self {
@@ -86,7 +86,7 @@ impl RetryPolicy {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let policy = inbox_runtime::RetryPolicy::default().max_delay_in_memory(Duration::from_secs(5));
+    /// let policy = inbox_runtime::config::RetryPolicy::default().max_delay_in_memory(Duration::from_secs(5));
     /// ```
     #[must_use]
     pub const fn max_delay_in_memory(mut self, delay: Duration) -> Self {
@@ -103,7 +103,7 @@ impl RetryPolicy {
     /// # Examples
     ///
     /// ```
-    /// let policy = inbox_runtime::RetryPolicy::default().max_conflict_runs(10);
+    /// let policy = inbox_runtime::config::RetryPolicy::default().max_conflict_runs(10);
     /// ```
     #[must_use]
     pub const fn max_conflict_runs(mut self, runs: u32) -> Self {

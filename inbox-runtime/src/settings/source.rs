@@ -7,7 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Envelope, HandlerError, Peer, Place, Source};
+use inbox_core::adapter::{Peer, Source};
+use inbox_core::{Envelope, HandlerError, Place};
 
 use super::format::Format;
 
@@ -25,7 +26,7 @@ pub(crate) const DIRECT: &str = "direct";
 /// use inbox_runtime::{Place, SourceConfig};
 ///
 /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-/// # let queue = inbox_runtime::brokers::MemoryBroker::new().queue("orders");
+/// # let queue = inbox_runtime::brokers::memory::MemoryBroker::new().queue("orders");
 /// let orders = SourceConfig::new(queue).id(Place::header("x-id")).id_scope("shop");
 /// let builder = builder.source("orders", orders);
 /// # }

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
-use inbox_core::{HandlerSpec, Place, Source};
+use inbox_core::__internal::HandlerSpec;
+use inbox_core::Place;
+use inbox_core::adapter::Source;
 use serde::{Deserialize, Serialize};
 
 use super::source::SourceConfig;
@@ -13,7 +15,8 @@ use super::source::SourceConfig;
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for unused in admin.status().await?.unused_subscriptions {
 ///     println!("{} has received no {:?}", unused.consumer, unused.message_type);

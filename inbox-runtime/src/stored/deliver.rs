@@ -5,8 +5,9 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use inbox_core::__private::StoredId;
-use inbox_core::{Capabilities, Delivery, Envelope, MessageId, Peer};
+use inbox_core::__internal::StoredId;
+use inbox_core::adapter::{Capabilities, Delivery, Peer};
+use inbox_core::{Envelope, MessageId};
 
 use super::leases::Leases;
 use crate::db::{InboxDatabase, LeasedMessage, Received};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use inbox_core::__private::ErrorClass;
-use inbox_core::{Disposition, Isolation};
+use inbox_core::__internal::{ErrorClass, Isolation};
+use inbox_core::adapter::Disposition;
 
 use super::deliver::Deliverer;
 use super::leases::Leases;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_core::{Disposition, Settle, SettleError, SettleToken};
+use inbox_core::adapter::{Disposition, Settle, SettleError, SettleToken};
 
 use super::window::Window;
 use crate::db::{InboxDatabase, Lease};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::arrivals::{Arrival, Arrivals, Placement};

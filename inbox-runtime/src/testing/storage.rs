@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-pub use inbox_core::__private::StoredId;
-use inbox_core::Tables;
+pub use inbox_core::__internal::StoredId;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 pub use crate::db::{

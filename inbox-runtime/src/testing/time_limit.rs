@@ -17,7 +17,8 @@ const MAX_TICK: Duration = Duration::from_secs(1);
 ///
 /// ```
 /// # use std::time::Duration;
-/// # use inbox_runtime::{brokers::MemoryBroker, testing::TimeLimit};
+/// # use inbox_runtime::brokers::memory::MemoryBroker;
+/// # use inbox_runtime::testing::TimeLimit;
 /// # async fn example(broker: MemoryBroker) {
 /// let limit = TimeLimit::new(Duration::from_secs(10));
 /// limit.wait_for(broker.until_idle()).await.expect("the queue should be empty by now");

@@ -8,11 +8,13 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::Source;
-use inbox_runtime::brokers::{Cron, MemoryBroker, Tick};
+use inbox_runtime::brokers::cron::{Cron, Tick};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::{CircuitBreaker, Retention};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
-    CircuitBreaker, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, Retention,
-    SourceConfig, State, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Tx,
+    inbox_handler,
 };
 use sqlx::{Pool, Postgres};
 use tokio::sync::watch;
@@ -39,8 +41,8 @@ fn billing<Db: Served>(pool: &Pool<Db>, orders: impl Source) -> InboxBuilder<Db>
 
 /// Waits until exactly `count` alerts contain `text`.
 async fn until_alerts<Db: Served>(pool: &Pool<Db>, count: usize, text: &str) {
-    let tables = inbox_runtime::Tables::default();
-    let admin = inbox_runtime::Admin::open(pool.clone(), &tables)
+    let tables = inbox_runtime::schema::Tables::default();
+    let admin = inbox_runtime::admin::Admin::open(pool.clone(), &tables)
         .await
         .unwrap();
     eventually(&format!("{count} alerts with {text:?}"), || async {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, Sandbox, TestDatabase, eventually, on_each_database_tiered,
 };
-use inbox_runtime::{Inbox, Retention, SourceConfig};
+use inbox_runtime::config::Retention;
+use inbox_runtime::{Inbox, SourceConfig};
 use serde_json::{Value, json};
 use sqlx::Postgres;
 use tokio::io::{AsyncBufReadExt as _, BufReader};

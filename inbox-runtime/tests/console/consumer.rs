@@ -2,7 +2,9 @@
 
 use inbox_guarantees::eventually;
 use inbox_guarantees::http::Client;
-use inbox_runtime::{Admin, Dashboard, Tables};
+use inbox_runtime::admin::Admin;
+use inbox_runtime::dashboard::Dashboard;
+use inbox_runtime::schema::Tables;
 use sqlx::Postgres;
 use tokio::net::TcpListener;
 

@@ -8,11 +8,14 @@ use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_runtime::admin::{Admin, AdminError, Filter, ReplayRequest};
 use inbox_runtime::brokers::webhooks::Webhook;
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::handler::Response;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::{
-    AdminError, Envelope, HandlerError, MessageId, Outcome, Partitions, Place, ProcessRequest,
-    Response, Retention, SourceConfig, State, Steps, Tables, Tx, inbox_handler,
+    Envelope, HandlerError, MessageId, Outcome, Place, ProcessRequest, SourceConfig, State, Steps,
+    Tx, inbox_handler,
 };
 use serde_json::Value;
 use sqlx::Postgres;

@@ -8,8 +8,9 @@ use async_trait::async_trait;
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, order};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{PublishError, Publisher};
+use inbox_runtime::config::Retention;
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::{Envelope, HandlerError, MessageId, Retention, State, Tx};
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx};
 
 /// Unescaped, this text would clear a terminal, reverse the text direction and run a script in a browser.
 pub(crate) const HOSTILE: &str = "\x1b[2J\u{9b}\u{202e}<img src=x onerror=alert(1)>";

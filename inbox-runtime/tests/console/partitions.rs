@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, order};
-use inbox_runtime::{Inbox, Outcome, Partitions, ProcessRequest, Retention, Tx, inbox_handler};
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::{Inbox, Outcome, ProcessRequest, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::Postgres;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered, order};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::Filter;
-use inbox_runtime::{AdminError, Envelope, HandlerError, Place, SourceConfig};
+use inbox_runtime::admin::{AdminError, Filter};
+use inbox_runtime::{Envelope, HandlerError, Place, SourceConfig};
 use serde_json::Value;
 use sqlx::Postgres;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_runtime::{Inbox, InboxBuilder, Monitor};
+use inbox_runtime::monitor::Monitor;
+use inbox_runtime::{Inbox, InboxBuilder};
 use sqlx::Pool;
 
 use crate::Result;

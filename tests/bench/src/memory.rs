@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use inbox_runtime::brokers::{Kafka as Cluster, Publisher as _};
+use inbox_runtime::brokers::Publisher as _;
+use inbox_runtime::brokers::kafka::Kafka as Cluster;
 use inbox_runtime::{Envelope, HandlerError, MessageId, Steps, Tx, inbox_handler};
 use serde::{Deserialize, Serialize};
 use sqlx::Postgres;

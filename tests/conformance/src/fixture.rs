@@ -128,7 +128,7 @@ impl<R: Rig> Fixture<R> {
     pub(crate) async fn stop(
         &self,
         running: Running,
-    ) -> Result<inbox_runtime::ShutdownReport, BoxError> {
+    ) -> Result<inbox_runtime::monitor::ShutdownReport, BoxError> {
         running.stop(self.queue.timeout()).await
     }
 }

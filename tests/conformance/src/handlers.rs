@@ -4,16 +4,15 @@ use std::slice;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use inbox_runtime::__internal::{
+    BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Hooks,
+};
 use inbox_runtime::adapter::Source;
-use inbox_runtime::handler::{
-    BatchLimits, CallError, DecodeError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming,
-    Requirements,
-};
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::extract::{DecodeError, Incoming, Requirements};
+use inbox_runtime::monitor::{Monitor, ShutdownReport};
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{
-    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, Monitor, RetryPolicy, ShutdownReport,
-    SourceConfig, Tx,
-};
+use inbox_runtime::{BoxError, Envelope, HandlerError, Inbox, InboxBuilder, SourceConfig, Tx};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use inbox_runtime::adapter::Peer;
+use inbox_runtime::admin::Admin;
 use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Admin, BoxError, Envelope, Tables};
+use inbox_runtime::{BoxError, Envelope};
 
 use crate::ensure::{Checked, ensure, ensure_eq};
 use crate::fixture::Fixture;

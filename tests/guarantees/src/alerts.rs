@@ -1,7 +1,6 @@
 //! Queries on a list of alerts.
 
-use inbox_runtime::Monitor;
-use inbox_runtime::monitor::{Alert, AlertKind};
+use inbox_runtime::monitor::{Alert, AlertKind, Monitor};
 
 use crate::waiting::eventually;
 use crate::{Sandbox, TestDatabase};

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use futures_util::future::join_all;
-use inbox_runtime::Tables;
+use inbox_runtime::schema::Tables;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection};
 

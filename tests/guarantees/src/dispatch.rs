@@ -9,9 +9,10 @@ use std::ops::RangeInclusive;
 use std::slice;
 use std::time::Duration;
 
-use inbox_runtime::handler::{
-    BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Requirements,
+use inbox_runtime::__internal::{
+    BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Hooks,
 };
+use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::{InboxBuilder, InboxDatabase, Steps, Tx};
 
 /// How many messages may share a transaction.

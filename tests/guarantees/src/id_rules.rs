@@ -1,6 +1,8 @@
 //! Accepts changed id rules, as an operator would.
 
-use inbox_runtime::{Admin, BuildError, InboxDatabase};
+use inbox_runtime::InboxDatabase;
+use inbox_runtime::admin::Admin;
+use inbox_runtime::config::BuildError;
 
 /// Runs the command at the end of each problem in `refused`.
 pub async fn accept_ids<Db: InboxDatabase>(admin: &Admin<Db>, refused: &BuildError) {

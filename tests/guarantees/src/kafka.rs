@@ -3,9 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use inbox_core::Publisher as _;
+use inbox_core::adapter::Publisher as _;
 use inbox_runtime::Envelope;
-use inbox_runtime::brokers::{Kafka, KafkaPublisher, KafkaSource};
+use inbox_runtime::brokers::kafka::{Kafka, KafkaPublisher, KafkaSource};
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;

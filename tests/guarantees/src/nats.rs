@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions, HeaderMap};
-use inbox_core::Publisher as _;
+use inbox_core::adapter::Publisher as _;
 use inbox_runtime::Envelope;
-use inbox_runtime::brokers::{JetStreamPublisher, JetStreamSource, Nats};
+use inbox_runtime::brokers::nats::{JetStreamPublisher, JetStreamSource, Nats};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;

@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 
-use inbox_core::Publisher as _;
+use inbox_core::adapter::Publisher as _;
 use inbox_runtime::Envelope;
-use inbox_runtime::brokers::{Declaration, QueueKind, RabbitMq, RabbitMqPublisher, RabbitMqSource};
+use inbox_runtime::brokers::rabbitmq::{
+    Declaration, QueueKind, RabbitMq, RabbitMqPublisher, RabbitMqSource,
+};
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Connection, ConnectionProperties};

@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use inbox_runtime::brokers::{Publisher as _, Redis, RedisSource};
+use inbox_runtime::brokers::Publisher as _;
+use inbox_runtime::brokers::redis::{Redis, RedisSource};
 use redis::streams::{StreamInfoGroupsReply, StreamPendingCountReply};
 use redis::{AsyncConnectionConfig, Client, FromRedisValue, Value};
 

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::monitor::{Monitor, ShutdownReport};
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{Inbox, InboxBuilder, InboxDatabase, Monitor, RetryPolicy, ShutdownReport};
+use inbox_runtime::{Inbox, InboxBuilder, InboxDatabase};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

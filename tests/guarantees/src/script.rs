@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{Effect, MemoryBroker};
-use inbox_runtime::handler::Handler;
-use inbox_runtime::{HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Monitor, Tx};
+use inbox_runtime::brokers::memory::{Effect, MemoryBroker};
+use inbox_runtime::monitor::Monitor;
+use inbox_runtime::{HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Tx};
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Pool, Postgres, Row as _, Sqlite};
 
 use crate::dispatch::Serve as _;

@@ -8,7 +8,8 @@ use aws_sdk_sqs::types::QueueAttributeName;
 use aws_sdk_sqs::{Client, Config};
 use axum::http::{HeaderMap, StatusCode};
 use inbox_runtime::Envelope;
-use inbox_runtime::brokers::{Publisher as _, Sqs, SqsSource};
+use inbox_runtime::brokers::Publisher as _;
+use inbox_runtime::brokers::sqs::{Sqs, SqsSource};
 use serde_json::Value;
 use tokio::net::TcpListener;
 

@@ -11,16 +11,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, Capabilities, Deliveries, Delivery, Disposition, Isolation, Place, Settle,
-    SettleError, SettleToken, Source, SourceError,
+use inbox_core::__internal::Isolation;
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken,
+    Source, SourceError,
 };
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order, with_placeholders};
+use inbox_runtime::config::Retention;
 use inbox_runtime::testing::storage::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,
     Session, StoredId, inspect,
 };
-use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use tokio::sync::{Notify, oneshot};

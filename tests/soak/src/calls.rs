@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, on_each_database, order, workers};
+use inbox_runtime::extract::IdempotencyKey;
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{
-    HandlerError, IdempotencyKey, InboxBuilder, MessageId, State, Steps, inbox_handler,
-};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Steps, inbox_handler};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -13,7 +13,7 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use inbox_guarantees::Sandbox;
 use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::testing::TimeLimit;
 use lapin::types::AMQPValue;
 use tokio::sync::watch;

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{environment, kafka, rabbitmq, redis};
-use inbox_runtime::brokers::{Kafka, QueueKind, RabbitMq, Redis};
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::redis::Redis;
 use tokio::task::block_in_place;
 
 use crate::failover::start_logging;

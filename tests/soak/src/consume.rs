@@ -17,11 +17,12 @@ use inbox_guarantees::{
     OrderPlaced, bill, environment, on_each_database, sqlite_pool, unique, with_placeholders,
     workers,
 };
-use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
+use inbox_runtime::config::{PurgePolicy, Retention, RetryPolicy};
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Attempt, Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, PurgePolicy,
-    Retention, RetryPolicy, State, Tx, inbox_handler,
+    Batch, HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, State, Tx, inbox_handler,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};

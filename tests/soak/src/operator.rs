@@ -9,9 +9,9 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use inbox_guarantees::{Sandbox, TestDatabase, eventually};
 use inbox_runtime::admin::{
-    AdminError, DeadLetterEntry, Filter, RecordKind, ReplayOutcome, WaitingState,
+    Admin, AdminError, DeadLetterEntry, Filter, RecordKind, ReplayOutcome, WaitingState,
 };
-use inbox_runtime::{Admin, Tables};
+use inbox_runtime::schema::Tables;
 use sqlx::pool::PoolOptions;
 use tokio::sync::watch;
 use tokio::time::Instant;

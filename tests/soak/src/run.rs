@@ -7,9 +7,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::future::join_all;
 use inbox_guarantees::{Sandbox, environment};
-use inbox_runtime::admin::Filter;
+use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{Admin, Tables};
 use tokio::sync::watch;
 
 use crate::broker::{Broker, Queue};

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, on_each_database, with_placeholders};
-use inbox_runtime::brokers::RabbitMq;
-use inbox_runtime::outbox::CAUSATION_ID;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
+use inbox_runtime::extract::IdempotencyKey;
+use inbox_runtime::outbox::{CAUSATION_ID, Publish as _};
 use inbox_runtime::{
-    Envelope, HandlerError, IdempotencyKey, InboxBuilder, InboxDatabase, MessageId, Publish as _,
-    Steps, Tx, inbox_handler,
+    Envelope, HandlerError, InboxBuilder, InboxDatabase, MessageId, Steps, Tx, inbox_handler,
 };
 use serde::{Deserialize, Serialize};
 

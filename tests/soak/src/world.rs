@@ -9,8 +9,8 @@ use std::time::Duration;
 use inbox_guarantees::clock::{self, JUMP};
 use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::{Sandbox, eventually};
-use inbox_runtime::admin::{Filter, OutboxState};
-use inbox_runtime::{Admin, Tables};
+use inbox_runtime::admin::{Admin, Filter, OutboxState};
+use inbox_runtime::schema::Tables;
 
 use crate::broker::Broker;
 use crate::consume::Config;

@@ -32,7 +32,8 @@
 )]
 #![forbid(unsafe_code)]
 
-use inbox_core::{Attempt, Batch, HandlerError, State, Tx, inbox_handler};
+use inbox_core::extract::Attempt;
+use inbox_core::{Batch, HandlerError, State, Tx, inbox_handler};
 use sqlx::Postgres;
 
 /// A message.

@@ -1,6 +1,7 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Rates};
-use inbox_core::{HandlerError, State, StateMap, Tx, inbox_handler};
+use inbox_core::__internal::StateMap;
+use inbox_core::{HandlerError, State, Tx, inbox_handler};
 use sqlx::Sqlite;
 
 type Order = OrderPlaced;

@@ -1,9 +1,8 @@
 use super::{ORDER, deliver_all};
 use fixtures::{OrderPlaced, Outcome, Rates};
-use inbox_core::{
-    Batch, BatchLimits, CallError, ExtractError, FromBatch, Handler as _, HandlerError, Incoming,
-    MessageId, Requirements, State, StateMap, Tx, inbox_handler,
-};
+use inbox_core::__internal::{BatchLimits, CallError, Handler as _, StateMap};
+use inbox_core::extract::{ExtractError, FromBatch, Incoming, Requirements};
+use inbox_core::{Batch, HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{Sqlite, SqlitePool};
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{Handler as _, Tx, inbox_handler};
+use inbox_core::__internal::Handler as _;
+use inbox_core::{Tx, inbox_handler};
 use sqlx::Postgres;
 
 mod names {

@@ -1,9 +1,10 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome, Rates};
-use inbox_core::{
-    Attempt, CallError, Envelope, ExtractError, FromDelivery, Handler as _, Headers,
-    IdempotencyKey, Incoming, MessageId, Requirements, State, StateMap, Tx, inbox_handler,
+use inbox_core::__internal::{CallError, Handler as _, StateMap};
+use inbox_core::extract::{
+    Attempt, ExtractError, FromDelivery, Headers, IdempotencyKey, Incoming, Requirements,
 };
+use inbox_core::{Envelope, MessageId, State, Tx, inbox_handler};
 use sqlx::Sqlite;
 use std::borrow::Cow;
 

@@ -1,6 +1,6 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome};
-use inbox_runtime::handler::StateMap;
+use inbox_runtime::__internal::StateMap;
 use inbox_runtime::{Inbox, Tx, inbox_handler};
 use sqlx::{Sqlite, SqlitePool};
 

@@ -1,5 +1,5 @@
 use super::{ORDER, deliver};
-use inbox_core::{Handler, StateMap};
+use inbox_core::__internal::{Handler, StateMap};
 use sqlx::Sqlite;
 
 fn handler() -> impl Handler<Db = Sqlite> {

@@ -1,6 +1,8 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{Attempt, Handler as _, StateMap, Tx, inbox_handler};
+use inbox_core::__internal::{Handler as _, StateMap};
+use inbox_core::extract::Attempt;
+use inbox_core::{Tx, inbox_handler};
 use sqlx::Sqlite;
 
 macro_rules! handlers {

@@ -1,6 +1,7 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{HandlerError, StateMap, Tx, inbox_handler};
+use inbox_core::__internal::StateMap;
+use inbox_core::{HandlerError, Tx, inbox_handler};
 use sqlx::Sqlite;
 use tracing::{Span, instrument};
 

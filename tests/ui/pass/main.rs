@@ -30,7 +30,9 @@ mod return_types;
 mod shadowed_names;
 mod visibility;
 
-use inbox_core::{CallError, ConsumerName, Envelope, Handler, Incoming, MessageId, StateMap, Tx};
+use inbox_core::__internal::{CallError, ConsumerName, Handler, StateMap};
+use inbox_core::extract::Incoming;
+use inbox_core::{Envelope, MessageId, Tx};
 use sqlx::{Sqlite, SqlitePool};
 
 const ORDER: &str = r#"{"account": "a-1", "amount_cents": 250}"#;

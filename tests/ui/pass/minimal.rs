@@ -1,6 +1,7 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{CallError, Handler as _, StateMap, Tx, inbox_handler};
+use inbox_core::__internal::{CallError, Handler as _, StateMap};
+use inbox_core::{Tx, inbox_handler};
 use sqlx::Sqlite;
 
 const LINE_ABOVE: u32 = line!();
@@ -38,5 +39,8 @@ fn the_handler_knows_its_place_and_the_documented_defaults() {
     assert_eq!(spec.id, None);
     assert_eq!(spec.timeout, std::time::Duration::from_secs(30));
     assert_eq!(spec.max_attempts, None);
-    assert_eq!(spec.isolation, inbox_core::Isolation::ReadCommitted);
+    assert_eq!(
+        spec.isolation,
+        inbox_core::__internal::Isolation::ReadCommitted
+    );
 }

@@ -2,7 +2,8 @@
 
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome, Rates};
-use inbox_core::{State, StateMap, Tx, inbox_handler};
+use inbox_core::__internal::StateMap;
+use inbox_core::{State, Tx, inbox_handler};
 use sqlx::Sqlite;
 use std::borrow::Cow;
 

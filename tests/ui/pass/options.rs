@@ -1,5 +1,7 @@
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{Handler as _, Isolation, Place, RetryDelays, Tx, inbox_handler};
+use inbox_core::__internal::{Handler as _, Isolation};
+use inbox_core::handler::RetryDelays;
+use inbox_core::{Place, Tx, inbox_handler};
 use sqlx::Postgres;
 use std::time::Duration;
 

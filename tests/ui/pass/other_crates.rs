@@ -1,5 +1,5 @@
 use super::deliver;
-use inbox_core::{Handler as _, StateMap};
+use inbox_core::__internal::{Handler as _, StateMap};
 
 #[tokio::test]
 async fn handlers_of_crates_that_see_the_framework_under_other_names_run() {
@@ -39,7 +39,7 @@ mod here {
         crate::deliver(
             dropped::handler(),
             r#""order""#,
-            &inbox_core::StateMap::new(),
+            &inbox_core::__internal::StateMap::new(),
         )
         .await
         .expect("success");

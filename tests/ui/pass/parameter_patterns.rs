@@ -1,6 +1,7 @@
 use super::{ORDER, deliver};
 use fixtures::{OrderPlaced, Outcome, Rates};
-use inbox_core::{MessageId, State, StateMap, Tx, inbox_handler};
+use inbox_core::__internal::StateMap;
+use inbox_core::{MessageId, State, Tx, inbox_handler};
 use sqlx::Sqlite;
 
 #[inbox_handler(consumer = "billing")]

@@ -1,5 +1,6 @@
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{Handler as _, Place, Tx, inbox_handler};
+use inbox_core::__internal::Handler as _;
+use inbox_core::{Place, Tx, inbox_handler};
 use sqlx::Postgres;
 
 /// Checks that each text gives the option that place, and that the place is displayed as the same text.

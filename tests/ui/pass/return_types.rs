@@ -2,7 +2,8 @@
 
 use super::{ORDER, deliver};
 use fixtures::OrderPlaced;
-use inbox_core::{BoxError, CallError, Handler, HandlerError, StateMap, Tx, inbox_handler};
+use inbox_core::__internal::{CallError, Handler, StateMap};
+use inbox_core::{BoxError, HandlerError, Tx, inbox_handler};
 use sqlx::Sqlite;
 
 type Fallible<T> = Result<T, BoxError>;

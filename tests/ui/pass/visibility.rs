@@ -1,5 +1,5 @@
 use super::{ORDER, deliver};
-use inbox_core::StateMap;
+use inbox_core::__internal::StateMap;
 
 mod handlers {
     use fixtures::{OrderPlaced, Outcome};

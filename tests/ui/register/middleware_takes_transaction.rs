@@ -1,6 +1,7 @@
 #![allow(unused)]
 
 use fixtures::{OrderPlaced, Outcome};
+use inbox_core::extract::Headers;
 use inbox_core::*;
 use sqlx::Postgres;
 

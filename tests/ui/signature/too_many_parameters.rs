@@ -1,7 +1,8 @@
 #![allow(unused_variables)]
 
 use fixtures::{OrderPlaced, Outcome};
-use inbox_core::{Attempt, Tx, inbox_handler};
+use inbox_core::extract::Attempt;
+use inbox_core::{Tx, inbox_handler};
 use sqlx::Postgres;
 
 #[inbox_handler(consumer = "billing")]

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use inbox_runtime::BoxError;
-use inbox_runtime::brokers::Kafka;
+use inbox_runtime::brokers::kafka::Kafka;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;

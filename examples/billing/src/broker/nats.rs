@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use inbox_runtime::BoxError;
-use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
+use inbox_runtime::brokers::nats::{ConsumerDeclaration, Nats};
 use serde_json::json;
 
 use super::common::{Broker, Builder, CONSUMER, works};

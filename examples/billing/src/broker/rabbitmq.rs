@@ -1,7 +1,7 @@
 //! Runs the example on RabbitMQ.
 
 use async_trait::async_trait;
-use inbox_runtime::brokers::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 
 use super::common::{Broker, Builder, ORDERS, works};
 use crate::environment;

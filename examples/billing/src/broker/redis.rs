@@ -1,7 +1,7 @@
 //! Runs the example on Redis Streams.
 
 use async_trait::async_trait;
-use inbox_runtime::brokers::Redis;
+use inbox_runtime::brokers::redis::Redis;
 
 use super::common::{Broker, Builder, CONSUMER, ORDERS, works};
 use crate::environment;

@@ -5,7 +5,7 @@ use aws_sdk_sqs::config::{Credentials, Region};
 use aws_sdk_sqs::error::DisplayErrorContext;
 use aws_sdk_sqs::types::QueueAttributeName;
 use aws_sdk_sqs::{Client, Config};
-use inbox_runtime::brokers::Sqs;
+use inbox_runtime::brokers::sqs::Sqs;
 
 use super::common::{Broker, Builder};
 use crate::environment;

@@ -3,7 +3,8 @@
 use std::env;
 
 use inbox_runtime::Envelope;
-use inbox_runtime::brokers::{Publisher as _, RabbitMq};
+use inbox_runtime::brokers::Publisher as _;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

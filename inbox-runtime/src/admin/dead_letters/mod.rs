@@ -57,7 +57,8 @@ const CONDITIONS: &[&str] = &[
 /// # Examples
 ///
 /// ```no_run
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let letter = admin.dead_letters().get(7).await?;
 /// println!("{}: {}", letter.entry.reason, letter.entry.failure);
@@ -76,8 +77,8 @@ pub struct DeadLetters<Db: InboxDatabase> {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
-/// # use inbox_runtime::admin::ReplayOutcome;
+/// # use inbox_runtime::admin::{Admin, AdminError, ReplayOutcome};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// if admin.dead_letters().replay(7, "ada").await? == ReplayOutcome::Duplicate {
 ///     println!("the message was already processed");
@@ -156,7 +157,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// for cause in admin.dead_letters().causes(&Filter::new()).await? {
     ///     println!("{} times: {}", cause.count, cause.pattern);
@@ -302,7 +304,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 
     /// Closes a dead letter without running its message, and deletes the payload, the headers and the attempt count.
     ///
-    /// A record with the payload's hash stays for [`Retention::processed`](crate::Retention::processed), and holds back
+    /// A record with the payload's hash stays for [`Retention::processed`](crate::config::Retention::processed), and holds back
     /// copies as the open dead letter did. An equal copy is acknowledged and counted as a duplicate. One with another
     /// payload becomes a `blocked` dead letter. To let a producer send the message again, use [`forget`](Self::forget).
     ///
@@ -331,7 +333,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// admin.dead_letters().forget(7, "ada").await?;
     /// # Ok(()) }
@@ -372,7 +375,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let billing = Filter::new().consumer("billing");
     /// let report = admin.dead_letters().replay_all(&billing, "ada", |progress| println!("{progress}")).await?;
@@ -400,7 +404,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>, checked: Filter) -> Result<(), AdminError> {
     /// admin.dead_letters().force_replay_all(&checked, "ada", |_| {}).await?;
     /// # Ok(()) }
@@ -472,7 +477,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::{DeadLetterState, Filter}};
+    /// # use inbox_runtime::admin::{Admin, AdminError, DeadLetterState, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let discarded = Filter::new().consumer("billing").state(DeadLetterState::Discarded);
     /// admin.dead_letters().forget_all(&discarded, "ada", |_| {}).await?;

@@ -48,7 +48,8 @@ const STORED: &[&str] = &[
 /// # Examples
 ///
 /// ```no_run
-/// # use inbox_runtime::{Admin, AdminError, InboxDatabase};
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// use inbox_runtime::admin::Filter;
 ///
@@ -120,7 +121,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Filter};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// for entry in admin.messages().waiting(&Filter::new().consumer("retired")).await? {
     ///     admin.messages().dead_letter(entry.id, "ada").await?;
@@ -226,7 +228,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, AdminError, InboxDatabase, admin::Reassignment};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Reassignment};
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let moved = Reassignment::new("billing", "orders").to_source("invoices");
     /// admin.messages().reassign(&moved, "ada").await?;

@@ -47,7 +47,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// - **The first run is not undone.** The handler must overwrite or correct its earlier writes. For example, a
     ///   handler that adds to a balance adds the amount again.
-    /// - **The [`IdempotencyKey`](crate::IdempotencyKey) stays the same.** An external service ignores the repeated
+    /// - **The [`IdempotencyKey`](crate::extract::IdempotencyKey) stays the same.** An external service ignores the repeated
     ///   call only if it still remembers the key. To repeat a call deliberately, rename its step.
     /// - **Published messages get new ids,** so the next service processes them too. Ids that the handler sets itself
     ///   stay the same.
@@ -69,7 +69,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{AdminError, Inbox, InboxDatabase};
+    /// # use inbox_runtime::admin::AdminError;
+    /// # use inbox_runtime::{Inbox, InboxDatabase};
     /// # use std::time::SystemTime;
     /// # async fn example<Db: InboxDatabase>(inbox: Inbox<Db>, deployed_at: SystemTime) -> Result<(), AdminError> {
     /// use inbox_runtime::admin::{Filter, ReplayRequest};

@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use inbox_core::{
+use inbox_core::adapter::{
     Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use jiff::Timestamp;

@@ -2,14 +2,16 @@
 
 use std::time::SystemTime;
 
-use inbox_core::{DecodeError, Envelope, Incoming, MAX_ID_BYTES, Message};
+use inbox_core::__internal::MAX_ID_BYTES;
+use inbox_core::Envelope;
+use inbox_core::extract::{DecodeError, Incoming, Message};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 /// The longest schedule name that leaves room for the time in a message id.
 pub(super) const MAX_NAME_BYTES: usize = MAX_ID_BYTES - "@2026-12-24T02:00:30Z".len();
 
-/// The message that a [`Cron`](crate::brokers::Cron) source sends for each scheduled time.
+/// The message that a [`Cron`](crate::brokers::cron::Cron) source sends for each scheduled time.
 ///
 /// | Envelope field | Example |
 /// |---|---|
@@ -22,7 +24,7 @@ pub(super) const MAX_NAME_BYTES: usize = MAX_ID_BYTES - "@2026-12-24T02:00:30Z".
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::Tick;
+/// use inbox_runtime::brokers::cron::Tick;
 /// use inbox_runtime::{HandlerError, Tx, inbox_handler};
 ///
 /// #[inbox_handler(consumer = "settlement", from = "nightly")]
@@ -49,7 +51,7 @@ impl Tick {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Tick;
+    /// # use inbox_runtime::brokers::cron::Tick;
     /// let tick = Tick::new("settle", std::time::SystemTime::now());
     /// ```
     #[must_use]

@@ -1,5 +1,6 @@
-//! The cron source. Every instance sends every tick, and the claim ensures that only one of them processes it.
+//! Scheduled messages, without a broker. Start with [`Cron`].
 
+// Every instance sends every tick, and the claim ensures that only one of them processes it.
 mod assignment;
 mod cursor;
 mod message;

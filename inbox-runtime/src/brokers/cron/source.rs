@@ -4,7 +4,10 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, Gap, Place, Purpose, QueueDepth, Source, SourceError};
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, Capabilities, Gap, Purpose, QueueDepth, Source, SourceError,
+};
 use jiff::Timestamp;
 
 use super::assignment;
@@ -14,7 +17,7 @@ use super::schedule::Schedule;
 
 const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 
-/// A source that sends a [`Tick`](crate::brokers::Tick) each time a cron expression matches.
+/// A source that sends a [`Tick`](crate::brokers::cron::Tick) each time a cron expression matches.
 ///
 /// Every instance sends every tick with the same id, and the claim ensures that only one of them processes it. There is
 /// no leader election. The [guide](crate::guide::sources#scheduled-work) has a complete example.
@@ -23,7 +26,7 @@ const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 ///
 /// ```
 /// use std::time::Duration;
-/// use inbox_runtime::brokers::Cron;
+/// use inbox_runtime::brokers::cron::Cron;
 ///
 /// let nightly = Cron::new("settle", "0 3 * * MON-FRI")
 ///     .time_zone("Europe/Berlin")
@@ -57,7 +60,7 @@ impl Cron {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Cron;
+    /// # use inbox_runtime::brokers::cron::Cron;
     /// let nightly = Cron::new("settle", "0 3 * * *");
     /// ```
     #[must_use]
@@ -81,7 +84,7 @@ impl Cron {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Cron;
+    /// # use inbox_runtime::brokers::cron::Cron;
     /// let nightly = Cron::new("settle", "0 3 * * *").time_zone("America/New_York");
     /// ```
     #[must_use]
@@ -102,7 +105,7 @@ impl Cron {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Cron;
+    /// # use inbox_runtime::brokers::cron::Cron;
     /// let nightly = Cron::new("settle", "0 3 * * *").catch_up(std::time::Duration::from_hours(12));
     /// ```
     #[must_use]

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use inbox_core::{BoxError, SourceError};
+use inbox_core::BoxError;
+use inbox_core::adapter::SourceError;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -30,7 +31,7 @@ const REASON_TIMEOUT: Duration = Duration::from_millis(1500);
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::Kafka;
+/// use inbox_runtime::brokers::kafka::Kafka;
 ///
 /// let cluster = Kafka::new("kafka-1.internal:9092,kafka-2.internal:9092");
 /// let orders = cluster.topic("orders").group("billing");
@@ -66,7 +67,8 @@ impl Kafka {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Endpoint, Kafka, Tls};
+    /// # use inbox_runtime::brokers::kafka::Kafka;
+    /// # use inbox_runtime::brokers::{Endpoint, Tls};
     /// let cluster = Kafka::from_provider(|| async {
     ///     let password = std::fs::read_to_string("/run/secrets/kafka")?;
     ///     Ok(Endpoint::new("kafka.internal:9093").tls(Tls::new()).user("billing", password.trim()))
@@ -99,7 +101,7 @@ impl Kafka {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Kafka;
+    /// # use inbox_runtime::brokers::kafka::Kafka;
     /// let cluster = Kafka::new("localhost:9092").set("client.id", "billing");
     /// ```
     #[must_use]
@@ -386,7 +388,8 @@ mod tests {
             Kafka::new("a:1").set("basic.auth.user.info", "user:hush"),
             Kafka::new("a:1").set("sasl.jaas.config", "password=hush"),
         ] {
-            let problems = inbox_core::Source::problems(&cluster.topic("orders").group("billing"));
+            let problems =
+                inbox_core::adapter::Source::problems(&cluster.topic("orders").group("billing"));
             assert_eq!(problems.len(), 1, "{problems:?}");
             assert!(
                 !format!("{cluster:?} {problems:?}").contains("hush"),

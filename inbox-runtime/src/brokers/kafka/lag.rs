@@ -6,7 +6,8 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use inbox_core::{BoxError, SourceError};
+use inbox_core::BoxError;
+use inbox_core::adapter::SourceError;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::KafkaResult;

@@ -1,9 +1,8 @@
-//! Apache Kafka, through librdkafka.
-//!
-//! librdkafka blocks, so each assignment has a thread, the `poller`, which drives the group `member`, the `fetcher` and
-//! the `committer`. It communicates with the async `assignment` through `state`, which holds one `window` of offsets
-//! per partition.
+//! Apache Kafka consumer groups. Start with [`Kafka`].
 
+// librdkafka blocks, so each assignment has a thread, the `poller`, which drives the group `member`, the `fetcher` and
+// the `committer`. It communicates with the async `assignment` through `state`, which holds one `window` of offsets
+// per partition.
 mod assignment;
 mod broker;
 mod buffer;

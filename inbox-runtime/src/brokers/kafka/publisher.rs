@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_core::{BoxError, Envelope, PublishError, Publisher};
+use inbox_core::adapter::{PublishError, Publisher};
+use inbox_core::{BoxError, Envelope};
 use rdkafka::config::FromClientConfigAndContext as _;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::message::OwnedHeaders;
@@ -48,7 +49,8 @@ const DEFAULTS: [(&str, &str); 4] = [
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Inbox, brokers::Kafka};
+/// # use inbox_runtime::brokers::kafka::Kafka;
+/// # use inbox_runtime::Inbox;
 /// # fn example(pool: sqlx::PgPool) {
 /// let cluster = Kafka::new("localhost:9092");
 /// let builder = Inbox::builder(pool).relay(cluster.publisher());
@@ -97,7 +99,7 @@ impl KafkaPublisher {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let publisher = cluster.publisher().set("compression.type", "lz4");
     /// ```
     #[must_use]
@@ -113,7 +115,7 @@ impl KafkaPublisher {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let publisher = cluster.publisher().confirm_timeout(Duration::from_secs(10));
     /// ```
     #[must_use]

@@ -5,9 +5,10 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, Purpose, QueueDepth,
-    Reservation, Source, SourceError,
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Purpose, QueueDepth, Reservation,
+    Source, SourceError,
 };
 use rdkafka::config::ClientConfig;
 
@@ -118,7 +119,8 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Inbox, brokers::Kafka};
+/// # use inbox_runtime::brokers::kafka::Kafka;
+/// # use inbox_runtime::Inbox;
 /// # fn example(pool: sqlx::PgPool) {
 /// let orders = Kafka::new("localhost:9092").topic("orders").group("billing");
 /// let builder = Inbox::builder(pool).source("orders", orders);
@@ -144,7 +146,7 @@ impl Kafka {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topic("orders").group("billing");
     /// ```
     pub fn topic(&self, name: impl Into<String>) -> KafkaSource {
@@ -156,7 +158,7 @@ impl Kafka {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topics(["orders", "refunds"]).group("billing");
     /// ```
     pub fn topics<T: Into<String>>(&self, names: impl IntoIterator<Item = T>) -> KafkaSource {
@@ -183,7 +185,7 @@ impl KafkaSource {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topic("orders").group("billing");
     /// ```
     #[must_use]
@@ -199,7 +201,7 @@ impl KafkaSource {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topic("orders").group("billing").set("session.timeout.ms", "10000");
     /// ```
     #[must_use]
@@ -222,7 +224,7 @@ impl KafkaSource {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topic("orders").group("billing").ordered_by_partition();
     /// ```
     #[must_use]
@@ -238,7 +240,7 @@ impl KafkaSource {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topic("customers").group("billing").skip_null_bodies();
     /// ```
     #[must_use]
@@ -256,7 +258,7 @@ impl KafkaSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topic("orders").group("billing").revoke_timeout(Duration::from_secs(30));
     /// ```
     #[must_use]
@@ -272,7 +274,7 @@ impl KafkaSource {
     /// # Examples
     ///
     /// ```
-    /// # let cluster = inbox_runtime::brokers::Kafka::new("localhost:9092");
+    /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topic("orders").group("billing").max_payload(256 * 1024);
     /// ```
     #[must_use]

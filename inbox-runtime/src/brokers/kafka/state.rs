@@ -6,7 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard};
 use std::thread::Thread;
 
-use inbox_core::{Delivery, Disposition, Envelope, SettleToken};
+use inbox_core::Envelope;
+use inbox_core::adapter::{Delivery, Disposition, SettleToken};
 use tokio::sync::Notify;
 
 use super::window::{Taken, Window};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::SourceError;
+use inbox_core::adapter::SourceError;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;

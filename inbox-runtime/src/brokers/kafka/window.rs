@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use inbox_core::Disposition;
+use inbox_core::adapter::Disposition;
 
 /// Limits the records from the first unfinished one on. They use memory, and are all redelivered after a crash.
 const MAX_RECORDS: i64 = 10_000;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use inbox_core::{
+use inbox_core::adapter::{
     Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use tokio::time::{Instant, sleep_until};

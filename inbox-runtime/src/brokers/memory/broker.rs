@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
-use inbox_core::{Envelope, PublishError, Publisher};
+use inbox_core::Envelope;
+use inbox_core::adapter::{PublishError, Publisher};
 use tokio::sync::watch;
 
 use super::log::Settled;
@@ -35,7 +36,8 @@ use crate::brokers::common::{Unpublished, lock};
 /// Use a queue as the source of an inbox:
 ///
 /// ```
-/// # use inbox_runtime::{Envelope, Inbox, brokers::MemoryBroker};
+/// # use inbox_runtime::brokers::memory::MemoryBroker;
+/// # use inbox_runtime::{Envelope, Inbox};
 /// # fn example(pool: sqlx::PgPool) {
 /// let broker = MemoryBroker::new();
 /// broker.publish("orders", Envelope::new(r#"{"cents": 995}"#).id("order-1"));
@@ -47,8 +49,8 @@ use crate::brokers::common::{Unpublished, lock};
 ///
 /// ```
 /// use std::num::NonZeroUsize;
-/// use inbox_runtime::brokers::{LostAck, MemoryBroker};
-/// use inbox_runtime::adapter::{Source, Disposition};
+/// use inbox_runtime::adapter::{Disposition, Source};
+/// use inbox_runtime::brokers::memory::{LostAck, MemoryBroker};
 /// use inbox_runtime::Envelope;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -114,7 +116,7 @@ impl MemoryBroker {
     ///
     /// ```
     /// # use inbox_runtime::Envelope;
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// broker.publish("orders", Envelope::new(r#"{"cents": 995}"#).id("order-1"));
     /// assert_eq!(broker.queue_state("orders").ready, 1);
     /// ```
@@ -130,7 +132,7 @@ impl MemoryBroker {
     ///
     /// ```
     /// # use inbox_runtime::Envelope;
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// broker.publish_copies("orders", Envelope::new("{}").id("order-1"), 3);
     /// assert_eq!(broker.queue_state("orders").ready, 3);
     /// ```
@@ -144,7 +146,7 @@ impl MemoryBroker {
     ///
     /// ```
     /// # use inbox_runtime::Envelope;
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// broker.publish_repeated("orders", Envelope::new("{}").id("order-1"), 3);
     /// ```
     pub fn publish_repeated(&self, queue: &str, envelope: Envelope, times: u32) {
@@ -157,7 +159,7 @@ impl MemoryBroker {
     ///
     /// ```
     /// # use inbox_runtime::Envelope;
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// broker.publish_redelivered("orders", Envelope::new("{}").id("order-1"));
     /// ```
     pub fn publish_redelivered(&self, queue: &str, envelope: Envelope) {
@@ -171,8 +173,8 @@ impl MemoryBroker {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::LostAck;
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # use inbox_runtime::brokers::memory::LostAck;
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// broker.lose_ack("orders", "order-1", 1, LostAck::Silent);
     /// ```
     pub fn lose_ack(&self, queue: &str, message_id: &str, delivery: u32, how: LostAck) {
@@ -189,8 +191,8 @@ impl MemoryBroker {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::LostAck;
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # use inbox_runtime::brokers::memory::LostAck;
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// broker.lose_next_acks("orders", 2, LostAck::Disconnect);
     /// ```
     pub fn lose_next_acks(&self, queue: &str, count: usize, how: LostAck) {

@@ -1,13 +1,13 @@
 //! The in-memory broker's log of acks and nacks.
 
-use inbox_core::Disposition;
+use inbox_core::adapter::Disposition;
 
-/// An ack or nack in the log of a [`MemoryBroker`](crate::brokers::MemoryBroker).
+/// An ack or nack in the log of a [`MemoryBroker`](crate::brokers::memory::MemoryBroker).
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::MemoryBroker;
+/// # use inbox_runtime::brokers::memory::MemoryBroker;
 /// # fn example(broker: MemoryBroker) {
 /// for entry in broker.settled() {
 ///     println!("{:?}: {:?}", entry.message_id, entry.disposition);
@@ -35,12 +35,12 @@ pub struct Settled {
     pub effect: Effect,
 }
 
-/// The result of an ack or nack on a [`MemoryBroker`](crate::brokers::MemoryBroker).
+/// The result of an ack or nack on a [`MemoryBroker`](crate::brokers::memory::MemoryBroker).
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::{Effect, MemoryBroker};
+/// # use inbox_runtime::brokers::memory::{Effect, MemoryBroker};
 /// # fn example(broker: MemoryBroker) {
 /// let lost = broker.settled().iter().filter(|entry| entry.effect == Effect::AckLost).count();
 /// # }

@@ -1,4 +1,4 @@
-//! An in-process broker with at-least-once delivery and fault injection.
+//! An in-process broker with fault injection, for tests and examples. Start with [`MemoryBroker`].
 
 mod assignment;
 mod broker;

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::num::NonZeroUsize;
 
-use inbox_core::{Capabilities, Delivery, Disposition, Envelope, SettleToken};
+use inbox_core::Envelope;
+use inbox_core::adapter::{Capabilities, Delivery, Disposition, SettleToken};
 use tokio::time::Instant;
 
 use super::log::{Effect, Settled};
@@ -60,12 +61,12 @@ pub(super) struct LostAckRule {
     pub(super) how: LostAck,
 }
 
-/// The way in which a [`MemoryBroker`](crate::brokers::MemoryBroker) loses an ack.
+/// The way in which a [`MemoryBroker`](crate::brokers::memory::MemoryBroker) loses an ack.
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::{LostAck, MemoryBroker};
+/// # use inbox_runtime::brokers::memory::{LostAck, MemoryBroker};
 /// # fn example(broker: MemoryBroker) {
 /// broker.lose_next_acks("orders", 2, LostAck::Disconnect);
 /// # }
@@ -82,12 +83,12 @@ pub enum LostAck {
     Disconnect,
 }
 
-/// The message counts of a queue in a [`MemoryBroker`](crate::brokers::MemoryBroker).
+/// The message counts of a queue in a [`MemoryBroker`](crate::brokers::memory::MemoryBroker).
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::MemoryBroker;
+/// # use inbox_runtime::brokers::memory::MemoryBroker;
 /// # fn example(broker: MemoryBroker) {
 /// let state = broker.queue_state("orders");
 /// println!("{} ready, {} unacknowledged", state.ready, state.outstanding);

@@ -4,7 +4,8 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, Capabilities, Place, QueueDepth, Source, SourceError};
+use inbox_core::Place;
+use inbox_core::adapter::{Assignment, Capabilities, QueueDepth, Source, SourceError};
 
 use super::assignment;
 use super::broker::MemoryBroker;
@@ -17,7 +18,8 @@ const MAX_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{InboxBuilder, InboxDatabase, brokers::MemoryBroker};
+/// # use inbox_runtime::brokers::memory::MemoryBroker;
+/// # use inbox_runtime::{InboxBuilder, InboxDatabase};
 /// # fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>) {
 /// let broker = MemoryBroker::new();
 /// let builder = builder.source("orders", broker.queue("orders"));
@@ -40,7 +42,7 @@ impl MemoryBroker {
     /// # Examples
     ///
     /// ```
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// let source = broker.queue("orders");
     /// ```
     #[must_use]
@@ -79,7 +81,7 @@ impl MemorySource {
     /// ```
     /// # use std::time::Duration;
     /// # use inbox_runtime::adapter::Capabilities;
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// let capabilities = Capabilities::new().settle_window(Duration::from_secs(60));
     /// let source = broker.queue("orders").with_capabilities(capabilities);
     /// ```
@@ -94,7 +96,7 @@ impl MemorySource {
     /// # Examples
     ///
     /// ```
-    /// # let broker = inbox_runtime::brokers::MemoryBroker::new();
+    /// # let broker = inbox_runtime::brokers::memory::MemoryBroker::new();
     /// let source = broker.queue("orders").without_delivery_count();
     /// ```
     #[must_use]

@@ -9,7 +9,7 @@ use async_nats::{Message, RequestErrorKind, StatusCode, Subject, Subscriber};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
-use inbox_core::{Assignment, Delivery, SettleError, SourceError};
+use inbox_core::adapter::{Assignment, Delivery, SettleError, SourceError};
 use serde_json::json;
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{sleep, timeout};

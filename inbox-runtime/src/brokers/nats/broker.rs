@@ -4,7 +4,8 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use async_nats::{ConnectError, ConnectErrorKind, ConnectOptions, ServerAddr};
-use inbox_core::{BoxError, SourceError};
+use inbox_core::BoxError;
+use inbox_core::adapter::SourceError;
 use percent_encoding::percent_decode_str;
 
 use super::connection::{Connection, LastError};
@@ -26,7 +27,7 @@ const NOWHERE: &str = "nats://127.0.0.1:0";
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
+/// use inbox_runtime::brokers::nats::{ConsumerDeclaration, Nats};
 ///
 /// let broker = Nats::new("nats://shop:secret@nats.internal:4222");
 /// let orders = broker
@@ -56,7 +57,7 @@ impl Nats {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Nats;
+    /// # use inbox_runtime::brokers::nats::Nats;
     /// let broker = Nats::new("nats://shop:secret@nats-1:4222,nats://nats-2:4222");
     /// ```
     pub fn new(url: impl Into<Endpoint>) -> Self {
@@ -70,7 +71,8 @@ impl Nats {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Endpoint, Nats};
+    /// # use inbox_runtime::brokers::nats::Nats;
+    /// # use inbox_runtime::brokers::Endpoint;
     /// let broker = Nats::from_provider(|| async {
     ///     let token = std::fs::read_to_string("/run/secrets/nats-token")?;
     ///     Ok(Endpoint::new("nats://nats.internal:4222").token(token.trim()))
@@ -96,7 +98,7 @@ impl Nats {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Nats;
+    /// # use inbox_runtime::brokers::nats::Nats;
     /// let broker = Nats::new("nats://localhost").connection_name("billing");
     /// ```
     #[must_use]
@@ -112,7 +114,7 @@ impl Nats {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Nats;
+    /// # use inbox_runtime::brokers::nats::Nats;
     /// let broker = Nats::new("nats://localhost").domain("hub");
     /// ```
     #[must_use]

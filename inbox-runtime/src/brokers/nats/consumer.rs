@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{Capabilities, ConsumerLimits};
+use inbox_core::adapter::{Capabilities, ConsumerLimits};
 use serde_json::Value;
 
 use super::declaration::{ACK_WAIT, ConsumerDeclaration};

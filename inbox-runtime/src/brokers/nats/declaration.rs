@@ -10,14 +10,14 @@ pub(super) const ACK_WAIT: Duration = Duration::from_secs(30);
 
 /// The settings of a durable pull consumer that a source creates if it is missing.
 ///
-/// Pass it to [`JetStreamSource::declare`](crate::brokers::JetStreamSource::declare). The source never changes an
+/// Pass it to [`JetStreamSource::declare`](crate::brokers::nats::JetStreamSource::declare). The source never changes an
 /// existing consumer, and fails to open if that consumer differs from a setting given here. Other settings are not
 /// compared.
 ///
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
+/// use inbox_runtime::brokers::nats::{ConsumerDeclaration, Nats};
 ///
 /// let declaration = ConsumerDeclaration::new().filter("orders.placed");
 /// let orders = Nats::new("nats://localhost").consumer("ORDERS", "billing").declare(declaration);
@@ -38,7 +38,7 @@ pub struct ConsumerDeclaration {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::{ConsumerDeclaration, DeliverFrom};
+/// # use inbox_runtime::brokers::nats::{ConsumerDeclaration, DeliverFrom};
 /// let declaration = ConsumerDeclaration::new().deliver_from(DeliverFrom::Sequence(1000));
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl ConsumerDeclaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// # use inbox_runtime::brokers::nats::ConsumerDeclaration;
     /// let declaration = ConsumerDeclaration::new().filter("orders.*").filter("refunds.>");
     /// ```
     #[must_use]
@@ -87,7 +87,7 @@ impl ConsumerDeclaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{ConsumerDeclaration, DeliverFrom};
+    /// # use inbox_runtime::brokers::nats::{ConsumerDeclaration, DeliverFrom};
     /// let declaration = ConsumerDeclaration::new().deliver_from(DeliverFrom::New);
     /// ```
     #[must_use]
@@ -104,7 +104,7 @@ impl ConsumerDeclaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// # use inbox_runtime::brokers::nats::ConsumerDeclaration;
     /// let declaration = ConsumerDeclaration::new().ack_wait(std::time::Duration::from_secs(10));
     /// ```
     #[must_use]
@@ -121,7 +121,7 @@ impl ConsumerDeclaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// # use inbox_runtime::brokers::nats::ConsumerDeclaration;
     /// let declaration = ConsumerDeclaration::new().max_ack_pending(5000);
     /// ```
     #[must_use]
@@ -138,7 +138,7 @@ impl ConsumerDeclaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::ConsumerDeclaration;
+    /// # use inbox_runtime::brokers::nats::ConsumerDeclaration;
     /// let limit = std::num::NonZeroU32::new(100).unwrap();
     /// let declaration = ConsumerDeclaration::new().max_deliver(limit);
     /// ```

@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use async_nats::HeaderMap;
 use async_nats::header::{HeaderName, HeaderValue};
 use bytes::Bytes;
-use inbox_core::{CLOUD_EVENTS_JSON, Envelope, Headers};
+use inbox_core::__internal::CLOUD_EVENTS_JSON;
+use inbox_core::Envelope;
+use inbox_core::extract::Headers;
 
 use crate::brokers::common::property;
 

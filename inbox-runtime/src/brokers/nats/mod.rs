@@ -1,4 +1,4 @@
-//! The adapter for NATS JetStream pull consumers.
+//! NATS JetStream pull consumers. Start with [`Nats`].
 
 mod assignment;
 mod broker;

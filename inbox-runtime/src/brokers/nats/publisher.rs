@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use async_nats::{HeaderMap, Request, RequestErrorKind};
 use async_trait::async_trait;
-use inbox_core::{Envelope, PublishError, Publisher, SourceError};
+use inbox_core::Envelope;
+use inbox_core::adapter::{PublishError, Publisher, SourceError};
 
 use super::broker::Nats;
 use super::connection::{self, ApiError, Connection};
@@ -30,8 +31,9 @@ use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, connected_within};
 /// # Examples
 ///
 /// ```
+/// use inbox_runtime::brokers::nats::Nats;
+/// use inbox_runtime::brokers::{PublishError, Publisher};
 /// use inbox_runtime::Envelope;
-/// use inbox_runtime::brokers::{Nats, PublishError, Publisher};
 ///
 /// # async fn example() -> Result<(), PublishError> {
 /// let publisher = Nats::new("nats://localhost").publisher();
@@ -54,7 +56,7 @@ impl Nats {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Nats;
+    /// # use inbox_runtime::brokers::nats::Nats;
     /// let publisher = Nats::new("nats://localhost").publisher();
     /// ```
     #[must_use]
@@ -77,7 +79,7 @@ impl JetStreamPublisher {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # use inbox_runtime::brokers::Nats;
+    /// # use inbox_runtime::brokers::nats::Nats;
     /// let publisher = Nats::new("nats://localhost").publisher().confirm_timeout(Duration::from_secs(5));
     /// ```
     #[must_use]

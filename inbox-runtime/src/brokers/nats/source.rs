@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, QueueDepth, Reservation,
-    Source, SourceError,
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, QueueDepth, Reservation, Source,
+    SourceError,
 };
 use serde_json::json;
 
@@ -34,7 +35,7 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::Nats;
+/// use inbox_runtime::brokers::nats::Nats;
 ///
 /// # fn example(pool: sqlx::PgPool) {
 /// let orders = Nats::new("nats://localhost").consumer("ORDERS", "billing");
@@ -124,7 +125,7 @@ impl Nats {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Nats;
+    /// # use inbox_runtime::brokers::nats::Nats;
     /// let orders = Nats::new("nats://localhost").consumer("ORDERS", "billing");
     /// ```
     pub fn consumer(&self, stream: impl Into<String>, name: impl Into<String>) -> JetStreamSource {
@@ -154,7 +155,7 @@ impl JetStreamSource {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{ConsumerDeclaration, Nats};
+    /// # use inbox_runtime::brokers::nats::{ConsumerDeclaration, Nats};
     /// # let broker = Nats::new("nats://localhost");
     /// let orders = broker.consumer("ORDERS", "billing").declare(ConsumerDeclaration::new());
     /// ```
@@ -173,7 +174,7 @@ impl JetStreamSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(broker: inbox_runtime::brokers::Nats) {
+    /// # fn example(broker: inbox_runtime::brokers::nats::Nats) {
     /// let orders = broker.consumer("ORDERS", "billing").without_extension();
     /// # }
     /// ```
@@ -192,7 +193,7 @@ impl JetStreamSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(broker: inbox_runtime::brokers::Nats) {
+    /// # fn example(broker: inbox_runtime::brokers::nats::Nats) {
     /// let orders = broker.consumer("ORDERS", "billing").max_delay(Duration::from_secs(300));
     /// # }
     /// ```
@@ -211,7 +212,7 @@ impl JetStreamSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(broker: inbox_runtime::brokers::Nats) {
+    /// # fn example(broker: inbox_runtime::brokers::nats::Nats) {
     /// let orders = broker.consumer("ORDERS", "billing").ordered_by_subject();
     /// # }
     /// ```

@@ -8,7 +8,8 @@ use async_nats::header::HeaderName;
 use async_nats::{StatusCode, Subject};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use inbox_core::{Envelope, Headers};
+use inbox_core::Envelope;
+use inbox_core::extract::Headers;
 use serde_json::{Value, json};
 
 use super::connection::{ApiError, Connection, ConsumerId};

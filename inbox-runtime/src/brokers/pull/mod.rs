@@ -12,7 +12,7 @@ mod tests;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Delivery, SettleError};
+use inbox_core::adapter::{Delivery, SettleError};
 
 pub(super) use assignment::open;
 pub(super) use state::PullState;

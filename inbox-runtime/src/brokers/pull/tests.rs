@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use inbox_core::{Assignment, Delivery, Disposition, Envelope, SettleToken};
+use inbox_core::Envelope;
+use inbox_core::adapter::{Assignment, Delivery, Disposition, SettleToken};
 use tokio::time::sleep;
 
 use super::{Fetched, PullBroker, PullOptions, PullState, SettleResults, open};

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
-use inbox_core::{
+use inbox_core::adapter::{
     Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use lapin::options::{BasicAckOptions, BasicCancelOptions, BasicNackOptions};

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use inbox_core::{BoxError, SourceError};
+use inbox_core::BoxError;
+use inbox_core::adapter::SourceError;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use lapin::tcp::{AMQPUriTcpExt as _, AsyncTcpStream};
 use lapin::uri::{AMQPScheme, AMQPUri};
@@ -35,7 +36,7 @@ const HEARTBEAT_SECS: u16 = 10;
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::{QueueKind, RabbitMq};
+/// use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 ///
 /// let broker = RabbitMq::new("amqp://shop:secret@rabbit.internal:5672/%2f");
 /// let orders = broker.queue("orders").declare(QueueKind::Quorum);
@@ -72,7 +73,7 @@ impl RabbitMq {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::RabbitMq;
+    /// # use inbox_runtime::brokers::rabbitmq::RabbitMq;
     /// let cluster = RabbitMq::new("amqp://shop:secret@rabbit-1/shop,amqp://rabbit-2/shop");
     /// ```
     pub fn new(url: impl Into<Endpoint>) -> Self {
@@ -86,7 +87,8 @@ impl RabbitMq {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Endpoint, RabbitMq};
+    /// # use inbox_runtime::brokers::rabbitmq::RabbitMq;
+    /// # use inbox_runtime::brokers::Endpoint;
     /// let broker = RabbitMq::from_provider(|| async {
     ///     let password = std::fs::read_to_string("/run/secrets/rabbitmq")?;
     ///     Ok(Endpoint::new("amqp://rabbit.internal").user("billing", password.trim()))
@@ -116,7 +118,7 @@ impl RabbitMq {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # use inbox_runtime::brokers::RabbitMq;
+    /// # use inbox_runtime::brokers::rabbitmq::RabbitMq;
     /// let broker = RabbitMq::new("amqp://localhost").heartbeat(Duration::from_secs(30));
     /// ```
     #[must_use]
@@ -130,7 +132,7 @@ impl RabbitMq {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::RabbitMq;
+    /// # use inbox_runtime::brokers::rabbitmq::RabbitMq;
     /// let broker = RabbitMq::new("amqp://localhost").connection_name("billing");
     /// ```
     #[must_use]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use inbox_core::SourceError;
+use inbox_core::adapter::SourceError;
 use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
@@ -14,7 +14,7 @@ use super::amqp::{is_soft, reason, short};
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::{QueueKind, RabbitMq};
+/// # use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 /// # fn example(broker: RabbitMq) {
 /// let orders = broker.queue("orders").declare(QueueKind::Quorum);
 /// # }
@@ -33,7 +33,7 @@ pub enum QueueKind {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind};
+/// # use inbox_runtime::brokers::rabbitmq::{Declaration, ExchangeKind, QueueKind};
 /// let queue = Declaration::new(QueueKind::Quorum).exchange("shop", ExchangeKind::Topic).bind("shop", "order.*");
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,14 +50,14 @@ pub enum ExchangeKind {
 /// A queue that a source declares, with its exchanges and bindings.
 ///
 /// The source creates the queue if it is missing. If the queue exists with different settings, the source fails to
-/// open. Pass the declaration to [`RabbitMqSource::declare`](crate::brokers::RabbitMqSource::declare).
+/// open. Pass the declaration to [`RabbitMqSource::declare`](crate::brokers::rabbitmq::RabbitMqSource::declare).
 ///
 /// # Examples
 ///
 /// To deliver an event to several services, let each of them declare the same exchange and its own queue:
 ///
 /// ```
-/// use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind, RabbitMq};
+/// use inbox_runtime::brokers::rabbitmq::{Declaration, ExchangeKind, QueueKind, RabbitMq};
 ///
 /// let orders = RabbitMq::new("amqp://localhost").queue("billing.orders").declare(
 ///     Declaration::new(QueueKind::Quorum)
@@ -79,7 +79,7 @@ pub struct Declaration {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::brokers::Argument;
+/// # use inbox_runtime::brokers::rabbitmq::Argument;
 /// assert_eq!(Argument::from(true), Argument::Bool(true));
 /// assert_eq!(Argument::from("lazy"), Argument::Text("lazy".to_owned()));
 /// ```
@@ -165,7 +165,7 @@ impl Declaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, QueueKind};
     /// let queue = Declaration::new(QueueKind::Classic).durable(false);
     /// ```
     #[must_use]
@@ -185,7 +185,7 @@ impl Declaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, QueueKind};
     /// let queue = Declaration::new(QueueKind::Quorum).delivery_limit(100).dead_letter_exchange("dead");
     /// ```
     #[must_use]
@@ -201,7 +201,7 @@ impl Declaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, QueueKind};
     /// let queue = Declaration::new(QueueKind::Quorum).unlimited_deliveries();
     /// ```
     #[must_use]
@@ -214,7 +214,7 @@ impl Declaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, QueueKind};
     /// let queue = Declaration::new(QueueKind::Quorum).dead_letter_exchange("dead");
     /// ```
     #[must_use]
@@ -227,7 +227,7 @@ impl Declaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, QueueKind};
     /// let queue = Declaration::new(QueueKind::Quorum).argument("x-single-active-consumer", true);
     /// ```
     #[must_use]
@@ -241,7 +241,7 @@ impl Declaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Declaration, ExchangeKind, QueueKind};
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, ExchangeKind, QueueKind};
     /// let queue = Declaration::new(QueueKind::Quorum).exchange("events", ExchangeKind::Fanout).bind("events", "");
     /// ```
     #[must_use]
@@ -257,7 +257,7 @@ impl Declaration {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Declaration, QueueKind};
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, QueueKind};
     /// let queue = Declaration::new(QueueKind::Quorum).bind("shop", "order.*");
     /// ```
     #[must_use]

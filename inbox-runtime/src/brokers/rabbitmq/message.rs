@@ -3,7 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use inbox_core::{CONTENT_ENCODING, Envelope};
+use inbox_core::__internal::CONTENT_ENCODING;
+use inbox_core::Envelope;
 use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, ShortString};

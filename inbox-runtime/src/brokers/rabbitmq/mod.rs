@@ -1,4 +1,4 @@
-//! RabbitMQ, over AMQP 0-9-1.
+//! RabbitMQ classic and quorum queues, over AMQP 0-9-1. Start with [`RabbitMq`].
 
 mod amqp;
 mod assignment;

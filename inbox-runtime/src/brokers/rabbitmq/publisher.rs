@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Envelope, PublishError, Publisher, SourceError};
+use inbox_core::Envelope;
+use inbox_core::adapter::{PublishError, Publisher, SourceError};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::ShortString;
@@ -50,7 +51,8 @@ const FRAME_OVERHEAD: usize = 512;
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::{Inbox, brokers::RabbitMq};
+/// # use inbox_runtime::brokers::rabbitmq::RabbitMq;
+/// # use inbox_runtime::Inbox;
 /// # fn example(pool: sqlx::PgPool) {
 /// let broker = RabbitMq::new("amqp://localhost");
 /// let builder = Inbox::builder(pool).relay(broker.publisher());
@@ -97,7 +99,7 @@ impl RabbitMqPublisher {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let publisher = broker.publisher().confirm_timeout(Duration::from_secs(10));
     /// ```
     #[must_use]

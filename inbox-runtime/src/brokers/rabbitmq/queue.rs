@@ -4,7 +4,7 @@
 //! and names the first difference. This module corrects a guess until the server accepts it. Policies cannot be
 //! discovered this way.
 
-use inbox_core::{BrokerInfo, SourceError};
+use inbox_core::adapter::{BrokerInfo, SourceError};
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::{FieldTable, ShortString};

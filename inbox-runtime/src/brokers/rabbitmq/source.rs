@@ -4,9 +4,10 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, QueueDepth, Reservation,
-    Source, SourceError,
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Purpose, QueueDepth, Reservation, Source,
+    SourceError,
 };
 use lapin::options::{BasicConsumeOptions, BasicQosOptions};
 use lapin::types::FieldTable;
@@ -86,8 +87,8 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Examples
 ///
 /// ```
+/// # use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 /// # use inbox_runtime::Inbox;
-/// # use inbox_runtime::brokers::{QueueKind, RabbitMq};
 /// # fn example(pool: sqlx::PgPool) {
 /// let orders = RabbitMq::new("amqp://localhost").queue("orders").declare(QueueKind::Quorum);
 /// let builder = Inbox::builder(pool).source("orders", orders);
@@ -112,7 +113,7 @@ impl RabbitMq {
     /// # Examples
     ///
     /// ```
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let source = broker.queue("orders");
     /// ```
     pub fn queue(&self, name: impl Into<String>) -> RabbitMqSource {
@@ -139,8 +140,8 @@ impl RabbitMqSource {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::QueueKind;
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # use inbox_runtime::brokers::rabbitmq::QueueKind;
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let source = broker.queue("orders").declare(QueueKind::Quorum);
     /// ```
     #[must_use]
@@ -154,7 +155,7 @@ impl RabbitMqSource {
     /// # Examples
     ///
     /// ```
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let source = broker.queue("orders").consumer_tag("billing-1");
     /// ```
     #[must_use]
@@ -172,7 +173,7 @@ impl RabbitMqSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let source = broker.queue("orders").settle_window(Duration::from_secs(10 * 60));
     /// ```
     #[must_use]
@@ -189,7 +190,7 @@ impl RabbitMqSource {
     /// # Examples
     ///
     /// ```
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let source = broker.queue("orders").delivery_limit(100);
     /// ```
     #[must_use]
@@ -206,7 +207,7 @@ impl RabbitMqSource {
     /// # Examples
     ///
     /// ```
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let source = broker.queue("orders").max_payload(16 * 1024 * 1024);
     /// ```
     #[must_use]
@@ -223,7 +224,7 @@ impl RabbitMqSource {
     /// # Examples
     ///
     /// ```
-    /// # let broker = inbox_runtime::brokers::RabbitMq::new("amqp://localhost");
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
     /// let source = broker.queue("accounts").ordered_by_routing_key();
     /// ```
     #[must_use]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use inbox_core::{Disposition, SettleToken};
+use inbox_core::adapter::{Disposition, SettleToken};
 
 /// The unsettled deliveries of one channel.
 ///

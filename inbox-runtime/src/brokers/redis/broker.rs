@@ -3,7 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use inbox_core::{BoxError, SourceError};
+use inbox_core::BoxError;
+use inbox_core::adapter::SourceError;
 use redis::aio::MultiplexedConnection;
 use redis::io::tcp::TcpSettings;
 use redis::{
@@ -27,7 +28,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::Redis;
+/// use inbox_runtime::brokers::redis::Redis;
 ///
 /// let broker = Redis::new("redis://shop:secret@redis.internal:6379");
 /// let orders = broker.stream("orders", "billing"); // the stream's key and the consumer group
@@ -65,7 +66,7 @@ impl Redis {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Redis;
+    /// # use inbox_runtime::brokers::redis::Redis;
     /// let broker = Redis::new("redis://localhost");
     /// ```
     pub fn new(url: impl Into<Endpoint>) -> Self {
@@ -83,7 +84,8 @@ impl Redis {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Endpoint, Redis};
+    /// # use inbox_runtime::brokers::redis::Redis;
+    /// # use inbox_runtime::brokers::Endpoint;
     /// let broker = Redis::from_provider(|| async {
     ///     let password = std::fs::read_to_string("/run/secrets/redis-password")?;
     ///     Ok(Endpoint::new("redis://redis.internal").user("shop", password.trim()))
@@ -114,7 +116,8 @@ impl Redis {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::{Endpoint, Redis};
+    /// # use inbox_runtime::brokers::redis::Redis;
+    /// # use inbox_runtime::brokers::Endpoint;
     /// let sentinels = Endpoint::new("redis://a:26379,redis://b:26379,redis://c:26379");
     /// let broker = Redis::new(sentinels.user("shop", "secret")).sentinel("mymaster");
     /// let publisher = broker.publisher().wait_for_replicas(2);

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::Gap;
+use inbox_core::adapter::Gap;
 use redis::aio::MultiplexedConnection as Connection;
 use redis::{Cmd, RedisResult, Value, cmd};
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use inbox_core::{Envelope, Headers};
+use inbox_core::Envelope;
+use inbox_core::extract::Headers;
 use redis::{FromRedisValue, ParsingError, Value};
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! The adapter for Redis Streams consumer groups.
+//! Redis Streams consumer groups. Start with [`Redis`].
 
 mod assignment;
 mod broker;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Envelope, PublishError, Publisher, SourceError};
+use inbox_core::Envelope;
+use inbox_core::adapter::{PublishError, Publisher, SourceError};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, RedisResult};
 use tokio::sync::Mutex;
@@ -42,8 +43,9 @@ type Response = RedisResult<Option<String>>;
 /// # Examples
 ///
 /// ```
+/// use inbox_runtime::brokers::redis::Redis;
+/// use inbox_runtime::brokers::{PublishError, Publisher};
 /// use inbox_runtime::Envelope;
-/// use inbox_runtime::brokers::{PublishError, Publisher, Redis};
 ///
 /// # async fn example() -> Result<(), PublishError> {
 /// let publisher = Redis::new("redis://localhost").publisher();
@@ -65,7 +67,7 @@ impl Redis {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Redis;
+    /// # use inbox_runtime::brokers::redis::Redis;
     /// let publisher = Redis::new("redis://localhost").publisher();
     /// ```
     #[must_use]
@@ -86,7 +88,7 @@ impl RedisPublisher {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # use inbox_runtime::brokers::Redis;
+    /// # use inbox_runtime::brokers::redis::Redis;
     /// let publisher = Redis::new("redis://localhost").publisher().confirm_timeout(Duration::from_secs(5));
     /// ```
     #[must_use]
@@ -109,7 +111,7 @@ impl RedisPublisher {
     /// # Examples
     ///
     /// ```
-    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// # fn example(broker: inbox_runtime::brokers::redis::Redis) {
     /// let publisher = broker.publisher().wait_for_replicas(2);
     /// # }
     /// ```

@@ -1,6 +1,6 @@
 //! Checks the server's version and eviction policy. Uses `INFO`, because managed servers forbid `CONFIG`.
 
-use inbox_core::BrokerInfo;
+use inbox_core::adapter::BrokerInfo;
 
 pub(super) struct ServerInfo(pub(super) String);
 

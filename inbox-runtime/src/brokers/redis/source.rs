@@ -5,9 +5,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Place, QueueDepth, Reservation,
-    Source, SourceError,
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, QueueDepth, Reservation, Source,
+    SourceError,
 };
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
@@ -38,7 +39,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::Redis;
+/// use inbox_runtime::brokers::redis::Redis;
 ///
 /// # fn example(pool: sqlx::PgPool) {
 /// let orders = Redis::new("redis://localhost").stream("orders", "billing");
@@ -91,7 +92,7 @@ impl Redis {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Redis;
+    /// # use inbox_runtime::brokers::redis::Redis;
     /// let orders = Redis::new("redis://localhost").stream("orders", "billing");
     /// ```
     pub fn stream(&self, key: impl Into<String>, group: impl Into<String>) -> RedisSource {
@@ -130,7 +131,7 @@ impl RedisSource {
     /// # Examples
     ///
     /// ```
-    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// # fn example(broker: inbox_runtime::brokers::redis::Redis) {
     /// let orders = broker.stream("orders", "billing").consumer_name("billing-0");
     /// # }
     /// ```
@@ -149,7 +150,7 @@ impl RedisSource {
     /// # Examples
     ///
     /// ```
-    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// # fn example(broker: inbox_runtime::brokers::redis::Redis) {
     /// let orders = broker.stream("orders", "billing").lease(std::time::Duration::from_secs(10));
     /// # }
     /// ```
@@ -164,7 +165,7 @@ impl RedisSource {
     /// # Examples
     ///
     /// ```
-    /// # fn example(broker: inbox_runtime::brokers::Redis) {
+    /// # fn example(broker: inbox_runtime::brokers::redis::Redis) {
     /// let orders = broker.stream("orders", "billing").payload_field("data");
     /// # }
     /// ```

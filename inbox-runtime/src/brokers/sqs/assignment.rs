@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use aws_sdk_sqs::types::Message;
 use futures_util::future::join_all;
-use inbox_core::{Assignment, SettleError};
+use inbox_core::adapter::{Assignment, SettleError};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 

@@ -22,7 +22,7 @@ pub(super) const BATCH: usize = 10;
 /// ```
 /// use std::time::Duration;
 ///
-/// use inbox_runtime::brokers::Sqs;
+/// use inbox_runtime::brokers::sqs::Sqs;
 ///
 /// # fn example(pool: sqlx::PgPool, client: aws_sdk_sqs::Client) {
 /// let orders = Sqs::new(client).queue("https://sqs.eu-west-1.amazonaws.com/123456789012/orders");

@@ -10,7 +10,9 @@ use aws_sdk_sqs::types::{
 };
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use inbox_core::{BoxError, Delivery, Envelope, Headers, SettleToken};
+use inbox_core::adapter::{Delivery, SettleToken};
+use inbox_core::extract::Headers;
+use inbox_core::{BoxError, Envelope};
 use sha2::{Digest as _, Sha256};
 
 use super::sns;

@@ -1,4 +1,4 @@
-//! The adapter for Amazon SQS standard and FIFO queues.
+//! Amazon SQS standard and FIFO queues. Start with [`Sqs`].
 
 mod assignment;
 mod broker;

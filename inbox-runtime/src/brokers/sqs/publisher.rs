@@ -6,7 +6,8 @@ use async_trait::async_trait;
 use aws_sdk_sqs::error::SdkError;
 use aws_sdk_sqs::types::SendMessageBatchRequestEntry as Entry;
 use futures_util::stream::{self, StreamExt as _};
-use inbox_core::{Envelope, PublishError, Publisher};
+use inbox_core::Envelope;
+use inbox_core::adapter::{PublishError, Publisher};
 
 use super::broker::{BATCH, Sqs, describe, entry_result, is_fifo};
 use super::message;
@@ -30,8 +31,9 @@ const MAX_REQUESTS: usize = 8;
 /// # Examples
 ///
 /// ```
+/// use inbox_runtime::brokers::sqs::Sqs;
+/// use inbox_runtime::brokers::{PublishError, Publisher};
 /// use inbox_runtime::Envelope;
-/// use inbox_runtime::brokers::{PublishError, Publisher, Sqs};
 ///
 /// # async fn example(client: aws_sdk_sqs::Client, queue_url: &str) -> Result<(), PublishError> {
 /// let publisher = Sqs::new(client).publisher();
@@ -52,7 +54,7 @@ const MAX_REQUESTS: usize = 8;
 ///
 /// Some headers cannot be attributes because they are repeated, are empty, have an invalid name, or exceed the limit of
 /// ten attributes. These are sent together in the `inbox-headers` attribute, as `[["name", "Base64 value"], ..]`. An
-/// [`SqsSource`](crate::brokers::SqsSource) restores the original envelope.
+/// [`SqsSource`](crate::brokers::sqs::SqsSource) restores the original envelope.
 ///
 /// # FIFO queues
 ///
@@ -73,7 +75,7 @@ impl Sqs {
     /// # Examples
     ///
     /// ```
-    /// # fn example(sqs: inbox_runtime::brokers::Sqs) {
+    /// # fn example(sqs: inbox_runtime::brokers::sqs::Sqs) {
     /// let publisher = sqs.publisher();
     /// # }
     /// ```
@@ -92,7 +94,7 @@ impl SqsPublisher {
     /// # Examples
     ///
     /// ```
-    /// # fn example(sqs: inbox_runtime::brokers::Sqs) {
+    /// # fn example(sqs: inbox_runtime::brokers::sqs::Sqs) {
     /// let publisher = sqs.publisher().confirm_timeout(std::time::Duration::from_secs(5));
     /// # }
     /// ```

@@ -7,7 +7,7 @@ use aws_sdk_sqs::config::timeout::TimeoutConfig;
 use aws_sdk_sqs::error::{ProvideErrorMetadata as _, SdkError};
 use aws_sdk_sqs::operation::get_queue_attributes::GetQueueAttributesError;
 use aws_sdk_sqs::types::{Message, MessageSystemAttributeName as System, QueueAttributeName};
-use inbox_core::SourceError;
+use inbox_core::adapter::SourceError;
 use serde_json::Value;
 
 use super::broker::{Sqs, describe, is_denial, is_fifo};

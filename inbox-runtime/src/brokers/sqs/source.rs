@@ -4,8 +4,9 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, QueueDepth, Reservation, Source,
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, QueueDepth, Reservation, Source,
     SourceError,
 };
 
@@ -36,7 +37,7 @@ const MAX_RECEIVES: u32 = 5;
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::brokers::Sqs;
+/// use inbox_runtime::brokers::sqs::Sqs;
 ///
 /// # fn example(pool: sqlx::PgPool, client: aws_sdk_sqs::Client, url: &str) {
 /// let orders = Sqs::new(client).queue(url);
@@ -114,7 +115,7 @@ impl Sqs {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::brokers::Sqs;
+    /// # use inbox_runtime::brokers::sqs::Sqs;
     /// # fn example(sqs: Sqs) {
     /// let orders = sqs.queue("https://sqs.eu-west-1.amazonaws.com/123456789012/orders");
     /// # }
@@ -140,7 +141,7 @@ impl SqsSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// # fn example(sqs: inbox_runtime::brokers::sqs::Sqs, url: &str) {
     /// let orders = sqs.queue(url).keep_sns_envelopes();
     /// # }
     /// ```
@@ -163,7 +164,7 @@ impl SqsSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// # fn example(sqs: inbox_runtime::brokers::sqs::Sqs, url: &str) {
     /// let orders = sqs.queue(url).wait_time(Duration::from_secs(5));
     /// # }
     /// ```
@@ -181,7 +182,7 @@ impl SqsSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// # fn example(sqs: inbox_runtime::brokers::sqs::Sqs, url: &str) {
     /// let orders = sqs.queue(url).visibility_timeout(Duration::from_secs(60));
     /// # }
     /// ```
@@ -200,7 +201,7 @@ impl SqsSource {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(sqs: inbox_runtime::brokers::Sqs, url: &str) {
+    /// # fn example(sqs: inbox_runtime::brokers::sqs::Sqs, url: &str) {
     /// let orders = sqs.queue(url).without_extension();
     /// # }
     /// ```

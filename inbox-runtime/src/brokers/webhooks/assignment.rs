@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{
-    Assignment, Deliveries, Delivery, Disposition, Envelope, Reply, Settle, SettleError,
-    SettleToken, SourceError,
+use inbox_core::Envelope;
+use inbox_core::adapter::{
+    Assignment, Deliveries, Delivery, Disposition, Reply, Settle, SettleError, SettleToken,
+    SourceError,
 };
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use inbox_core::{CLOUD_EVENTS_JSON, CONTENT_ENCODING, Envelope, Place};
+use inbox_core::__internal::{CLOUD_EVENTS_JSON, CONTENT_ENCODING};
+use inbox_core::{Envelope, Place};
 
 use super::client;
 use super::response::Rejection;

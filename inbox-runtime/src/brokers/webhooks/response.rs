@@ -6,7 +6,8 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use inbox_core::{Disposition, Peer, Reply, UnreadablePayload};
+use inbox_core::adapter::{Disposition, Peer, Reply};
+use inbox_core::extract::UnreadablePayload;
 
 use super::scheme::SignatureError;
 
@@ -105,7 +106,7 @@ pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>
     rejection.into_response()
 }
 
-fn to_http(stored: &inbox_core::Response) -> Response {
+fn to_http(stored: &inbox_core::handler::Response) -> Response {
     let mut response = Response::builder().status(stored.status);
     for (name, value) in stored.headers.iter() {
         // The server sets these itself, because a wrong length would corrupt the connection.

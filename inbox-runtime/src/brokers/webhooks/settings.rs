@@ -6,7 +6,9 @@ use std::time::Duration;
 use axum::http::HeaderName;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::{CONTENT_ENCODING, Peer, Place, Purpose};
+use inbox_core::__internal::CONTENT_ENCODING;
+use inbox_core::Place;
+use inbox_core::adapter::{Peer, Purpose};
 
 use super::client::{CALLER, PATH};
 use super::scheme::{MAX_BODY, Scheme};

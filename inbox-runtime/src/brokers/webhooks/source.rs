@@ -9,9 +9,10 @@ use async_trait::async_trait;
 use axum::Router;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Place, Purpose, QueueDepth, Reservation,
-    Source, SourceError,
+use inbox_core::Place;
+use inbox_core::adapter::{
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Purpose, QueueDepth, Reservation, Source,
+    SourceError,
 };
 
 use super::assignment::Requests;
@@ -81,7 +82,7 @@ impl Webhook {
     /// Creates an idempotent endpoint for your own API.
     ///
     /// A client that repeats a request with the same `Idempotency-Key` header receives the original
-    /// [`Response`](crate::Response).
+    /// [`Response`](crate::handler::Response).
     ///
     /// `caller` returns the name of the client, usually from a request extension that your authentication middleware
     /// sets. If it returns `None` or an empty name, the endpoint responds with 401. The name must be unique across

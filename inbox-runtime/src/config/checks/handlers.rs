@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use inbox_core::{ConsumerName, HandlerSpec, Place, RetryDelays};
+use inbox_core::__internal::{ConsumerName, HandlerSpec};
+use inbox_core::Place;
+use inbox_core::handler::RetryDelays;
 
 use crate::config::values::{Candidate, Config};
 use crate::db::InboxDatabase;

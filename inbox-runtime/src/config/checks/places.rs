@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
 
-use inbox_core::__private::broker_side_time;
-use inbox_core::{HandlerSpec, Peer, Place, Purpose, broker_side_identifier};
+use inbox_core::__internal::{HandlerSpec, broker_side_identifier, broker_side_time};
+use inbox_core::Place;
+use inbox_core::adapter::{Peer, Purpose};
 
 use crate::config::values::Config;
 use crate::db::InboxDatabase;

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use inbox_core::{Peer, Place};
+use inbox_core::Place;
+use inbox_core::adapter::Peer;
 
 use super::places;
 use crate::config::values::{Config, identifies_for};

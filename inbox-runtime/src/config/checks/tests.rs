@@ -4,17 +4,17 @@
 
 use std::time::Duration;
 
-use inbox_core::{
-    Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Isolation, Mode, Place, Requirements,
-    RetryDelays, Tx,
-};
+use inbox_core::__internal::{Handler, HandlerFuture, HandlerSpec, Hooks, Isolation, Mode};
+use inbox_core::extract::{Incoming, Requirements};
+use inbox_core::handler::RetryDelays;
+use inbox_core::{Place, Tx};
 use sqlx::Sqlite;
 use sqlx::pool::PoolOptions;
 
-use crate::brokers::MemoryBroker;
+use crate::brokers::memory::MemoryBroker;
 #[cfg(feature = "webhooks")]
 use crate::brokers::webhooks::{Stripe, Webhook};
-use crate::config::InboxBuilder;
+use crate::config::builder::InboxBuilder;
 use crate::inbox::Inbox;
 use crate::settings::SourceConfig;
 
@@ -66,7 +66,7 @@ fn two_sources(specs: &[HandlerSpec]) -> InboxBuilder<Sqlite> {
 }
 
 #[cfg(any(feature = "cron", feature = "webhooks"))]
-fn with_tenants(source: impl inbox_core::Source) -> InboxBuilder<Sqlite> {
+fn with_tenants(source: impl inbox_core::adapter::Source) -> InboxBuilder<Sqlite> {
     builder(&[], &[spec()])
         .source("a", source)
         .tenant(Place::header("x-tenant"))
@@ -152,7 +152,7 @@ async fn each_mistake_is_one_problem() {
         ),
         #[cfg(feature = "cron")]
         (
-            with_tenants(crate::brokers::Cron::new("a", "@daily")),
+            with_tenants(crate::brokers::cron::Cron::new("a", "@daily")),
             "tenant(None)",
         ),
         #[cfg(feature = "webhooks")]

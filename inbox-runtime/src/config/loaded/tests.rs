@@ -4,7 +4,8 @@ use config::{Environment, File, FileFormat};
 use sqlx::{Sqlite, SqlitePool};
 
 use super::*;
-use crate::{CircuitBreaker, Inbox, InboxBuilder, Retention, RetryPolicy, SourceConfig};
+use crate::config::{CircuitBreaker, Retention, RetryPolicy};
+use crate::{Inbox, InboxBuilder, SourceConfig};
 
 fn load(toml: &str, variables: &[(&str, &str)]) -> Result<InboxSettings, config::ConfigError> {
     let variables = variables

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Parser, Subcommand};
-use inbox_core::Tables;
+use inbox_core::schema::Tables;
 
 use crate::admin::{DeadLetterReason, Filter};
 use crate::console::moment::Moment;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser as _};
-use inbox_core::__private::with_causes;
+use inbox_core::__internal::with_causes;
 
 use super::arguments::{Arguments, CliCommand};
 use super::output::{print_error, write};

@@ -4,7 +4,7 @@ use std::io;
 use std::time::{Duration, SystemTime};
 
 use console::{Term, truncate_str};
-use inbox_core::__private::with_causes;
+use inbox_core::__internal::with_causes;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::{sleep, timeout};

@@ -153,6 +153,6 @@ impl From<AdminError> for PageError {
             }
             _ => StatusCode::CONFLICT,
         };
-        Self(status, inbox_core::__private::with_causes(&error))
+        Self(status, inbox_core::__internal::with_causes(&error))
     }
 }

@@ -40,8 +40,10 @@ type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")]
-/// # async fn example(pool: sqlx::PgPool) -> Result<axum::Router, inbox_runtime::AdminError> {
-/// use inbox_runtime::{Admin, Dashboard, Tables};
+/// # async fn example(pool: sqlx::PgPool) -> Result<axum::Router, inbox_runtime::admin::AdminError> {
+/// use inbox_runtime::admin::Admin;
+/// use inbox_runtime::dashboard::Dashboard;
+/// use inbox_runtime::schema::Tables;
 ///
 /// /// The extension that your authentication middleware adds to each request.
 /// #[derive(Clone)]
@@ -80,7 +82,9 @@ impl<Db: InboxDatabase> Dashboard<Db> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_runtime::{Admin, Dashboard, InboxDatabase};
+    /// # use inbox_runtime::admin::Admin;
+    /// # use inbox_runtime::dashboard::Dashboard;
+    /// # use inbox_runtime::InboxDatabase;
     /// # fn example<Db: InboxDatabase>(admin: Admin<Db>) {
     /// # #[derive(Clone)]
     /// # struct User { name: String }
@@ -123,7 +127,9 @@ impl<Db: InboxDatabase> Dashboard<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::{Admin, Dashboard, InboxDatabase};
+    /// # use inbox_runtime::admin::Admin;
+    /// # use inbox_runtime::dashboard::Dashboard;
+    /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> std::io::Result<()> {
     /// let listener = tokio::net::TcpListener::bind("127.0.0.1:7878").await?;
     /// Dashboard::new(admin).serve(listener, inbox_runtime::shutdown_signal()).await?;

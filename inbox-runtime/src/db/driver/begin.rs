@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::Isolation;
+use inbox_core::__internal::Isolation;
 
 /// The timeout for canceling a statement from another connection.
 pub(in crate::db) const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,7 +9,7 @@ use super::templates::SharedSql;
 use super::time::microseconds;
 
 /// A database's syntax for the SQL that all databases share.
-pub(crate) trait Dialect: Driver + inbox_core::Database {
+pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// The table names, settings and statements that were resolved at startup.
     type Statements: fmt::Debug + Send + Sync + 'static;
 
@@ -85,7 +85,7 @@ pub(crate) trait Dialect: Driver + inbox_core::Database {
 
     /// Returns the statements that drop whatever the migration has created besides the tables.
     #[must_use]
-    fn drop_other_objects(_tables: &inbox_core::Tables) -> Vec<String> {
+    fn drop_other_objects(_tables: &inbox_core::schema::Tables) -> Vec<String> {
         Vec::new()
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use inbox_core::__private::driver;
+use inbox_core::__internal::driver;
 use smallvec::SmallVec;
 use sqlx::{Column as _, Database, Either};
 use tokio::task::futures::TaskLocalFuture;

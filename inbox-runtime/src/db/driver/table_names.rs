@@ -1,6 +1,7 @@
 //! The table names as statements use them.
 
-use inbox_core::{Database, TableKind, Tables};
+use inbox_core::handler::Database;
+use inbox_core::schema::{TableKind, Tables};
 
 /// The quoted, schema-qualified table names, so that no session setting can redirect a statement.
 #[derive(Debug)]

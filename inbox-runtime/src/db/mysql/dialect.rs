@@ -179,7 +179,7 @@ pub(super) fn lock_name(work: &str, table: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use inbox_core::__private::Backend as _;
+    use inbox_core::__internal::Backend as _;
 
     use super::*;
 

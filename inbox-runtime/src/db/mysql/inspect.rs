@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__private::Backend as _;
-use inbox_core::{Isolation, Tables};
+use inbox_core::__internal::{Backend as _, Isolation};
+use inbox_core::schema::Tables;
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};

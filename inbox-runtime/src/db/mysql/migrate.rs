@@ -2,8 +2,8 @@
 //!
 //! A migration that was interrupted has not recorded its version, so it runs again.
 
-use inbox_core::__private::Backend as _;
-use inbox_core::{TableKind, Tables};
+use inbox_core::__internal::Backend as _;
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::lock_name;

@@ -23,8 +23,8 @@ mod session;
 mod settings;
 mod stored;
 
-use inbox_core::__private::errors::mysql as errors;
-use inbox_core::Tables;
+use inbox_core::__internal::errors::mysql as errors;
+use inbox_core::schema::Tables;
 use sqlx::{MySql, MySqlConnection};
 
 use crate::db::database::{InboxDatabase, Storage};

@@ -3,8 +3,7 @@
 //! Partitions need no separate check. Every unique key must include their columns, so the check of the keys covers
 //! them.
 
-use inbox_core::__private::Backend as _;
-use inbox_core::MAX_ID_BYTES;
+use inbox_core::__internal::{Backend as _, MAX_ID_BYTES};
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::literal;

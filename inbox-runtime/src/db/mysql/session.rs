@@ -4,8 +4,7 @@ use std::fmt::{self, Display, Write as _};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__private::WorkerTx;
-use inbox_core::Isolation;
+use inbox_core::__internal::{Isolation, WorkerTx};
 use sqlx::{MySql, MySqlPool};
 
 use super::dialect::{Flavor, Statements, seconds};

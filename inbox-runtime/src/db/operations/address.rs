@@ -1,6 +1,6 @@
 //! Describes where the tables are, for operators.
 
-use inbox_core::{TableKind, Tables};
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::Connection;
 
 use crate::db::driver::dialect::Dialect;

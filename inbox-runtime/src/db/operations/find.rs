@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use inbox_core::__private::StoredId;
+use inbox_core::__internal::StoredId;
 
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Row, run};
@@ -52,7 +52,7 @@ pub struct MessageRecord {
     pub published_id: Option<String>,
     /// The error from the last attempt.
     pub failure: Option<String>,
-    /// Whether the payload, step result or saved response was [erased](crate::Admin::erase).
+    /// Whether the payload, step result or saved response was [erased](crate::admin::Admin::erase).
     pub is_erased: bool,
 }
 

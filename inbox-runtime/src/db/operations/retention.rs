@@ -9,7 +9,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::MAX_CREATED_AHEAD;
+use inbox_core::__internal::MAX_CREATED_AHEAD;
 
 use crate::db::driver::dialect::{Dialect, as_micros, has_id, time_literal};
 use crate::db::driver::query::{Query, all_rows, run};

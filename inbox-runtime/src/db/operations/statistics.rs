@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use inbox_core::TableKind;
+use inbox_core::schema::TableKind;
 
 use super::retention::{Expiry, PurgeTarget, is_needed};
 use crate::db::database::Storage;
@@ -29,7 +29,7 @@ const SAMPLE: u64 = 10_000;
 /// # Examples
 ///
 /// ```
-/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
 /// let unfinished = admin.status().await?.unfinished;
 /// println!("{} dead letters, {} waiting", unfinished.dead_letters, unfinished.waiting);
 /// # Ok(())

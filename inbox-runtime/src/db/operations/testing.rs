@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use inbox_core::{TableKind, Tables};
+use inbox_core::schema::{TableKind, Tables};
 
 use crate::db::database::InboxDatabase;
 use crate::db::driver::dialect::{Dialect, age, list};

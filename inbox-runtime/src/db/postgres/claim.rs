@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::time::Duration;
 
-use inbox_core::Isolation;
+use inbox_core::__internal::Isolation;
 use sqlx::{Postgres, Row as _};
 
 use super::dialect::Statements;

@@ -1,6 +1,6 @@
 //! Sends the fence, COMMIT and the next claims in one round trip. The count of completed statements gives the outcome.
 
-use inbox_core::Isolation;
+use inbox_core::__internal::Isolation;
 use sqlx::{Connection as _, Postgres};
 
 use super::claim::push_claims;

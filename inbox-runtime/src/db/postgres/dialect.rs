@@ -120,7 +120,7 @@ impl Dialect for Postgres {
         statements.behind_pooler
     }
 
-    fn drop_other_objects(tables: &inbox_core::Tables) -> Vec<String> {
+    fn drop_other_objects(tables: &inbox_core::schema::Tables) -> Vec<String> {
         super::citus::objects::drop_all(tables)
     }
 

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__private::Backend as _;
-use inbox_core::{TableKind, Tables};
+use inbox_core::__internal::Backend as _;
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres};
 
 use super::citus::layout::Layout;

@@ -1,7 +1,7 @@
 //! Creates or upgrades the tables on PostgreSQL, in one transaction.
 
-use inbox_core::__private::Backend as _;
-use inbox_core::Tables;
+use inbox_core::__internal::Backend as _;
+use inbox_core::schema::Tables;
 use sqlx::{Connection as _, PgConnection, Postgres};
 
 use super::citus::layout::Layout;

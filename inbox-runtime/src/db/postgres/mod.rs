@@ -33,8 +33,8 @@ mod session;
 mod steps;
 mod stored;
 
-use inbox_core::__private::errors::postgres as errors;
-use inbox_core::Tables;
+use inbox_core::__internal::errors::postgres as errors;
+use inbox_core::schema::Tables;
 use sqlx::{PgConnection, PgPool, Postgres};
 
 use self::citus::{nodes, objects};

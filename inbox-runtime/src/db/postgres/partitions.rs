@@ -17,8 +17,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use inbox_core::__private::Backend as _;
-use inbox_core::TableKind;
+use inbox_core::__internal::Backend as _;
+use inbox_core::schema::TableKind;
 use sha2::{Digest as _, Sha256};
 use sqlx::{Connection as _, PgConnection, Postgres};
 

@@ -1,7 +1,7 @@
 //! Finds sequences that are behind their tables. Logical replication copies rows, but not sequences.
 
-use inbox_core::__private::Backend as _;
-use inbox_core::TableKind;
+use inbox_core::__internal::Backend as _;
+use inbox_core::schema::TableKind;
 use sqlx::{Connection as _, PgConnection, Postgres};
 
 use super::dialect::Statements;

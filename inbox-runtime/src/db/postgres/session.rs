@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__private::WorkerTx;
-use inbox_core::Isolation;
+use inbox_core::__internal::{Isolation, WorkerTx};
 use sqlx::{PgPool, Postgres};
 
 use super::dialect::{Statements, timeouts};

@@ -1,6 +1,6 @@
 //! Steps on PostgreSQL. A lease or a result shares one round trip with its BEGIN and COMMIT.
 
-use inbox_core::__private::StepResult;
+use inbox_core::__internal::StepResult;
 use sqlx::Postgres;
 
 use super::durability::{push_commit, record_server};

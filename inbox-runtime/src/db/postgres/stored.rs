@@ -1,7 +1,7 @@
 //! Stored messages on PostgreSQL. Advancing ordering keys and leasing share one round trip.
 
-use inbox_core::__private::channel;
-use inbox_core::TableKind;
+use inbox_core::__internal::channel;
+use inbox_core::schema::TableKind;
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{AssertSqlSafe, PgPool, Postgres};
 

@@ -1,7 +1,7 @@
 //! The fence on SQLite runs no statement. A handler cannot commit, and the rollback hook notices every other end of the
 //! transaction.
 
-use inbox_core::__private::{Backend as _, ErrorClass};
+use inbox_core::__internal::{Backend as _, ErrorClass};
 use sqlx::{Connection as _, Sqlite};
 
 use super::errors::{ERROR, READONLY, is_known_rollback, result_code};

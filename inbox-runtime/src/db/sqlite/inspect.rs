@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use inbox_core::Tables;
+use inbox_core::schema::Tables;
 use sqlx::{Sqlite, SqliteConnection};
 
 use super::dialect::{SQL_FILES, SqliteSql, Statements};

@@ -9,8 +9,9 @@ mod schema;
 mod session;
 mod stored;
 
-use inbox_core::__private::errors::sqlite as errors;
-use inbox_core::{Isolation, Tables};
+use inbox_core::__internal::Isolation;
+use inbox_core::__internal::errors::sqlite as errors;
+use inbox_core::schema::Tables;
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use crate::db::database::{InboxDatabase, Storage};

@@ -83,7 +83,7 @@ fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
 mod tests {
     use super::*;
     use crate::db::database::Storage as _;
-    use inbox_core::Tables;
+    use inbox_core::schema::Tables;
 
     async fn plan(conn: &mut SqliteConnection, statement: &str) -> Vec<String> {
         let explain = Query::<Sqlite>::new(format!("EXPLAIN QUERY PLAN {statement}"));

@@ -1,6 +1,6 @@
 //! Describes a table from SQLite's pragmas.
 
-use inbox_core::__private::Backend as _;
+use inbox_core::__internal::Backend as _;
 use sqlx::{Sqlite, SqliteConnection};
 
 use crate::db::driver::query::{Query, one_row};

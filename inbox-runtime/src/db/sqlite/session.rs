@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__private::WorkerTx;
-use inbox_core::__private::driver;
+use inbox_core::__internal::{WorkerTx, driver};
 use sqlx::{Sqlite, SqliteConnection, SqlitePool};
 
 use super::dialect::Statements;

@@ -6,7 +6,7 @@
 //! A schema-only dump has the tables without those records. Every migration after the first must therefore tolerate
 //! that its changes already exist.
 
-use inbox_core::{TableKind, Tables};
+use inbox_core::schema::{TableKind, Tables};
 
 use super::schema::Catalog;
 use crate::db::driver::dialect::Dialect;
@@ -24,7 +24,7 @@ pub(in crate::db) type Files = [&'static str; MIGRATIONS.len()];
 ///
 /// ```
 /// # async fn example(pool: sqlx::PgPool) {
-/// use inbox_runtime::MigrationError;
+/// use inbox_runtime::schema::MigrationError;
 ///
 /// if let Err(MigrationError::Database(error)) = inbox_runtime::migrate(&pool).await {
 ///     eprintln!("the database is unavailable: {error}");
@@ -36,7 +36,7 @@ pub(in crate::db) type Files = [&'static str; MIGRATIONS.len()];
 pub enum MigrationError {
     /// A table or schema name is invalid.
     #[error(transparent)]
-    InvalidTableNames(#[from] inbox_core::InvalidTableNames),
+    InvalidTableNames(#[from] inbox_core::schema::InvalidTableNames),
     /// A schema was configured, but the database does not support schemas.
     #[error("{database} has no schemas: remove `.schema({schema:?})`")]
     NoSchemas {

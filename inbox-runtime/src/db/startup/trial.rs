@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::__private::{StoredId, Target, WorkerTx};
-use inbox_core::{Envelope, Isolation};
+use inbox_core::__internal::{Isolation, StoredId, Target, WorkerTx};
+use inbox_core::Envelope;
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 

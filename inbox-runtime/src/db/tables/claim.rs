@@ -3,8 +3,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::__private::StoredId;
-use inbox_core::PayloadHash;
+use inbox_core::__internal::{PayloadHash, StoredId};
 
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, time_literal};

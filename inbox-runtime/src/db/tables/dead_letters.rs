@@ -1,6 +1,6 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
-use inbox_core::__private::StoredId;
+use inbox_core::__internal::StoredId;
 use inbox_core::MessageId;
 
 use super::attempts;

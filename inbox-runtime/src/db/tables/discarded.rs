@@ -2,7 +2,7 @@
 //!
 //! To a claim, that row is a dead letter like any other: it blocks copies while `replayed_at` is NULL.
 
-use inbox_core::PayloadHash;
+use inbox_core::__internal::PayloadHash;
 
 use super::claim::{BY_KEY, ClaimKey};
 use super::dead_letters::{DeadLetterRows, IS_BLOCKING, check_written};

@@ -13,7 +13,7 @@ use crate::db::values::failure_text::storable;
 /// A filter with more message ids scans the table, because SQLite limits the depth of an expression.
 pub(in crate::db) const MAX_ID_RANGES: usize = 500;
 
-/// The conditions that select entries for an [`Admin`](crate::Admin) method. An entry must meet every condition.
+/// The conditions that select entries for an [`Admin`](crate::admin::Admin) method. An entry must meet every condition.
 ///
 /// Each method documents the conditions that it supports. It returns an error for any other condition, because
 /// ignoring one would apply a bulk action to more entries than intended.
@@ -124,7 +124,7 @@ impl Filter {
         self
     }
 
-    /// Selects the entries of one [tenant](crate::Tenant).
+    /// Selects the entries of one [tenant](crate::extract::Tenant).
     ///
     /// # Examples
     ///
@@ -211,8 +211,8 @@ impl Filter {
     /// Selects the messages with one of these ids, in every tenant unless you also set [`tenant`](Self::tenant).
     ///
     /// You can omit an id's [scope](crate::SourceConfig::id_scope), as in `evt_1` for `stripe/evt_1`.
-    /// [`Admin::find`](crate::Admin::find) then searches every scope. Other methods prefer a message with exactly that
-    /// id, and otherwise return [an error](crate::AdminError::AmbiguousId) if the id exists in several scopes.
+    /// [`Admin::find`](crate::admin::Admin::find) then searches every scope. Other methods prefer a message with exactly that
+    /// id, and otherwise return [an error](crate::admin::AdminError::AmbiguousId) if the id exists in several scopes.
     ///
     /// An empty list selects nothing. Up to 500 ids are looked up by index, and a database may reject more than 30,000.
     ///
@@ -282,14 +282,14 @@ impl Filter {
 
     /// Excludes messages that failed or were processed after `time`, by the database's clock.
     ///
-    /// Pass [`Admin::now`](crate::Admin::now) before you show a count and ask for confirmation. The action then leaves
+    /// Pass [`Admin::now`](crate::admin::Admin::now) before you show a count and ask for confirmation. The action then leaves
     /// newer entries alone.
     ///
     /// # Examples
     ///
     /// ```
     /// # use inbox_runtime::admin::Filter;
-    /// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
     /// let filter = Filter::new().consumer("billing").as_of(admin.now().await?);
     /// # Ok(())
     /// # }

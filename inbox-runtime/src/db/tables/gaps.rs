@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::Gap;
+use inbox_core::adapter::Gap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

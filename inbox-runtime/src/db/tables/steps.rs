@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::StepResult;
-use inbox_core::PayloadHash;
+use inbox_core::__internal::{PayloadHash, StepResult};
 
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::driver::dialect::Dialect;

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use inbox_core::__private::{read_document, write_document};
-use inbox_core::{Envelope, InvalidDocument};
+use inbox_core::__internal::{InvalidDocument, read_document, write_document};
+use inbox_core::Envelope;
 
 use super::failure_text::storable;
 

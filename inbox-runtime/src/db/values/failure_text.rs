@@ -34,7 +34,7 @@ impl FailureText {
     /// Formats an error with its whole `source()` chain.
     #[must_use]
     pub fn of_error(error: &(dyn std::error::Error + 'static)) -> Self {
-        Self::new(inbox_core::__private::with_causes(error))
+        Self::new(inbox_core::__internal::with_causes(error))
     }
 
     /// Returns the text.

@@ -1,6 +1,6 @@
 //! Separates the tenant from stored ids and ordering keys, for display.
 
-use inbox_core::__private::StoredId;
+use inbox_core::__internal::StoredId;
 
 /// Takes the tenant's place in the id of an `invalid_tenant` dead letter. It is not a valid tenant, so such a row can
 /// be found by its id without blocking another message.

@@ -1,6 +1,7 @@
 //! The end of a handler's transaction: the fence proves that it is the one that made the claims, then it commits.
 
-use inbox_core::{Isolation, Response};
+use inbox_core::__internal::Isolation;
+use inbox_core::handler::Response;
 
 use crate::db::tables::claim::ClaimKey;
 use crate::db::tables::stored::Lease;

@@ -1,6 +1,6 @@
 //! The response to a client is a column of its claim, so the two are committed and purged together.
 
-use inbox_core::Response;
+use inbox_core::handler::Response;
 
 use crate::db::driver::dialect::Dialect;
 use crate::db::tables::claim::{ClaimKey, select};

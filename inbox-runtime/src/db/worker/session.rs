@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use inbox_core::__private::{
-    Cause, ErrorClass, RunningCall, StatementFault, Target, WorkerTx, chain,
+use inbox_core::__internal::{
+    Cause, ConsumerName, ErrorClass, RunningCall, StatementFault, Target, WorkerTx, chain,
 };
-use inbox_core::{ConsumerName, HandlerError, Publisher, Response, Tx};
+use inbox_core::adapter::Publisher;
+use inbox_core::handler::Response;
+use inbox_core::{HandlerError, Tx};
 use sqlx::Pool;
 
 use super::commit::{CommitOutcome, CommitRequest};

@@ -3,19 +3,19 @@
 use std::fmt;
 use std::time::SystemTime;
 
-use inbox_core::HandlerSpec;
+use inbox_core::__internal::HandlerSpec;
 use serde::{Deserialize, Serialize};
 
 /// A problem that needs attention, identified by its kind and subject.
 ///
-/// [`Health`](crate::monitor::Health) lists the alerts of one process. [`Admin::status`](crate::Admin::status) lists
+/// [`Health`](crate::monitor::Health) lists the alerts of one process. [`Admin::status`](crate::admin::Admin::status) lists
 /// those of all processes, and those that it finds in the tables. An alert displays as its processes, if it has any,
 /// followed by its detail.
 ///
 /// # Examples
 ///
 /// ```
-/// # fn example(monitor: inbox_runtime::Monitor) {
+/// # fn example(monitor: inbox_runtime::monitor::Monitor) {
 /// use inbox_runtime::monitor::AlertKind;
 ///
 /// for alert in monitor.health().alerts {
@@ -88,17 +88,17 @@ pub enum AlertKind {
     DatabaseNodeDown,
     /// A commit timed out and no trial commit has succeeded yet, or ten commits in a row had an unknown outcome.
     CommitsStalled,
-    /// The inbox has waited for its [standbys](crate::Durability) for two seconds or more.
+    /// The inbox has waited for its [standbys](crate::config::Durability) for two seconds or more.
     StandbysBehind,
     /// A source is unreachable.
     SourceDown,
     /// An ordered source is [held](crate::SourceConfig::max_hold) by a message whose transform keeps failing.
     SourceHeld,
-    /// A source reported a [gap](crate::adapter::Gap), and no operator has [cleared](crate::Admin::clear_missed) it.
+    /// A source reported a [gap](crate::adapter::Gap), and no operator has [cleared](crate::admin::Admin::clear_missed) it.
     MessagesMissed,
-    /// The [circuit breaker](crate::CircuitBreaker) of a handler or a source is open.
+    /// The [circuit breaker](crate::config::CircuitBreaker) of a handler or a source is open.
     BreakerOpen,
-    /// An operator has [paused](crate::Admin::pause) a consumer.
+    /// An operator has [paused](crate::admin::Admin::pause) a consumer.
     Paused,
     /// A handler failed ten times in a row, and has not processed or dead-lettered a message since.
     ///
@@ -166,7 +166,7 @@ pub enum AlertKind {
     /// `Admin` found a message that will block its ordering key for more than an hour.
     MessageBlocking,
     /// `Admin` found rows that expired more than an hour ago, and more than two
-    /// [purge intervals](crate::PurgePolicy::interval) ago.
+    /// [purge intervals](crate::config::PurgePolicy::interval) ago.
     PurgeBehind,
 
     /// A newer version reported a kind that this one does not know. The rest of the alert is intact.

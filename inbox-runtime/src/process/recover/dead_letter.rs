@@ -1,8 +1,9 @@
 //! Writes dead letters. Writing one twice is harmless, so any error simply leads to a retry.
 
-use inbox_core::__private::{StoredId, stored_id};
-use inbox_core::{
-    IdProblem, InvalidCreatedAt, InvalidTenant, InvalidTime, MessageId, Tenant, UnreadablePayload,
+use inbox_core::__internal::{IdProblem, StoredId, stored_id};
+use inbox_core::MessageId;
+use inbox_core::extract::{
+    InvalidCreatedAt, InvalidTenant, InvalidTime, Tenant, UnreadablePayload,
 };
 
 use super::hook::Hook;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use super::policy::{Action, Facts, decide};
 use super::{Recovery, attempt, dead_letter, in_doubt};

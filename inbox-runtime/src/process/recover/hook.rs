@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::with_middleware;
-use inbox_core::{CallError, DeadLetterHook, FailedMessage, Isolation};
+use inbox_core::__internal::{CallError, Isolation, with_middleware};
+use inbox_core::handler::{DeadLetterHook, FailedMessage};
 
 use crate::backoff;
 use crate::context::Context;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__private::ErrorClass;
+use inbox_core::__internal::ErrorClass;
 
 use crate::backoff::PERSISTENT_AFTER;
 use crate::db::DeadLetterReason;

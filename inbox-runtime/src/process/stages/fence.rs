@@ -3,7 +3,8 @@
 //! The database runs the check just before COMMIT, and does not commit if it fails (`db/*/commit.rs`). This file
 //! defines the check and explains its failures.
 
-use inbox_core::{Isolation, Response};
+use inbox_core::__internal::Isolation;
+use inbox_core::handler::Response;
 use smallvec::SmallVec;
 
 use super::{leases, response};

@@ -5,8 +5,9 @@
 use std::borrow::Cow;
 use std::time::Instant;
 
-use inbox_core::__private::{ErrorClass, with_middleware};
-use inbox_core::{Incoming, Response};
+use inbox_core::__internal::{ErrorClass, with_middleware};
+use inbox_core::extract::Incoming;
+use inbox_core::handler::Response;
 use tracing::{Instrument as _, Span};
 
 use super::response;

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use inbox_core::Isolation;
+use inbox_core::__internal::Isolation;
 
 use crate::db::{Claim, InboxDatabase, Session};
 use crate::process::group::Group;

@@ -2,7 +2,7 @@
 //!
 //! The commit writes the response into the claim, so a crash leaves both or neither.
 
-use inbox_core::Response;
+use inbox_core::handler::Response;
 
 use crate::db::InboxDatabase;
 use crate::process::connection::Connection;

@@ -10,7 +10,7 @@ use itertools::Itertools as _;
 use super::inbox::TestInbox;
 use super::message::TestOutcome;
 use super::process::{Process, or_panic, report};
-use crate::brokers::MemoryBroker;
+use crate::brokers::memory::MemoryBroker;
 use crate::db::InboxDatabase;
 use crate::observe::FailPoint;
 

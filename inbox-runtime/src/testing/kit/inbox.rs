@@ -4,14 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Envelope, Tables};
+use inbox_core::Envelope;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 use super::message::{Published, TestOutcome};
 use super::process::{Process, or_panic};
 use super::setup::Setup;
-use crate::brokers::MemoryBroker;
-use crate::config::InboxBuilder;
+use crate::brokers::memory::MemoryBroker;
+use crate::config::builder::InboxBuilder;
 use crate::db::{InboxDatabase, OutboxPosition, PublishOutcome, Session};
 use crate::observe::Monitor;
 
@@ -260,7 +261,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         self.process.cx.monitor.clone()
     }
 
-    /// Returns the names of this inbox's tables, so that you can open an [`Admin`](crate::Admin) on them.
+    /// Returns the names of this inbox's tables, so that you can open an [`Admin`](crate::admin::Admin) on them.
     ///
     /// Messages that you replay run during the next call to [`advance`](Self::advance).
     #[must_use]

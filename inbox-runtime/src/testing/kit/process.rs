@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::__private::{StatementFault, with_causes};
+use inbox_core::__internal::{StatementFault, with_causes};
 use inbox_core::{Envelope, Place};
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
@@ -19,7 +19,7 @@ use tracing::dispatcher::{set_default, with_default};
 use super::message::TestOutcome;
 use super::setup::{Setup, pool_like, runtime};
 use super::tripwire::Tripwire;
-use crate::brokers::MemoryBroker;
+use crate::brokers::memory::MemoryBroker;
 use crate::context::Context;
 use crate::db::{DeadLetterReason, Due, InboxDatabase, Received, TestRows};
 use crate::dispatch::{Dispatcher, Route};

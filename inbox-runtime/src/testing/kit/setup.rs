@@ -5,12 +5,12 @@ use std::sync::atomic::AtomicI64;
 use std::thread;
 use std::time::Duration;
 
-use inbox_core::Tables;
+use inbox_core::schema::Tables;
 use sqlx::Pool;
 use sqlx::pool::PoolOptions;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::config::InboxBuilder;
+use crate::config::builder::InboxBuilder;
 use crate::db::{InboxDatabase, TestRows};
 
 /// More than any test needs. Connections are opened on demand.

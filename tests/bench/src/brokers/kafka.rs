@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_runtime::brokers::{Kafka as Cluster, KafkaPublisher, KafkaSource};
+use inbox_runtime::brokers::kafka::{Kafka as Cluster, KafkaPublisher, KafkaSource};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;

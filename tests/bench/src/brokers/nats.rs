@@ -7,7 +7,7 @@ use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
 use async_nats::jetstream::{self, stream::Config};
 use async_nats::{ConnectOptions, HeaderMap, ServerAddr};
 use futures_util::stream::TryStreamExt as _;
-use inbox_runtime::brokers::{JetStreamSource, Nats as Server};
+use inbox_runtime::brokers::nats::{JetStreamSource, Nats as Server};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;

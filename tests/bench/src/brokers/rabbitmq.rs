@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::stream::TryStreamExt as _;
-use inbox_runtime::brokers::{RabbitMq as Server, RabbitMqSource};
+use inbox_runtime::brokers::rabbitmq::{RabbitMq as Server, RabbitMqSource};
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions, QueueDeleteOptions,
 };

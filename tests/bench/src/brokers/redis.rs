@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use inbox_runtime::brokers::{Redis as Server, RedisSource};
+use inbox_runtime::brokers::redis::{Redis as Server, RedisSource};
 use redis::aio::MultiplexedConnection;
 use redis::streams::StreamReadOptions;
 use redis::{AsyncConnectionConfig, AsyncTypedCommands as _, Client};

@@ -2,9 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, Partitions, Retention, Tx, inbox_handler,
-};
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::{Envelope, HandlerError, Inbox, InboxBuilder, Tx, inbox_handler};
 use serde::{Deserialize, Serialize};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, Postgres};

@@ -4,8 +4,9 @@ use std::cell::Cell;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::try_join_all;
-use inbox_runtime::admin::Filter;
-use inbox_runtime::{Admin, HandlerError, State, Tables, Tx, inbox_handler};
+use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{HandlerError, State, Tx, inbox_handler};
 use sqlx::{Executor as _, Postgres};
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;

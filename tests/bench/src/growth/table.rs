@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use inbox_runtime::{Admin, Tables};
+use inbox_runtime::admin::Admin;
+use inbox_runtime::schema::Tables;
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _, PgConnection};
 
 use super::consumer::{self, Layout};

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use inbox_runtime::{Batch, HandlerError, MessageId, Response, Tx, inbox_handler};
+use inbox_runtime::handler::Response;
+use inbox_runtime::{Batch, HandlerError, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
 use crate::ledger::postgres::charge;

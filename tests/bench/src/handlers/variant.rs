@@ -6,10 +6,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::brokers::{PublishError, Publisher};
+use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::{
-    Envelope, InboxBuilder, Monitor, Outcome, Partitions, Processor, Retention, SourceConfig,
-};
+use inbox_runtime::monitor::Monitor;
+use inbox_runtime::{Envelope, InboxBuilder, Outcome, Processor, SourceConfig};
 use sqlx::Pool;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_runtime::Tx;
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::testing::TimeLimit;
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions, MySqlRow};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, MySql, Pool, Row as _};

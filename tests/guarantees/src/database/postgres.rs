@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_runtime::Tx;
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::memory::MemoryBroker;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres, Row as _};
 
@@ -37,7 +37,7 @@ impl Sandbox<Postgres> {
             SELECT create_distributed_table('ledger', 'account'), create_distributed_table('accounts', 'id')";
         let sandbox = Self::with_ledger(database, connections).await;
         Postgres::run(&sandbox.pool, DISTRIBUTE).await;
-        inbox_runtime::migrate_tables(&sandbox.pool, &layout.tables())
+        inbox_runtime::schema::migrate_tables(&sandbox.pool, &layout.tables())
             .await
             .expect("migrations");
         sandbox

@@ -4,8 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use inbox_runtime::adapter::{Capabilities, Disposition};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Admin, Envelope, Inbox, InboxBuilder, Tables};
+use inbox_runtime::admin::Admin;
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{Envelope, Inbox, InboxBuilder};
 use sqlx::{ConnectOptions as _, Pool};
 
 use super::operations::TestDatabase;

@@ -4,7 +4,8 @@ use std::future::{Ready, ready};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use inbox_core::{BoxError, Publisher, Source};
+use inbox_core::BoxError;
+use inbox_core::adapter::{Publisher, Source};
 use inbox_guarantees::nats::{CONSUMER, TestStream};
 use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::rabbitmq::{TestQueue, put_user};
@@ -14,7 +15,11 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, TestDatabase, environment, eventually, mysql_pool, order, unique,
 };
 use inbox_runtime::adapter::ConsumerLimits;
-use inbox_runtime::brokers::{Endpoint, Kafka, Nats, QueueKind, RabbitMq, Redis};
+use inbox_runtime::brokers::Endpoint;
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::redis::Redis;
 use inbox_runtime::{HandlerError, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::{MySql, Sqlite};

@@ -10,7 +10,10 @@ use inbox_guarantees::{
 };
 use inbox_runtime::BoxError;
 use inbox_runtime::adapter::{QueueDepth, Source};
-use inbox_runtime::brokers::{Endpoint, Nats, Publisher, QueueKind, RabbitMq, Redis};
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::redis::Redis;
+use inbox_runtime::brokers::{Endpoint, Publisher};
 use serde_json::json;
 use sqlx::Sqlite;
 use tokio::sync::watch;

@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{
+use inbox_core::adapter::{
     Assignment, Delivery, Disposition, Settle, SettleError, SettleToken, Source as _,
 };
 use inbox_guarantees::rabbitmq::TestQueue;
@@ -13,9 +13,11 @@ use inbox_guarantees::recorded::Recorded;
 use inbox_guarantees::settle_frames::{SettleFrame, SettleFrames};
 use inbox_guarantees::tap::Tap;
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, order};
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{Attempt, HandlerError, MessageId, RetryPolicy, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const NACK: Disposition = Disposition::Nack { delay: None };

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use inbox_core::{Publisher as _, Source as _};
+use inbox_core::adapter::{Publisher as _, Source as _};
 use inbox_guarantees::child::{Consumer, Orders};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::kafka::TestTopic;
@@ -18,10 +18,12 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::{Disposition, QueueDepth};
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::{Kafka, KafkaSource, PublishError};
+use inbox_runtime::brokers::PublishError;
+use inbox_runtime::brokers::kafka::{Kafka, KafkaSource};
+use inbox_runtime::config::{InboxSettings, RetryPolicy};
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, InboxSettings, MessageId, Place, RetryPolicy,
-    SourceConfig, State, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Tx,
+    inbox_handler,
 };
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};

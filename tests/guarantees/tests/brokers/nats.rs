@@ -4,7 +4,7 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_core::{BrokerInfo, ConsumerLimits, Publisher as _, Source};
+use inbox_core::adapter::{BrokerInfo, ConsumerLimits, Publisher as _, Source};
 use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction, is_shared};
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::proxy::FaultProxy;
@@ -15,13 +15,13 @@ use inbox_guarantees::{
     unique,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{
-    ConsumerDeclaration, DeliverFrom, JetStreamSource, Nats, PublishError,
-};
+use inbox_runtime::brokers::PublishError;
+use inbox_runtime::brokers::nats::{ConsumerDeclaration, DeliverFrom, JetStreamSource, Nats};
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, InboxBuilder, MessageId, RetryPolicy, SourceConfig, State, Tx,
-    inbox_handler,
+    Envelope, HandlerError, InboxBuilder, MessageId, SourceConfig, State, Tx, inbox_handler,
 };
 use serde_json::json;
 use sqlx::Postgres;

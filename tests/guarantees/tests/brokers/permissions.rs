@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use inbox_core::{Publisher as _, Source};
+use inbox_core::adapter::{Publisher as _, Source};
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::sqs::{Call, Meddler, TestQueue};
 use inbox_guarantees::{
@@ -11,7 +11,10 @@ use inbox_guarantees::{
     redis, unique,
 };
 use inbox_runtime::adapter::ConsumerLimits;
-use inbox_runtime::brokers::{Endpoint, Kafka, Nats, Redis};
+use inbox_runtime::brokers::Endpoint;
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::redis::Redis;
 use serde_json::json;
 use sqlx::Sqlite;
 use tokio::sync::watch;

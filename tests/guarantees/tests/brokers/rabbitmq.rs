@@ -12,11 +12,12 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered,
     order, workers,
 };
-use inbox_runtime::brokers::{QueueKind, RabbitMqSource};
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMqSource};
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tx,
-    inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, inbox_handler,
 };
 use lapin::types::AMQPValue;
 use sqlx::Postgres;

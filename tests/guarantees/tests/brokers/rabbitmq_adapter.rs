@@ -6,15 +6,16 @@ use std::net::{TcpListener, TcpStream};
 use std::num::NonZeroUsize;
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::IdProblem;
+use inbox_core::__internal::IdProblem;
 use inbox_guarantees::{environment, unique};
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::{
     Assignment, Delivery, Disposition, SettleError, SettleToken, Source, SourceError,
 };
-use inbox_runtime::brokers::{
-    Declaration, ExchangeKind, PublishError, Publisher, QueueKind, RabbitMq, RabbitMqSource,
+use inbox_runtime::brokers::rabbitmq::{
+    Declaration, ExchangeKind, QueueKind, RabbitMq, RabbitMqSource,
 };
+use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::testing::TimeLimit;
 use lapin::options::{
     BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions, QueueDeleteOptions,

@@ -5,13 +5,13 @@ use std::num::NonZeroUsize;
 use std::task::Poll;
 use std::time::Duration;
 
-use inbox_core::{Assignment, Delivery, Source as _};
+use inbox_core::adapter::{Assignment, Delivery, Source as _};
 use inbox_guarantees::rabbitmq::{TestQueue, put_user};
 use inbox_guarantees::{
     BuilderExt as _, EventLog, TestDatabase, environment, eventually, order, unique,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{ExchangeKind, QueueKind, RabbitMq, RabbitMqSource};
+use inbox_runtime::brokers::rabbitmq::{ExchangeKind, QueueKind, RabbitMq, RabbitMqSource};
 use inbox_runtime::{Place, SourceConfig};
 use lapin::BasicProperties;
 use lapin::options::{BasicRejectOptions, QueueDeclareOptions};

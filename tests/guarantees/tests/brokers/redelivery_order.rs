@@ -8,7 +8,8 @@ use inbox_guarantees::{
     redis,
 };
 use inbox_runtime::adapter::Source;
-use inbox_runtime::brokers::{QueueKind, Redis};
+use inbox_runtime::brokers::rabbitmq::QueueKind;
+use inbox_runtime::brokers::redis::Redis;
 use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
 use lapin::types::AMQPValue;
 use serde_json::json;

@@ -7,11 +7,15 @@ use inbox_guarantees::{
     BuilderExt as _, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
 };
 use inbox_runtime::adapter::Source;
-use inbox_runtime::brokers::{Nats, Publisher, QueueKind, RabbitMq, Redis, Sqs};
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, Place, Publish as _, Retention, Tenant, Tx,
-    inbox_handler,
-};
+use inbox_runtime::brokers::Publisher;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::redis::Redis;
+use inbox_runtime::brokers::sqs::Sqs;
+use inbox_runtime::config::Retention;
+use inbox_runtime::extract::Tenant;
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Place, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::Sqlite;
 

@@ -14,12 +14,14 @@ use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
 };
+use inbox_runtime::admin::Admin;
 use inbox_runtime::brokers::webhooks::{
     GitHub, Scheme, SignatureError, Slack, Stripe, Webhook, serve,
 };
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::monitor::Monitor;
 use inbox_runtime::{
-    Admin, Attempt, HandlerError, Inbox, MessageId, Monitor, Place, SourceConfig, State, Steps, Tx,
-    inbox_handler,
+    HandlerError, Inbox, MessageId, Place, SourceConfig, State, Steps, Tx, inbox_handler,
 };
 use sha2::Sha256;
 use sqlx::Postgres;

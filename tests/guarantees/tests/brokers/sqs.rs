@@ -14,7 +14,8 @@ use inbox_guarantees::{
     order, unique,
 };
 use inbox_runtime::adapter::{Assignment, ConsumerLimits, Disposition, SettleToken, Source};
-use inbox_runtime::brokers::{PublishError, Publisher as _, Sqs, SqsSource};
+use inbox_runtime::brokers::sqs::{Sqs, SqsSource};
+use inbox_runtime::brokers::{PublishError, Publisher as _};
 use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 use serde_json::{Value, json};
 use sqlx::Sqlite;

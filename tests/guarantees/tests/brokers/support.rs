@@ -6,10 +6,8 @@ use std::time::{Duration, Instant};
 use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::{OrderPlaced, Sandbox, bill, eventually};
 use inbox_runtime::adapter::{IntoSourceConfig, Source};
-use inbox_runtime::monitor::Condition;
-use inbox_runtime::{
-    HandlerError, InboxBuilder, InboxDatabase, MessageId, Monitor, Tx, inbox_handler,
-};
+use inbox_runtime::monitor::{Condition, Monitor};
+use inbox_runtime::{HandlerError, InboxBuilder, InboxDatabase, MessageId, Tx, inbox_handler};
 use sqlx::Sqlite;
 use tokio::sync::Semaphore;
 

@@ -4,12 +4,14 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use inbox_core::Source;
+use inbox_core::adapter::Source;
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::nats::{TestStream, nanoseconds};
 use inbox_guarantees::{BuilderExt as _, TestDatabase, environment, eventually, order};
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{Kafka, Nats, RabbitMq};
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
 use serde_json::json;
 use sqlx::Sqlite;
 use tokio::time::timeout;

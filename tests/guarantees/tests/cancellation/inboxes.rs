@@ -11,10 +11,11 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
     order, workers,
 };
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::{
-    Attempt, Batch, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, Tx,
-    inbox_handler,
+    Batch, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Tx, inbox_handler,
 };
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};

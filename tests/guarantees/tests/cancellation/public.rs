@@ -2,7 +2,8 @@
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, on_each_database_tiered};
 use inbox_runtime::admin::{Admin, Filter};
-use inbox_runtime::{HandlerError, Tables, Tx, inbox_handler};
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{HandlerError, Tx, inbox_handler};
 use sqlx::Pool;
 
 use crate::sessions::{Answering as _, polled};

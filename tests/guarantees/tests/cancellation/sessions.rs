@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use inbox_guarantees::tap::{From, Listener, Tap};
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, on_each_database_tiered, order};
+use inbox_runtime::__internal::Isolation;
 use inbox_runtime::admin::DeadLetterReason;
-use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::storage::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, DeadLetter,
     ExistingEntry, FailureText, Session, SessionConfig, StoredId, inspect,

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use inbox_conformance::{Ability, Rig, Setup, suite};
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::servers::OwnServer;
-use inbox_runtime::brokers::KafkaSource;
+use inbox_runtime::brokers::kafka::KafkaSource;
 use inbox_runtime::{BoxError, Envelope};
 
 use super::shared::Server;

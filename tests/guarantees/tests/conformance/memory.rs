@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_conformance::{Ability, Rig, Setup, suite};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
+use inbox_runtime::brokers::memory::{MemoryBroker, MemorySource};
 use inbox_runtime::{BoxError, Envelope};
 
 const QUEUE: &str = "orders";

@@ -10,7 +10,7 @@ use inbox_conformance::{self as conformance, Ability, Case, Rig, Setup, suite};
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, Tap};
-use inbox_runtime::brokers::{ConsumerDeclaration, JetStreamSource, Nats};
+use inbox_runtime::brokers::nats::{ConsumerDeclaration, JetStreamSource, Nats};
 use inbox_runtime::{BoxError, Envelope};
 use serde_json::json;
 use tokio::sync::RwLock;

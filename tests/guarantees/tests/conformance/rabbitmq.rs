@@ -7,7 +7,7 @@ use inbox_conformance::{Ability, Rig, Setup, suite};
 use inbox_guarantees::rabbitmq::{TestQueue, close_connections};
 use inbox_guarantees::servers::OwnServer;
 use inbox_runtime::adapter::{Capabilities, Source as _};
-use inbox_runtime::brokers::{QueueKind, RabbitMq, RabbitMqSource};
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq, RabbitMqSource};
 use inbox_runtime::{BoxError, Envelope};
 use tokio::sync::RwLock;
 

@@ -8,7 +8,7 @@ use inbox_guarantees::redis::TestStream;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, Tap};
 use inbox_guarantees::unique;
-use inbox_runtime::brokers::{Redis, RedisSource};
+use inbox_runtime::brokers::redis::{Redis, RedisSource};
 use inbox_runtime::{BoxError, Envelope};
 
 use super::shared::Server;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use inbox_conformance::Setup;
-use inbox_core::Publisher;
+use inbox_core::adapter::Publisher;
 use inbox_guarantees::environment;
 use inbox_guarantees::servers::OwnServer;
 use inbox_runtime::testing::TimeLimit;

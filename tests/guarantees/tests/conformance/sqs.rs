@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use inbox_conformance::{self as conformance, Ability, Case, Rig, Setup, suite};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::sqs::TestQueue;
-use inbox_runtime::brokers::SqsSource;
+use inbox_runtime::brokers::sqs::SqsSource;
 use inbox_runtime::{BoxError, Envelope};
 
 use super::shared::Server;

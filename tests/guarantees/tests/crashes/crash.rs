@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_guarantees::child::{Consumer, Orders, number};
 use inbox_guarantees::rabbitmq::{Seen, TestQueue};
 use inbox_guarantees::{Sandbox, TestDatabase, environment, eventually, on_each_database, order};
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::testing::FailPoint;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");

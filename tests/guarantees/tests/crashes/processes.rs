@@ -5,7 +5,7 @@ use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{
     Sandbox, TestDatabase, environment, on_each_database_tiered, order, unique,
 };
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::testing::FailPoint;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");

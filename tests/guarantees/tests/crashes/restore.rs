@@ -116,7 +116,7 @@ async fn until_sent<Db: TestDatabase>(sandbox: &Sandbox<Db>, count: i64) {
 
 mod slow {
     use inbox_guarantees::kafka::TestTopic;
-    use inbox_runtime::brokers::Kafka;
+    use inbox_runtime::brokers::kafka::Kafka;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use inbox_guarantees::{
     order, workers,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use tokio::sync::watch;
 
@@ -58,7 +58,7 @@ on_each_database_tiered!(
         grace: Duration,
     ) -> (
         inbox_guarantees::Sandbox<Db>,
-        inbox_runtime::ShutdownReport,
+        inbox_runtime::monitor::ShutdownReport,
         Gate,
         Duration,
     ) {

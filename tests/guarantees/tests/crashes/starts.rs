@@ -7,7 +7,7 @@ use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{
     Sandbox, TestDatabase, environment, eventually, on_each_database_tiered, order,
 };
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
 

@@ -15,12 +15,11 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_server, order,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::{Effect, MemoryBroker};
-use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::brokers::memory::{Effect, MemoryBroker};
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::monitor::{AlertKind, Monitor};
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{
-    Attempt, HandlerError, InboxBuilder, MessageId, Monitor, State, Tx, inbox_handler,
-};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, PgPool, Pool, Postgres};
 

@@ -8,7 +8,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered, order, workers,
 };
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::{
     Batch, Envelope, HandlerError, InboxBuilder, InboxDatabase, State, Tx, inbox_handler,
 };

@@ -8,10 +8,10 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, on_each_database_tiered,
     order,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::admin::{Filter, ReplayOutcome};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::handler::Handler;
+use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, InboxDatabase, MessageId, State, Tx, inbox_handler,
 };

@@ -12,10 +12,11 @@ use inbox_guarantees::script::{Script, Step, run};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, eventually, on_each_database, order,
 };
+use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, ProcessError,
-    ProcessRequest, PurgePolicy, Retention, SourceConfig, State, Tx, inbox_handler,
+    ProcessRequest, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolOptions;
 use sqlx::{Pool, Postgres, Sqlite};

@@ -10,8 +10,9 @@ use inbox_guarantees::{
     order,
 };
 use inbox_runtime::adapter::Disposition;
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{Postgres, Sqlite};
 
 /// Which handler got which message, in order.

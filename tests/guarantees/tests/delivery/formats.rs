@@ -11,10 +11,12 @@ use inbox_guarantees::{
     on_each_database,
 };
 use inbox_runtime::admin::Filter;
+use inbox_runtime::config::CircuitBreaker;
+use inbox_runtime::monitor::Monitor;
 use inbox_runtime::testing::{self, TestInbox};
 use inbox_runtime::{
-    CircuitBreaker, Envelope, HandlerError, InboxBuilder, MessageId, Monitor, Outcome, Place,
-    SourceConfig, Tx, inbox_handler,
+    Envelope, HandlerError, InboxBuilder, MessageId, Outcome, Place, SourceConfig, Tx,
+    inbox_handler,
 };
 use sqlx::Sqlite;
 

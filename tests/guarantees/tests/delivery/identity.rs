@@ -8,10 +8,11 @@ use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, TestDatabase, bill, on_each_database, order,
     unique,
 };
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::extract::IdempotencyKey;
 use inbox_runtime::{
-    Envelope, HandlerError, IdempotencyKey, MessageId, Place, RetryPolicy, SourceConfig, State, Tx,
-    inbox_handler,
+    Envelope, HandlerError, MessageId, Place, SourceConfig, State, Tx, inbox_handler,
 };
 
 /// The documented maximum length of an id.

@@ -9,7 +9,8 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, order, with_placeholders,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::{HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::Postgres;
 
 #[derive(Clone, Default)]

@@ -9,11 +9,11 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered, workers,
 };
-use inbox_runtime::handler::Handler;
-use inbox_runtime::{
-    Envelope, HandlerError, Headers, InboxBuilder, MessageId, Monitor, RetryPolicy, State, Tx,
-    inbox_handler,
-};
+use inbox_runtime::__internal::Handler;
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::extract::Headers;
+use inbox_runtime::monitor::Monitor;
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 use sqlx::{MySql, Postgres, Sqlite};
 
 /// Records how handlers overlapped.

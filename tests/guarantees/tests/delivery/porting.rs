@@ -1,7 +1,7 @@
 //! The service, the test and the SQL in the guide's chapter "Porting a consumer".
 
 use inbox_guarantees::TestDatabase as _;
-use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
 use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, SourceConfig, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};

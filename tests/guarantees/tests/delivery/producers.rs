@@ -6,12 +6,11 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, order,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
-use inbox_runtime::handler::Handler;
-use inbox_runtime::{
-    Envelope, HandlerError, MessageId, Place, RetryPolicy, SourceConfig, Tx, inbox_handler,
-};
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::{Envelope, HandlerError, MessageId, Place, SourceConfig, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const ORDER: &str = r#"{"account":"acc-1","amount":100}"#;

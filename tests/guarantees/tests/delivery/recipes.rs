@@ -1,10 +1,9 @@
 //! The guide's recipes read messages in their producers' documented formats.
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, bill, order};
+use inbox_runtime::extract::{Protobuf, RawBytes};
 use inbox_runtime::testing::{TestInbox, TestOutcome};
-use inbox_runtime::{
-    Envelope, HandlerError, MessageId, Place, Protobuf, RawBytes, SourceConfig, Tx, inbox_handler,
-};
+use inbox_runtime::{Envelope, HandlerError, MessageId, Place, SourceConfig, Tx, inbox_handler};
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 

@@ -12,12 +12,12 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
-use inbox_runtime::handler::Handler;
+use inbox_runtime::extract::Headers;
+use inbox_runtime::handler::Response;
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{
-    HandlerError, Headers, Inbox, InboxDatabase, MessageId, Response, State, Tx, inbox_handler,
-};
+use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, State, Tx, inbox_handler};
 use sqlx::{Pool, Postgres, Sqlite};
 use tokio::net::TcpListener;
 use tokio::sync::Barrier;

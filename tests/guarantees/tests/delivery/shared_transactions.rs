@@ -10,7 +10,8 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually,
     on_each_database_tiered, order, unique,
 };
-use inbox_runtime::handler::{Handler, HandlerFn};
+use inbox_runtime::__internal::Handler;
+use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 

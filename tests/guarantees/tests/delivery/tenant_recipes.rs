@@ -3,9 +3,12 @@
 use std::collections::HashMap;
 
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, order};
+use inbox_runtime::extract::Tenant;
+use inbox_runtime::middleware::{Handled, HandlerCall};
+use inbox_runtime::monitor::ShutdownReport;
 use inbox_runtime::{
-    BoxError, Envelope, Handled, HandlerCall, HandlerError, Inbox, MessageId, Outcome, Place,
-    Processor, ShutdownReport, Tenant, Tx, inbox_handler,
+    BoxError, Envelope, HandlerError, Inbox, MessageId, Outcome, Place, Processor, Tx,
+    inbox_handler,
 };
 use sqlx::{PgPool, Postgres};
 use tokio::task::JoinSet;

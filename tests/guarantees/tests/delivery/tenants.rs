@@ -10,10 +10,12 @@ use inbox_guarantees::{
 };
 use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::extract::{Attempt, Tenant};
+use inbox_runtime::handler::{FailedMessage, Response};
 use inbox_runtime::testing::{self, TestInbox};
 use inbox_runtime::{
-    Attempt, Batch, Envelope, FailedMessage, HandlerError, InboxBuilder, MessageId, Outcome, Place,
-    ProcessError, Response, SourceConfig, Steps, Tenant, Tx, inbox_handler,
+    Batch, Envelope, HandlerError, InboxBuilder, MessageId, Outcome, Place, ProcessError,
+    SourceConfig, Steps, Tx, inbox_handler,
 };
 use sqlx::{Postgres, Sqlite};
 use tokio::net::TcpListener;

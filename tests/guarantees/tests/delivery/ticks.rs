@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database_tiered, order,
 };
-use inbox_runtime::brokers::{Cron, Tick};
+use inbox_runtime::brokers::cron::{Cron, Tick};
 use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 

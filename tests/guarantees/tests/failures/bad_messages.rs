@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, order};
+use inbox_runtime::config::CircuitBreaker;
+use inbox_runtime::handler::FailedMessage;
 use inbox_runtime::testing::TestInbox;
 use inbox_runtime::{
-    CircuitBreaker, Envelope, FailedMessage, HandlerError, InboxBuilder, MessageId, Place,
-    SourceConfig, Tx, inbox_handler,
+    Envelope, HandlerError, InboxBuilder, MessageId, Place, SourceConfig, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 

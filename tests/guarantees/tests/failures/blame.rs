@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use inbox_core::__private::ErrorClass::{self, Connection, Other, Outage, Schema, Statement};
+use inbox_core::__internal::ErrorClass::{self, Connection, Other, Outage, Schema, Statement};
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
@@ -12,8 +12,9 @@ use inbox_guarantees::{
     EventLog, OrderPlaced, TestDatabase, all_acked, bill, eventually, on_each_database_tiered,
     order,
 };
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{Envelope, HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, Postgres, Row as _, Sqlite};
 
@@ -122,7 +123,9 @@ on_each_database_tiered!(
         sandbox.run(&sql).await;
         let script = Script::default().always("m-1", [run("SELECT * FROM nowhere")]);
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-            builder.circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(1))
+            builder.circuit_breaker(
+                inbox_runtime::config::CircuitBreaker::default().failure_threshold(1),
+            )
         })
         .await;
         let late = format!(

@@ -6,13 +6,12 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, bill, eventually, order,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::{Capabilities, Disposition};
 use inbox_runtime::admin::Filter;
-use inbox_runtime::handler::Handler;
-use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{
-    CircuitBreaker, Envelope, HandlerError, InboxBuilder, MessageId, Monitor, Tx, inbox_handler,
-};
+use inbox_runtime::config::CircuitBreaker;
+use inbox_runtime::monitor::{AlertKind, Monitor};
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Sqlite;
 
 const ALL: usize = 40;

@@ -5,8 +5,9 @@ use std::time::Duration;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::handler::{ExtractError, FromDelivery, Incoming};
-use inbox_runtime::{Envelope, ErrorAction, HandlerError, MessageId, Outcome, Tx, inbox_handler};
+use inbox_runtime::extract::{ExtractError, FromDelivery, Incoming};
+use inbox_runtime::handler::ErrorAction;
+use inbox_runtime::{Envelope, HandlerError, MessageId, Outcome, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -110,7 +111,7 @@ async fn rejected_and_postponed_messages_do_not_block_their_source() {
         .inbox()
         .register(after_opening::handler())
         .concurrency(2)
-        .circuit_breaker(inbox_runtime::CircuitBreaker::default())
+        .circuit_breaker(inbox_runtime::config::CircuitBreaker::default())
         .prefetch(2);
     let running = builder.start().await;
     for id in ids {

@@ -5,11 +5,11 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Filter, RecordKind};
-use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::admin::{AdminError, Filter, RecordKind};
+use inbox_runtime::config::Retention;
+use inbox_runtime::handler::{FailedMessage, HandlerFn};
 use inbox_runtime::{
-    AdminError, Envelope, FailedMessage, HandlerError, InboxBuilder, MessageId, Place, Retention,
-    SourceConfig, State, Tx, inbox_handler,
+    Envelope, HandlerError, InboxBuilder, MessageId, Place, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::Database as _;
 

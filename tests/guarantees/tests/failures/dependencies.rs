@@ -10,8 +10,9 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::adapter::{Capabilities, Disposition};
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{HandlerError, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{Postgres, Sqlite};
 
 const HOUR: Duration = Duration::from_hours(1);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use inbox_guarantees::TestDatabase as _;
-use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::handler::{ErrorAction, FailedMessage, HandlerFn};
+use inbox_runtime::middleware::{Handled, HandlerCall};
 use inbox_runtime::{
-    Batch, BoxError, Envelope, ErrorAction, FailedMessage, Handled, HandlerCall, HandlerError,
-    Outcome, Place, SourceConfig, Steps, Tx, inbox_handler,
+    Batch, BoxError, Envelope, HandlerError, Outcome, Place, SourceConfig, Steps, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 

@@ -12,10 +12,11 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually,
     on_each_database_tiered, order, wait_for,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::handler::Handler;
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::testing::{FailPoint, TimeLimit};
-use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 
 on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", timeout = "1s", max_attempts = 2)]
@@ -239,9 +240,9 @@ on_each_database_tiered!(
             .first_delay(Duration::from_millis(10))
             .max_delay(Duration::from_millis(100));
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
-            builder
-                .retry(retry)
-                .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(25))
+            builder.retry(retry).circuit_breaker(
+                inbox_runtime::config::CircuitBreaker::default().failure_threshold(25),
+            )
         })
         .await;
         for id in &ids {
@@ -608,7 +609,7 @@ mod on_postgres {
 mod on_mysql {
     use super::mysql::{charge, stage};
     use super::*;
-    use inbox_runtime::brokers::MemoryBroker;
+    use inbox_runtime::brokers::memory::MemoryBroker;
     use sqlx::{Executor as _, MySql};
 
     fn signal(number: u16) -> String {
@@ -781,7 +782,7 @@ mod on_sqlite {
     use super::sqlite::charge;
     use super::*;
     use inbox_guarantees::sqlite_pool;
-    use inbox_runtime::RetryPolicy;
+    use inbox_runtime::config::RetryPolicy;
     use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
     use sqlx::{Executor as _, Sqlite};
     use tokio::sync::Notify;

@@ -13,15 +13,16 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually,
     on_each_database_tiered, order, workers,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::{Admin, Filter};
-use inbox_runtime::brokers::{LostAck, MemoryBroker};
-use inbox_runtime::handler::Handler;
+use inbox_runtime::brokers::memory::{LostAck, MemoryBroker};
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::Condition;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, RetryPolicy, State, Tables, Tx,
-    inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, inbox_handler,
 };
 use sqlx::Postgres;
 
@@ -276,7 +277,7 @@ on_each_database_tiered!(
         let downstream = Arc::new(AtomicBool::new(false));
         let running = parking(&sandbox, &Script::default(), relies::handler())
             .state(Arc::clone(&downstream))
-            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
+            .circuit_breaker(inbox_runtime::config::CircuitBreaker::default().failure_threshold(2))
             .start()
             .await;
         for number in 0..ALL {

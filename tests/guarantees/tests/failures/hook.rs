@@ -8,10 +8,11 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database, order,
 };
 use inbox_runtime::admin::Filter;
-use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::handler::{FailedMessage, HandlerFn};
+use inbox_runtime::middleware::{Handled, HandlerCall};
 use inbox_runtime::{
-    Envelope, FailedMessage, Handled, HandlerCall, HandlerError, Inbox, InboxBuilder, MessageId,
-    Outcome, ProcessRequest, State, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, ProcessRequest, State, Tx,
+    inbox_handler,
 };
 use sqlx::{Pool, Postgres};
 

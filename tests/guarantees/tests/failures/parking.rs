@@ -12,10 +12,11 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered,
     order, wait_for, workers,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::handler::Handler;
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{HandlerError, InboxBuilder, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 
 fn parks_at_once() -> RetryPolicy {
     RetryPolicy::default().max_delay_in_memory(Duration::from_millis(1))

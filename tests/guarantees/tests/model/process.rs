@@ -5,11 +5,12 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase};
-use inbox_runtime::handler::{
-    CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Requirements,
-};
+use inbox_runtime::__internal::{CallError, Handler, HandlerFuture, HandlerSpec, Hooks};
+use inbox_runtime::extract::{Incoming, Requirements};
+use inbox_runtime::handler::FailedMessage;
+use inbox_runtime::monitor::Monitor;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{FailedMessage, HandlerError, InboxBuilder, Monitor, Tx};
+use inbox_runtime::{HandlerError, InboxBuilder, Tx};
 use tokio::sync::{Notify, oneshot};
 
 use crate::operation::Behavior;

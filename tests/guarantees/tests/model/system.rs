@@ -6,18 +6,18 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_core::__private::stored_id;
+use inbox_core::__internal::stored_id;
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, unique, workers};
+use inbox_runtime::__internal::{HandlerSpec, Isolation, Mode};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Filter, ReplayOutcome, ReplayRequest};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::handler::{HandlerSpec, Isolation, Mode};
+use inbox_runtime::admin::{Admin, AdminError, Filter, ReplayOutcome, ReplayRequest};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{
-    Admin, AdminError, Envelope, Inbox, InboxBuilder, Partitions, Place, Retention, Tables,
-};
+use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place};
 use sqlx::{Database as _, Pool, Postgres, Sqlite};
 
 use crate::model::{LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};

@@ -6,7 +6,8 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database, order,
 };
 use inbox_runtime::admin::Period;
-use inbox_runtime::{Attempt, HandlerError, MessageId, Steps, Tx, inbox_handler};
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::{HandlerError, MessageId, Steps, Tx, inbox_handler};
 use sqlx::Postgres;
 use tokio::sync::Notify;
 

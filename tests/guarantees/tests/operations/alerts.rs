@@ -12,11 +12,13 @@ use inbox_guarantees::{
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Filter, ProcessState};
-use inbox_runtime::handler::{ExtractError, FromDelivery, Incoming};
-use inbox_runtime::monitor::{Alert, AlertKind};
+use inbox_runtime::config::{PurgePolicy, Retention, RetryPolicy};
+use inbox_runtime::extract::{ExtractError, FromDelivery, Incoming};
+use inbox_runtime::handler::FailedMessage;
+use inbox_runtime::monitor::{Alert, AlertKind, Monitor};
 use inbox_runtime::{
-    Envelope, FailedMessage, HandlerError, InboxBuilder, MessageId, Monitor, Outcome, Place,
-    PurgePolicy, Retention, RetryPolicy, SourceConfig, State, Tx, inbox_handler,
+    Envelope, HandlerError, InboxBuilder, MessageId, Outcome, Place, SourceConfig, State, Tx,
+    inbox_handler,
 };
 use sqlx::Postgres;
 

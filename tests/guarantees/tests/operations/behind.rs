@@ -11,10 +11,10 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database_tiered,
     order,
 };
-use inbox_runtime::admin::{CatchUp, ConsumerState, Period, Status};
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::admin::{Admin, CatchUp, ConsumerState, Period, Status};
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::monitor::AlertKind::Behind;
-use inbox_runtime::{Admin, HandlerError, InboxDatabase, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, InboxDatabase, MessageId, State, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const INTERVAL: Duration = Duration::from_millis(100);

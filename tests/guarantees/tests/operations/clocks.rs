@@ -9,10 +9,9 @@ use inbox_guarantees::{
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
-use inbox_runtime::{
-    Attempt, HandlerError, Inbox, InboxBuilder, MessageId, PurgePolicy, Retention, Tx,
-    inbox_handler,
-};
+use inbox_runtime::config::{PurgePolicy, Retention};
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::{HandlerError, Inbox, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 const RETENTION: i64 = 15 * 24 * 60 * 60;

@@ -11,14 +11,15 @@ use inbox_guarantees::{
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{
-    Admin, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter, Page, ReplayOutcome,
+    Admin, AdminError, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter, Page,
+    ReplayOutcome,
 };
+use inbox_runtime::config::Retention;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::storage::{
     DeadLetter, ExistingEntry, FailureText, SessionConfig, StoredId, inspect, store_dead_letter,
 };
-use inbox_runtime::{
-    AdminError, Envelope, HandlerError, MessageId, Retention, State, Tables, Tx, inbox_handler,
-};
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::Database as _;
 
 /// Stores dead letters as the runtime does.

@@ -1,8 +1,9 @@
 //! Standby durability is refused where it cannot work.
 
 use inbox_guarantees::TestDatabase;
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Durability, Inbox};
+use inbox_runtime::Inbox;
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::Durability;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{MySql, PgPool, Pool, Postgres, Sqlite};
 

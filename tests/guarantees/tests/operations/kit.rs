@@ -10,12 +10,12 @@ use inbox_guarantees::script::ScriptDatabase as _;
 use inbox_guarantees::{
     EventLog, OrderPlaced, Sandbox, TestDatabase, on_each_database_tiered, order,
 };
-use inbox_runtime::brokers::RabbitMq;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::schema::TableKind;
 use inbox_runtime::testing::{TestInbox, TestOutcome, message};
-use inbox_runtime::{
-    Attempt, Batch, Envelope, HandlerError, MessageId, State, Steps, TableKind, Tx, inbox_handler,
-};
+use inbox_runtime::{Batch, Envelope, HandlerError, MessageId, State, Steps, Tx, inbox_handler};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 use sqlx::{PgConnection, PgExecutor, Postgres};
 

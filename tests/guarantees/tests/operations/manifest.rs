@@ -1,6 +1,6 @@
 //! The manifest is stable text that needs no database.
 
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::{HandlerError, Inbox, SourceConfig, Tx, inbox_handler};
 use sqlx::{Sqlite, SqlitePool};
 

@@ -1,6 +1,6 @@
 //! SeaORM runs in the handler's transaction, loses no change silently, and has its errors classified.
 
-use inbox_core::__private::{Backend as _, ErrorClass, chain};
+use inbox_core::__internal::{Backend as _, ErrorClass, chain};
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, on_each_database, order};
 use inbox_runtime::testing::TestInbox;
 use inbox_runtime::{MessageId, Tx, inbox_handler};

@@ -7,8 +7,9 @@ use std::{num::NonZeroU32, sync::Arc};
 
 use governor::{DefaultDirectRateLimiter, Quota};
 use inbox_guarantees::TestDatabase as _;
+use inbox_runtime::middleware::{Handled, HandlerCall};
 use inbox_runtime::testing::{TestInbox, TestOutcome, message};
-use inbox_runtime::{Handled, HandlerCall, HandlerError, State, Steps, inbox_handler};
+use inbox_runtime::{HandlerError, State, Steps, inbox_handler};
 use sqlx::Postgres;
 
 use super::kit::assert_copied;

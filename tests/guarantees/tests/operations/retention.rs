@@ -10,11 +10,9 @@ use inbox_guarantees::{
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    BuildError, HandlerError, Inbox, MessageId, PurgePolicy, Retention, SourceConfig, Tx,
-    inbox_handler,
-};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::{BuildError, PurgePolicy, Retention};
+use inbox_runtime::{HandlerError, Inbox, MessageId, SourceConfig, Tx, inbox_handler};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;

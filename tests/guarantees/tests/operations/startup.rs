@@ -6,20 +6,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::{Assignment, BrokerInfo, ConsumerLimits, HandlerFuture, Source, SourceError};
+use inbox_core::__internal::HandlerFuture;
+use inbox_core::adapter::{Assignment, BrokerInfo, ConsumerLimits, Source, SourceError};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, bill, eventually,
     on_each_database_tiered, order,
 };
+use inbox_runtime::__internal::{Handler, HandlerSpec, Hooks};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
-use inbox_runtime::handler::{Handler, HandlerSpec, Hooks, Incoming, Requirements};
+use inbox_runtime::brokers::memory::{MemoryBroker, MemorySource};
+use inbox_runtime::config::{BuildError, RetryPolicy};
+use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::testing::storage::max_concurrency;
 use inbox_runtime::{
-    BuildError, HandlerError, Inbox, InboxDatabase, MessageId, Place, RetryPolicy, SourceConfig,
-    State, Tx, inbox_handler, migrate,
+    HandlerError, Inbox, InboxDatabase, MessageId, Place, SourceConfig, State, Tx, inbox_handler,
+    migrate,
 };
 use sqlx::Pool;
 use sqlx::migrate::{Migration, MigrationType, Migrator};
@@ -255,7 +258,7 @@ on_each_database_tiered!(
             .claim_timeout(Duration::ZERO)
             .commit_timeout(Duration::ZERO)
             .shutdown_timeout(Duration::MAX)
-            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(0))
+            .circuit_breaker(inbox_runtime::config::CircuitBreaker::default().failure_threshold(0))
             .build()
             .await
             .unwrap_err();
@@ -491,7 +494,7 @@ on_each_database_tiered!(
 
 async fn migrate_owned<Db: InboxDatabase>(
     pool: Pool<Db>,
-) -> Result<(), inbox_runtime::MigrationError> {
+) -> Result<(), inbox_runtime::schema::MigrationError> {
     migrate(&pool).await
 }
 

@@ -8,10 +8,12 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment,
     eventually, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Admin, BlockedKey, Filter, ReplayOutcome, ReplayRequest};
+use inbox_runtime::admin::{Admin, AdminError, BlockedKey, Filter, ReplayOutcome, ReplayRequest};
+use inbox_runtime::config::{PurgePolicy, Retention};
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::{
-    AdminError, Attempt, Envelope, HandlerError, Inbox, MessageId, PurgePolicy, Retention,
-    SourceConfig, State, Tables, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, MessageId, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgPool, Postgres};

@@ -7,11 +7,9 @@ use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, bill,
     on_each_database_tiered, order, unique,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    Envelope, HandlerError, Inbox, MessageId, MigrationError, TableKind, Tables, Tx, inbox_handler,
-    migrate_tables,
-};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::schema::{MigrationError, TableKind, Tables, migrate_tables};
+use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
 use sqlx::Pool;
 
 on_each_database_tiered!(

@@ -4,10 +4,9 @@ use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, EventLog, OrderPlaced, Sandbox, TestDatabase, bill,
     environment, eventually, on_each_database_tiered, order, unique,
 };
-use inbox_runtime::{
-    Envelope, HandlerError, InboxBuilder, MessageId, Monitor, Tables, Tx, inbox_handler, migrate,
-    migration_sql,
-};
+use inbox_runtime::monitor::Monitor;
+use inbox_runtime::schema::{Tables, migration_sql};
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler, migrate};
 use sqlx::Pool;
 
 /// Makes a table reject every new row.

@@ -2,7 +2,11 @@
 
 use inbox_guarantees::{BuilderExt as _, on_each_database_tiered};
 use inbox_runtime::Inbox;
-use inbox_runtime::brokers::{Kafka, MemoryBroker, Nats, Publisher, RabbitMq};
+use inbox_runtime::brokers::Publisher;
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
 use sqlx::Sqlite;
 
 use crate::producer::Producer;

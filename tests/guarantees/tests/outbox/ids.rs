@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
 };
-use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_runtime::extract::{Attempt, IdempotencyKey};
+use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{
-    Admin, Attempt, Batch, HandlerError, IdempotencyKey, Inbox, InboxBuilder, MessageId, Outcome,
-    Publish as _, State, Tx, inbox_handler,
+    Batch, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, State, Tx, inbox_handler,
 };
 use sqlx::Sqlite;
 

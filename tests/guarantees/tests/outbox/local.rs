@@ -7,9 +7,9 @@ use inbox_guarantees::{
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
+use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{
-    HandlerError, Inbox, InboxBuilder, MessageId, Place, Publish as _, SourceConfig, Tx,
-    inbox_handler,
+    HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, Tx, inbox_handler,
 };
 
 const SENT: &str = "inbox_outbox WHERE status = 'sent'";

@@ -3,11 +3,9 @@
 
 use inbox_guarantees::alerts::{until_cleared, until_raised};
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered};
-use inbox_runtime::AdminError;
-use inbox_runtime::admin::{Filter, OutboxState};
-use inbox_runtime::handler::AfterDeadLetter;
+use inbox_runtime::admin::{AdminError, Filter, OutboxState};
 use inbox_runtime::monitor::{AlertKind, Condition};
-use inbox_runtime::outbox::RelayPolicy;
+use inbox_runtime::outbox::{AfterDeadLetter, RelayPolicy};
 use sqlx::Sqlite;
 
 use crate::post::Fault;

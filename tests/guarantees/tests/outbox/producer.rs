@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use inbox_guarantees::{Sandbox, TestDatabase};
 use inbox_runtime::admin::Outbox;
-use inbox_runtime::{Inbox, InboxBuilder, Publish as _, RetryPolicy};
+use inbox_runtime::config::RetryPolicy;
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::{Inbox, InboxBuilder};
 use sqlx::Transaction;
 
 use crate::post::Post;

@@ -6,11 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, bill, on_each_database, order};
 use inbox_runtime::brokers::PublishError;
-use inbox_runtime::outbox::{CAUSATION_ID, CREATED_AT};
-use inbox_runtime::{
-    Attempt, Batch, Envelope, HandlerError, MessageId, Place, Publish as _, Tables, Tx,
-    inbox_handler,
-};
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::outbox::{CAUSATION_ID, CREATED_AT, Publish as _};
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{Batch, Envelope, HandlerError, MessageId, Place, Tx, inbox_handler};
 use sqlx::Sqlite;
 
 use crate::producer::Producer;

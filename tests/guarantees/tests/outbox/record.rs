@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use inbox_guarantees::{TestDatabase as _, on_each_database};
+use inbox_runtime::Inbox;
 use inbox_runtime::admin::{AdminError, Filter};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Inbox, Retention};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::Retention;
 
 on_each_database!(
     #[tokio::test]

@@ -8,8 +8,9 @@ use inbox_guarantees::{
     BuilderExt as _, TestDatabase, eventually, on_each_database_tiered, on_each_server_tiered,
 };
 use inbox_runtime::admin::{Filter, OutboxState};
+use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::monitor::{AlertKind, Condition};
-use inbox_runtime::{Publish as _, PurgePolicy, Retention};
+use inbox_runtime::outbox::Publish as _;
 use sqlx::Sqlite;
 
 use crate::post::{Fault, Post};

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database_tiered};
 use inbox_runtime::admin::Filter;
+use inbox_runtime::config::Retention;
+use inbox_runtime::extract::Tenant;
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{Publish as _, Retention, Tenant};
+use inbox_runtime::outbox::Publish as _;
 use tokio::sync::Notify;
 
 use crate::post::Fault;

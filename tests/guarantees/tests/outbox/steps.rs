@@ -8,11 +8,10 @@ use inbox_guarantees::{
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::config::{PurgePolicy, Retention};
+use inbox_runtime::extract::{Attempt, IdempotencyKey};
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::{
-    Attempt, HandlerError, IdempotencyKey, InboxBuilder, MessageId, PurgePolicy, Retention, State,
-    Steps, Tx, inbox_handler,
-};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Steps, Tx, inbox_handler};
 use sqlx::{MySql, Postgres, Sqlite};
 use tokio::sync::watch;
 
@@ -200,7 +199,7 @@ on_each_database_tiered!(
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                    VALUES ('m-1', 'billing', 0, 5, '')";
         producer.sandbox.run(sql).await;
-        let copies = inbox_runtime::brokers::MemoryBroker::new();
+        let copies = inbox_runtime::brokers::memory::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
         let other = inbox_runtime::Inbox::builder(producer.sandbox.another_pool(5).await)
             .final_id_rules()

@@ -1,8 +1,11 @@
 //! An outbox row has its tenant, whether it was inherited or set, and wherever it was published.
 
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, on_each_database, order};
-use inbox_runtime::admin::{Filter, OutboxState};
-use inbox_runtime::{AdminError, Place, Publish as _, Tables, Tenant, Tx, inbox_handler};
+use inbox_runtime::admin::{AdminError, Filter, OutboxState};
+use inbox_runtime::extract::Tenant;
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{Place, Tx, inbox_handler};
 
 use crate::post::Fault;
 use crate::producer::Producer;

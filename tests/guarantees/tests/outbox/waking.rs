@@ -5,7 +5,9 @@
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, eventually, on_each_database_tiered, order, unique,
 };
-use inbox_runtime::{Publish as _, Tables, Tx, inbox_handler};
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{Tx, inbox_handler};
 use sqlx::Postgres;
 
 use crate::producer::{HOUR, Producer, SECOND, several_polls};
@@ -13,7 +15,7 @@ use crate::producer::{HOUR, Producer, SECOND, several_polls};
 /// Creates tables whose outbox has a unique name.
 async fn own_outbox<Db: inbox_guarantees::TestDatabase>(producer: &Producer<Db>) -> Tables {
     let tables = Tables::default().prefix(&unique("o").replace('-', "_"));
-    inbox_runtime::migrate_tables(&producer.sandbox.pool, &tables)
+    inbox_runtime::schema::migrate_tables(&producer.sandbox.pool, &tables)
         .await
         .unwrap();
     tables

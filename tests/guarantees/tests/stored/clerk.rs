@@ -5,9 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use inbox_guarantees::{OrderPlaced, TestDatabase, eventually};
-use inbox_runtime::handler::{
-    CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Incoming, Requirements,
-};
+use inbox_runtime::__internal::{CallError, Handler, HandlerFuture, HandlerSpec, Hooks};
+use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::{Envelope, HandlerError, Tx};
 use tokio::sync::watch;
 

@@ -1,9 +1,8 @@
 //! An operator's bulk action affects only the consumers that it names.
 
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database};
-use inbox_runtime::AdminError;
-use inbox_runtime::admin::{Filter, ReplayRequest};
-use inbox_runtime::handler::Mode;
+use inbox_runtime::__internal::Mode;
+use inbox_runtime::admin::{AdminError, Filter, ReplayRequest};
 
 use crate::fleet::{AUDIT, Fleet, STORED};
 

@@ -2,7 +2,7 @@
 
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{BuilderExt as _, accept_ids, eventually, on_each_database_tiered};
-use inbox_runtime::brokers::Cron;
+use inbox_runtime::brokers::cron::Cron;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Place, SourceConfig};
 

@@ -5,8 +5,9 @@ use inbox_guarantees::{
     BuilderExt as _, TestDatabase as _, eventually, on_each_database_tiered, on_each_server_tiered,
 };
 use inbox_runtime::adapter::Disposition;
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{Envelope, HandlerError, RetryPolicy};
+use inbox_runtime::{Envelope, HandlerError};
 
 use crate::fleet::{Fleet, HOUR, ORDERED, SECOND, STORED, ids, several_polls};
 
@@ -109,7 +110,7 @@ on_each_database_tiered!(
         let running = fleet
             .inbox(STORED.max_attempts(1))
             .concurrency(1)
-            .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(3))
+            .circuit_breaker(inbox_runtime::config::CircuitBreaker::default().failure_threshold(3))
             .start()
             .await;
         let monitor = running.monitor();
@@ -143,7 +144,7 @@ on_each_database_tiered!(
             .inbox(ORDERED)
             .concurrency(1)
             .circuit_breaker(
-                inbox_runtime::CircuitBreaker::default()
+                inbox_runtime::config::CircuitBreaker::default()
                     .failure_threshold(3)
                     .probe_interval(3600 * SECOND),
             )

@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase, eventually, wait_for};
-use inbox_runtime::handler::{HandlerSpec, Mode};
+use inbox_runtime::__internal::{HandlerSpec, Mode};
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, RetryPolicy, SourceConfig};
+use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, SourceConfig};
 use sqlx::Pool;
 
 use crate::clerk::Clerk;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::{BuilderExt as _, on_each_database_tiered};
-use inbox_runtime::handler::{BatchLimits, HandlerSpec};
+use inbox_runtime::__internal::{BatchLimits, HandlerSpec};
 use inbox_runtime::testing::FailPoint;
 
 use crate::fleet::{Fleet, Gate, SECOND, STORED, ids};

@@ -3,7 +3,7 @@
 use inbox_guarantees::child::{Consumer, Orders, number, steps};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{TestDatabase, environment, on_each_database_tiered, order};
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use sqlx::Postgres;
 
 use crate::fleet::{Fleet, several_polls};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use inbox_guarantees::{BuilderExt as _, Running, TestDatabase, on_each_database, on_each_server};
+use inbox_runtime::__internal::Isolation;
 use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::handler::Isolation;
 use inbox_runtime::testing::FailPoint;
 use sqlx::{Database as _, Postgres};
 use tokio::time::sleep;

@@ -3,9 +3,10 @@
 use inbox_guarantees::{
     BuilderExt as _, eventually, on_each_database_tiered, on_each_server_tiered,
 };
+use inbox_runtime::__internal::{HandlerSpec, Mode};
+use inbox_runtime::HandlerError;
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::handler::{HandlerSpec, Mode};
-use inbox_runtime::{HandlerError, RetryPolicy};
+use inbox_runtime::config::RetryPolicy;
 use sqlx::Sqlite;
 
 use crate::fleet::{AUDIT, Fleet, INLINE, ORDERED, SECOND, STORED, ids, message, several_polls};

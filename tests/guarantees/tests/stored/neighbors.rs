@@ -1,7 +1,7 @@
 //! A problem with one version, message or consumer does not affect the others.
 
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
-use inbox_runtime::handler::Mode;
+use inbox_runtime::__internal::Mode;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Inbox, SourceConfig};
 use sqlx::{Postgres, Sqlite};
@@ -154,7 +154,7 @@ async fn messages_without_a_key_among_good_ones_neither_open_the_breaker_nor_sto
     let slow = fleet.clerk.hold(|_| true);
     let running = fleet
         .inbox(ORDERED)
-        .circuit_breaker(inbox_runtime::CircuitBreaker::default().failure_threshold(2))
+        .circuit_breaker(inbox_runtime::config::CircuitBreaker::default().failure_threshold(2))
         .start()
         .await;
     for id in ids(1, 3) {

@@ -3,8 +3,9 @@
 use inbox_guarantees::{
     BuilderExt as _, TestDatabase as _, on_each_database_tiered, on_each_server_tiered,
 };
+use inbox_runtime::__internal::{BatchLimits, Mode};
 use inbox_runtime::admin::{Filter, ReplayRequest};
-use inbox_runtime::handler::{AfterDeadLetter, BatchLimits, Mode};
+use inbox_runtime::outbox::AfterDeadLetter;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Place};
 

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
 };
-use inbox_runtime::admin::{Filter, RecordKind, ReplayOutcome, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, RecordKind, ReplayOutcome, ReplayRequest};
+use inbox_runtime::handler::FailedMessage;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{
-    Admin, Envelope, FailedMessage, HandlerError, State, Tables, Tx, inbox_handler,
-};
+use inbox_runtime::{Envelope, HandlerError, State, Tx, inbox_handler};
 
 use crate::fleet::{Fleet, Gate, INLINE, ORDERED, SECOND, STORED};
 

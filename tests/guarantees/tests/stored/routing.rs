@@ -2,10 +2,10 @@
 
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::{BuilderExt as _, TestDatabase, eventually, on_each_database_tiered};
-use inbox_runtime::admin::{Filter, Reassignment};
-use inbox_runtime::handler::{HandlerSpec, Mode};
+use inbox_runtime::__internal::{HandlerSpec, Mode};
+use inbox_runtime::admin::{Admin, Filter, Reassignment};
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{Admin, HandlerError, InboxBuilder, Place, SourceConfig};
+use inbox_runtime::{HandlerError, InboxBuilder, Place, SourceConfig};
 use sqlx::Postgres;
 
 use crate::fleet::{AUDIT, DUE, Fleet, HOUR, INLINE, ORDERED, SECOND, STORED, message};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::Isolation::{self, ReadCommitted, Serializable};
+use inbox_core::__internal::Isolation::{self, ReadCommitted, Serializable};
 use inbox_guarantees::{TestDatabase as _, order};
 use inbox_runtime::testing::storage::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, CommitOutcome, CommitRequest, HistoryLookup,

@@ -11,7 +11,7 @@ use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run, swallow
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database, unique,
 };
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 
 const LATE: &str = "INSERT INTO ledger (account, amount, msg_id) VALUES ('acc-2', 1, 'late')";

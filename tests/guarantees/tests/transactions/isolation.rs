@@ -9,10 +9,11 @@ use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, eventually, order, wait_for,
 };
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::testing::storage::max_concurrency;
-use inbox_runtime::{HandlerError, Inbox, MessageId, RetryPolicy, State, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 
 /// The isolation levels that the database reported.
 #[derive(Clone, Default)]

@@ -5,7 +5,7 @@ use inbox_guarantees::script::{Script, Stage, Step, run, swallow};
 use inbox_guarantees::{
     OrderPlaced, Sandbox, TestDatabase, all_acked, bill, eventually, on_each_database,
 };
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Executor as _, MySql, Postgres, Sqlite};

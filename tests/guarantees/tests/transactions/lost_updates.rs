@@ -8,7 +8,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_server, order,
     with_placeholders,
 };
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::{HandlerError, State, Tx, inbox_handler};
 
 /// How often the balance was read.

@@ -5,9 +5,9 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database, order,
 };
 use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::middleware::{Handled, HandlerCall};
 use inbox_runtime::{
-    Batch, Envelope, Handled, HandlerCall, HandlerError, Inbox, MessageId, Outcome, State, Steps,
-    Tx, inbox_handler,
+    Batch, Envelope, HandlerError, Inbox, MessageId, Outcome, State, Steps, Tx, inbox_handler,
 };
 use sqlx::Postgres;
 

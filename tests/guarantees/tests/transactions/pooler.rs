@@ -10,11 +10,14 @@ use inbox_guarantees::{
     eventually, order,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, Filter};
-use inbox_runtime::brokers::MemoryBroker;
+use inbox_runtime::admin::{Admin, AdminError, Filter};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::{PurgePolicy, Retention, RetryPolicy};
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::{
-    AdminError, Attempt, Batch, HandlerError, Inbox, InboxBuilder, MessageId, Outcome,
-    Publish as _, PurgePolicy, Retention, RetryPolicy, SourceConfig, Steps, Tables, Tx,
+    Batch, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, SourceConfig, Steps, Tx,
     inbox_handler,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};

@@ -1,9 +1,9 @@
 //! Functions that were written for sqlx's own types take part in the handler's transaction and its outbox.
 
 use inbox_guarantees::{TestDatabase, on_each_database};
-use inbox_runtime::{
-    Batch, Envelope, HandlerError, Outcome, Publish as _, State, Steps, Tables, Tx, inbox_handler,
-};
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{Batch, Envelope, HandlerError, Outcome, State, Steps, Tx, inbox_handler};
 use sqlx::{Acquire, Pool, Postgres, Transaction};
 
 on_each_database!(

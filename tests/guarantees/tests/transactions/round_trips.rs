@@ -9,9 +9,10 @@ use inbox_guarantees::tap::Tap;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase as _, bill, eventually, order,
 };
-use inbox_runtime::brokers::LostAck;
+use inbox_runtime::brokers::memory::LostAck;
+use inbox_runtime::config::Retention;
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::{HandlerError, MessageId, Retention, State, Steps, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, State, Steps, Tx, inbox_handler};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::sync::Semaphore;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_guarantees::script::{Script, ScriptDatabase, Stage, Step, run};
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database};
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{AssertSqlSafe, Pool};
 

@@ -4,10 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, bill, on_each_database, order};
-use inbox_runtime::handler::{FromDelivery, Incoming};
-use inbox_runtime::{
-    Attempt, Envelope, HandlerError, Headers, IdempotencyKey, MessageId, State, Tx, inbox_handler,
-};
+use inbox_runtime::extract::{Attempt, FromDelivery, Headers, IdempotencyKey, Incoming};
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<String>>>);
@@ -129,7 +127,7 @@ fn a_custom_extractor_can_be_tested_directly() {
     impl FromDelivery for Tenant {
         fn from_delivery(
             incoming: &Incoming<'_>,
-        ) -> Result<Self, inbox_runtime::handler::ExtractError> {
+        ) -> Result<Self, inbox_runtime::extract::ExtractError> {
             let tenant = incoming.envelope().headers.get_str("tenant");
             Ok(Self(tenant.unwrap_or("default").to_owned()))
         }

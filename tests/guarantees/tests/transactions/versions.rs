@@ -6,7 +6,8 @@ use inbox_guarantees::script::{Script, Stage, run};
 use inbox_guarantees::{
     OrderPlaced, TestDatabase as _, bill, eventually, mysql_pool, on_each_server_tiered, unique,
 };
-use inbox_runtime::{HandlerError, MessageId, PurgePolicy, Retention, State, Tx, inbox_handler};
+use inbox_runtime::config::{PurgePolicy, Retention};
+use inbox_runtime::{HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{AssertSqlSafe, Executor as _, MySql, Postgres};
 

@@ -9,8 +9,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use inbox_guarantees::citus::{self, Layout};
 use inbox_guarantees::{Running, Sandbox, TestDatabase as _, all_acked, environment, eventually};
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{Inbox, RetryPolicy};
+use inbox_runtime::Inbox;
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::RetryPolicy;
 use sqlx::{PgPool, Postgres};
 
 use super::handlers::{BURST, CREATE_JOURNAL, Isolation, KINDS, UNFINISHED, message, register};

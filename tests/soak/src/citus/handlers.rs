@@ -2,10 +2,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use inbox_runtime::{
-    Attempt, Envelope, HandlerError, InboxBuilder, Partitions, Place, Retention, State, Tenant, Tx,
-    inbox_handler,
-};
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::extract::{Attempt, Tenant};
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, Place, State, Tx, inbox_handler};
 use serde::{Deserialize, Serialize};
 use sqlx::Postgres;
 

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use inbox_guarantees::citus::{self, Layout};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{Sandbox, TestDatabase as _};
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::testing::TimeLimit;
 use sqlx::{PgPool, Postgres};
 use tokio::sync::watch;

@@ -3,11 +3,11 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::child::die;
-use inbox_runtime::admin::Filter;
-use inbox_runtime::{
-    Admin, AdminError, Batch, HandlerError, Headers, InboxBuilder, PurgePolicy, Retention, Tables,
-    Tx, inbox_handler,
-};
+use inbox_runtime::admin::{Admin, AdminError, Filter};
+use inbox_runtime::config::{PurgePolicy, Retention};
+use inbox_runtime::extract::Headers;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{Batch, HandlerError, InboxBuilder, Tx, inbox_handler};
 use serde::{Deserialize, Serialize};
 use sqlx::{PgPool, Postgres};
 use tokio::time::sleep;

@@ -111,5 +111,5 @@ facade::ignore_messages!(ignored, String, Sqlite, "ignored");
 /// Returns the consumer name of the handler that the facade's macro declared.
 #[must_use]
 pub fn ignored_consumer() -> &'static str {
-    facade::inbox::Handler::spec(&ignored::handler()).consumer
+    facade::inbox::__internal::Handler::spec(&ignored::handler()).consumer
 }

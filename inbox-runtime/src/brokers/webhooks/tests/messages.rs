@@ -5,7 +5,8 @@ use std::io::Read as _;
 
 use axum::Router;
 use axum::routing::MethodFilter;
-use inbox_core::{Envelope, Source as _};
+use inbox_core::Envelope;
+use inbox_core::adapter::Source as _;
 
 use super::support::{mac, post, receive, receive_through};
 use crate::brokers::webhooks::client::{CALLER, PATH};

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use axum::body::to_bytes;
-use inbox_core::{Disposition, Reply, Response};
+use inbox_core::adapter::{Disposition, Reply};
+use inbox_core::handler::Response;
 use tokio::time::sleep;
 
 use super::support::{ack, next, open, post, send, status};

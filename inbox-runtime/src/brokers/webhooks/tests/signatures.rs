@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use inbox_core::{Place, Purpose, Source as _};
+use inbox_core::Place;
+use inbox_core::adapter::{Purpose, Source as _};
 use proptest::prelude::*;
 
 use super::support::{mac, post, receive};

@@ -9,7 +9,8 @@ use axum::response::Response;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
-use inbox_core::{Assignment, Delivery, Disposition, Envelope, Source as _};
+use inbox_core::Envelope;
+use inbox_core::adapter::{Assignment, Delivery, Disposition, Source as _};
 use tokio::task::JoinHandle;
 
 use crate::brokers::webhooks::source::Webhook;

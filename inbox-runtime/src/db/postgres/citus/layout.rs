@@ -1,6 +1,6 @@
 //! Finds out where the inbox's tables are in a cluster, and refuses every layout that is not exactly-once.
 
-use inbox_core::{TableKind, Tables};
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::{PgConnection, Postgres};
 
 use super::objects::{name, written_tables};

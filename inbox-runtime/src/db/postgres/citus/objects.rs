@@ -1,7 +1,7 @@
 //! The functions and the table that the migration adds on Citus. They are named after the table of claims.
 
-use inbox_core::__private::Backend as _;
-use inbox_core::{TableKind, Tables};
+use inbox_core::__internal::Backend as _;
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::Postgres;
 
 use crate::db::driver::dialect::list;

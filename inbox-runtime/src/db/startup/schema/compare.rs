@@ -1,6 +1,6 @@
 //! Reports each difference between a table's actual and required shape as one sentence.
 
-use inbox_core::{TableKind, Tables};
+use inbox_core::schema::{TableKind, Tables};
 
 use super::actual::{Catalog, Column, Index, Table, bare};
 use super::expected::{Content, ExpectedTable, Filled, expected_tables};

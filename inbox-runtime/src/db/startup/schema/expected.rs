@@ -3,7 +3,8 @@
 use Content::{Bytes, Id, Integer, Text, Time};
 use Filled::{Always, ByDefault, Sometimes, WithNow, WithSerial};
 
-use inbox_core::{ConsumerName, MAX_ID_BYTES, TableKind, Tables};
+use inbox_core::__internal::{ConsumerName, MAX_ID_BYTES};
+use inbox_core::schema::{TableKind, Tables};
 
 use crate::db::values::failure_text::FailureText;
 

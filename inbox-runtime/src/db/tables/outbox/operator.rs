@@ -2,7 +2,8 @@
 
 use std::time::SystemTime;
 
-use inbox_core::{Envelope, InvalidDocument};
+use inbox_core::__internal::InvalidDocument;
+use inbox_core::Envelope;
 
 use super::record::unsent;
 use super::rows::{OutboxRows, OutboxState};
@@ -18,7 +19,7 @@ use crate::db::values::tenant::without_tenant;
 ///
 /// ```
 /// # use inbox_runtime::admin::{Filter, OutboxState};
-/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
 /// let page = admin.outbox().list(OutboxState::Dead, &Filter::new()).await?;
 /// for entry in page.entries {
 ///     println!("#{} to {}: {:?}", entry.id, entry.destination, entry.failure);

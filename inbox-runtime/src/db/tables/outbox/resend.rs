@@ -30,7 +30,7 @@ use crate::db::tables::filter::Filter;
 ///
 /// ```
 /// # use inbox_runtime::admin::Filter;
-/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
 /// let report = admin.outbox().count_sent(&Filter::new()).await?;
 /// println!("{} can be resent, {} were erased", report.messages, report.erased);
 /// # Ok(())
@@ -41,7 +41,7 @@ use crate::db::tables::filter::Filter;
 pub struct ResendReport {
     /// The number of messages to send again.
     pub messages: u64,
-    /// The number of selected messages that are left out because they were [erased](crate::Admin::erase).
+    /// The number of selected messages that are left out because they were [erased](crate::admin::Admin::erase).
     pub erased: u64,
     /// The time up to which the purge has deleted sent messages, or `None` if it has not reached the period.
     ///

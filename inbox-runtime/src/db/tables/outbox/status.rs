@@ -37,7 +37,7 @@ pub(crate) struct OutboxStatus {
 /// # Examples
 ///
 /// ```
-/// # async fn example(admin: inbox_runtime::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::AdminError> {
+/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
 /// let size = admin.outbox().size().await?;
 /// println!("{} pending, {:?} behind", size.pending, size.lag);
 /// # Ok(())

@@ -6,8 +6,8 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use inbox_core::__private::deduplication_id;
-use inbox_core::{Envelope, InvalidDocument};
+use inbox_core::__internal::{InvalidDocument, deduplication_id};
+use inbox_core::Envelope;
 
 use super::rows::{OutboxRows, OutboxState};
 use super::status::OutboxPosition;

@@ -2,7 +2,7 @@
 //!
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
-use inbox_core::__private::{StoredId, stored_id};
+use inbox_core::__internal::{StoredId, stored_id};
 
 use super::rows::StoredRows;
 use super::waiting::{IS_WAITING, StoredMessage};

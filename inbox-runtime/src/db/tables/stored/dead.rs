@@ -2,7 +2,7 @@
 //!
 //! Like all other code, this module takes locks in the order claim, dead letter, order lock, row.
 
-use inbox_core::__private::{StoredId, stored_id};
+use inbox_core::__internal::{StoredId, stored_id};
 
 use super::lease::Lease;
 use super::message::StoredKey;

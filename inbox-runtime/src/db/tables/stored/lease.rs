@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use inbox_core::InvalidDocument;
+use inbox_core::__internal::InvalidDocument;
 
 use super::message::StoredKey;
 use super::rows::{BATCH_SIZE, StoredRows};

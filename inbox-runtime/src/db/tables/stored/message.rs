@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use inbox_core::__private::storable_key;
+use inbox_core::__internal::storable_key;
 
 use super::park::WaitingMessage;
 use crate::db::driver::time::microseconds;

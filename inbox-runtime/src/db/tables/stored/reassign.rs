@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::SystemTime;
 
-use inbox_core::__private::StoredId;
+use inbox_core::__internal::StoredId;
 
 use super::rows::StoredRows;
 use super::waiting::IS_WAITING;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use inbox_core::PayloadHash;
+use inbox_core::__internal::PayloadHash;
 
 use super::message::NewMessage;
 use super::park::WaitingMessage;

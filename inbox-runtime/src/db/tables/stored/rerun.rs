@@ -1,6 +1,6 @@
 //! Turns a replayed dead letter into a rerun, and restores a stored message whose rerun was discarded.
 
-use inbox_core::PayloadHash;
+use inbox_core::__internal::PayloadHash;
 
 use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;

@@ -4,7 +4,8 @@ use std::fmt;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use inbox_core::{Envelope, InvalidDocument, MessageId};
+use inbox_core::__internal::InvalidDocument;
+use inbox_core::{Envelope, MessageId};
 
 use super::DeadLetterReason;
 use crate::db::values::row_id::DeadLetterId;

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use inbox_core::__private::StoredId;
+use inbox_core::__internal::StoredId;
 use sha2::{Digest as _, Sha256};
 
 use super::reason::DeadLetterReason;

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{
-    Batch, Envelope, HandlerError, Inbox, MessageId, Retention, Tx, inbox_handler,
-};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::Retention;
+use inbox_runtime::{Batch, Envelope, HandlerError, Inbox, MessageId, Tx, inbox_handler};
 use serde::Deserialize;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Sqlite, SqlitePool};

@@ -5,8 +5,9 @@ use std::time::Duration;
 use inbox_guarantees::redis::{GROUP, TestStream};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{BuilderExt as _, Running, Sandbox, TestDatabase as _, eventually, order};
-use inbox_runtime::Publish as _;
-use inbox_runtime::brokers::{Endpoint, PublishError, Publisher as _, Redis, RedisPublisher};
+use inbox_runtime::brokers::redis::{Redis, RedisPublisher};
+use inbox_runtime::brokers::{Endpoint, PublishError, Publisher as _};
+use inbox_runtime::outbox::Publish as _;
 use sqlx::Sqlite;
 
 use crate::support::{billing, until_billed};

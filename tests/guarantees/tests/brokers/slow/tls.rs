@@ -7,14 +7,17 @@ use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine as _};
 use futures_util::future::join_all;
-use inbox_core::{Publisher, Source};
+use inbox_core::adapter::{Publisher, Source};
 use inbox_guarantees::kafka::TestTopic;
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, environment, eventually, order, sqs};
-use inbox_runtime::brokers::{
-    ConsumerDeclaration, Endpoint, Kafka, Nats, QueueKind, RabbitMq, Redis, Sqs, Tls,
-};
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::nats::{ConsumerDeclaration, Nats};
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::redis::Redis;
+use inbox_runtime::brokers::sqs::Sqs;
+use inbox_runtime::brokers::{Endpoint, Tls};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use sqlx::Sqlite;

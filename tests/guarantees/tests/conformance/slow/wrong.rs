@@ -13,8 +13,9 @@ use inbox_runtime::adapter::{
     Assignment, Capabilities, Deliveries, Delivery, Disposition, QueueDepth, Reply, Settle,
     SettleError, SettleToken, Source, SourceError,
 };
-use inbox_runtime::brokers::{MemoryBroker, MemorySource};
-use inbox_runtime::{BoxError, Envelope, Headers, Place};
+use inbox_runtime::brokers::memory::{MemoryBroker, MemorySource};
+use inbox_runtime::extract::Headers;
+use inbox_runtime::{BoxError, Envelope, Place};
 
 use crate::faults::{FAULT, Fault};
 use crate::webhooks::Webhooks;

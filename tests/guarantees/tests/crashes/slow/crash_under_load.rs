@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use inbox_guarantees::child::{Consumer, Orders};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{Sandbox, TestDatabase, dispatch, environment, on_each_database, order};
-use inbox_runtime::brokers::QueueKind;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
 use sqlx::{MySql, Postgres, Sqlite};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");

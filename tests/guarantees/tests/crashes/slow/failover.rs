@@ -14,10 +14,10 @@ use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, TestDatabase as _,
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::brokers::{PublishError, Publisher};
-use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::config::Durability;
+use inbox_runtime::monitor::{AlertKind, Monitor};
 use inbox_runtime::{
-    Durability, Envelope, Inbox, InboxBuilder, MessageId, Monitor, Outcome, Processor,
-    SourceConfig, Tx, inbox_handler,
+    Envelope, Inbox, InboxBuilder, MessageId, Outcome, Processor, SourceConfig, Tx, inbox_handler,
 };
 use sqlx::Postgres;
 use tokio::net::TcpListener;

@@ -2,7 +2,8 @@
 
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{TestDatabase as _, eventually};
-use inbox_runtime::{Admin, Tables};
+use inbox_runtime::admin::Admin;
+use inbox_runtime::schema::Tables;
 use sqlx::{MySql, MySqlPool};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use inbox_core::Source;
+use inbox_core::adapter::Source;
 use inbox_guarantees::child::{Consumer, Orders};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::outage::{Hosted, OwnDatabase};
@@ -14,11 +14,13 @@ use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually, on_each_database,
     order, workers,
 };
-use inbox_runtime::brokers::{MemoryBroker, QueueKind};
-use inbox_runtime::handler::Handler;
+use inbox_runtime::__internal::Handler;
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
+use inbox_runtime::extract::Attempt;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{
-    Attempt, HandlerError, Inbox, MessageId, Place, SourceConfig, State, Tx, inbox_handler,
+    HandlerError, Inbox, MessageId, Place, SourceConfig, State, Tx, inbox_handler,
 };
 use sqlx::pool::PoolConnection;
 use sqlx::{Executor as _, MySql, PgPool, Postgres, Sqlite};

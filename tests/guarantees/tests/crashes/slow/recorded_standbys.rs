@@ -5,9 +5,12 @@ use std::time::Duration;
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::replication::{Cluster, Replication};
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, eventually, from_orders, order};
-use inbox_runtime::{
-    Admin, Durability, Inbox, MessageId, Monitor, Outcome, Publish as _, Tables, Tx, inbox_handler,
-};
+use inbox_runtime::admin::Admin;
+use inbox_runtime::config::Durability;
+use inbox_runtime::monitor::Monitor;
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::schema::Tables;
+use inbox_runtime::{Inbox, MessageId, Outcome, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const POLL: Duration = Duration::from_millis(50);

@@ -8,10 +8,10 @@ use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, on_each_database, order, workers,
 };
-use inbox_runtime::brokers::QueueKind;
-use inbox_runtime::handler::Handler;
-use inbox_runtime::monitor::{AlertKind, Condition};
-use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, Monitor, Tx, inbox_handler};
+use inbox_runtime::__internal::Handler;
+use inbox_runtime::brokers::rabbitmq::QueueKind;
+use inbox_runtime::monitor::{AlertKind, Condition, Monitor};
+use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, Tx, inbox_handler};
 use sqlx::Pool;
 use tokio::sync::Barrier;
 

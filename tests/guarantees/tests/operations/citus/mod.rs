@@ -12,12 +12,14 @@ use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _,
     environment, eventually, from_orders, order,
 };
-use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::extract::Tenant;
+use inbox_runtime::middleware::{Handled, HandlerCall};
 use inbox_runtime::monitor::{Alert, AlertKind};
+use inbox_runtime::schema::{MigrationError, Tables, migrate_tables, migration_sql};
 use inbox_runtime::{
-    Admin, Envelope, Handled, HandlerCall, HandlerError, InboxBuilder, MessageId, MigrationError,
-    Partitions, Place, Retention, State, Tables, Tenant, Tx, inbox_handler, migrate,
-    migrate_tables, migration_sql,
+    Envelope, HandlerError, InboxBuilder, MessageId, Place, State, Tx, inbox_handler, migrate,
 };
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, Executor as _, PgPool, Postgres, Sqlite};

@@ -5,12 +5,10 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, accept_ids, eventually, from_orders,
     on_database, on_each_database, order,
 };
-use inbox_runtime::admin::ReplayOutcome;
+use inbox_runtime::admin::{AdminError, ReplayOutcome};
+use inbox_runtime::config::Partitions;
 use inbox_runtime::testing::TestInbox;
-use inbox_runtime::{
-    AdminError, HandlerError, MessageId, Outcome, Partitions, SourceConfig, State, Tx,
-    inbox_handler,
-};
+use inbox_runtime::{HandlerError, MessageId, Outcome, SourceConfig, State, Tx, inbox_handler};
 use sqlx::{Executor as _, Postgres};
 
 use super::timeline::{Billing, DAY, HOUR, Timeline, created, with_other_payload};
@@ -438,7 +436,7 @@ async fn late_messages_do_not_open_the_circuit_breaker() {
     let timeline = Timeline::<Postgres>::new(None).await;
     let inbox = timeline.inbox().register(charge::handler());
     let _running = inbox
-        .circuit_breaker(inbox_runtime::CircuitBreaker::default())
+        .circuit_breaker(inbox_runtime::config::CircuitBreaker::default())
         .start()
         .await;
     timeline.expire().await;

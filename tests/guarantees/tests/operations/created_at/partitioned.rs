@@ -12,11 +12,11 @@ use inbox_guarantees::{
 };
 use inbox_runtime::admin::{Filter, Partition, ReplayRequest};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::config::{Partitions, PurgePolicy};
+use inbox_runtime::extract::Attempt;
+use inbox_runtime::handler::Response;
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{
-    Attempt, HandlerError, Outcome, Partitions, PurgePolicy, Response, State, Steps, Tx,
-    inbox_handler,
-};
+use inbox_runtime::{HandlerError, Outcome, State, Steps, Tx, inbox_handler};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Executor as _, PgPool, Postgres};
 use tokio::net::TcpListener;

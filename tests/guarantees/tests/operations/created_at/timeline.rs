@@ -6,10 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, order};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::Filter;
-use inbox_runtime::{
-    Admin, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Partitions, Retention, Tx,
-};
+use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::{Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Tx};
 use sqlx::Pool;
 use tokio::sync::Barrier;
 

@@ -18,9 +18,10 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, Sandbox, TestDatabase, on_each_database_tiered,
 };
-use inbox_runtime::admin::{DeadLetterState, Filter, OutboxState, Period};
+use inbox_runtime::admin::{Admin, DeadLetterState, Filter, OutboxState, Period};
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{Admin, SourceConfig, TableKind, Tables, migrate};
+use inbox_runtime::schema::{TableKind, Tables};
+use inbox_runtime::{SourceConfig, migrate};
 use sha2::{Digest as _, Sha256};
 
 use self::service::{Api, Handlers, Release, messages, queue};

@@ -6,8 +6,9 @@ use std::time::Duration;
 use inbox_guarantees::{BuilderExt as _, Sandbox, from_orders, order};
 use inbox_runtime::adapter::{Assignment, Capabilities, Gap, Source, SourceError};
 use inbox_runtime::admin::{Filter, ReplayRequest};
-use inbox_runtime::brokers::MemorySource;
-use inbox_runtime::{Outcome, Place, Publish as _, SourceConfig};
+use inbox_runtime::brokers::memory::MemorySource;
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::{Outcome, Place, SourceConfig};
 
 use super::service::{self, Api, Handlers, Release, messages, queue};
 

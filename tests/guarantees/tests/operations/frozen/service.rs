@@ -7,11 +7,13 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::MemorySource;
+use inbox_runtime::brokers::memory::MemorySource;
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::handler::Response;
 use inbox_runtime::{
-    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Partitions, Place, Response, Retention,
-    SourceConfig, State, Steps, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Steps, Tx,
+    inbox_handler,
 };
 use tokio::net::TcpListener;
 

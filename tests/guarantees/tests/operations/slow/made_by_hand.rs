@@ -4,8 +4,9 @@ use inbox_guarantees::{
     DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment,
     on_each_database, order, unique,
 };
-use inbox_runtime::brokers::MemoryBroker;
-use inbox_runtime::{BuildError, HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::BuildError;
+use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
