@@ -3,7 +3,9 @@
 use inbox_guarantees::TestDatabase as _;
 use inbox_runtime::brokers::rabbitmq::RabbitMq;
 use inbox_runtime::testing::{TestInbox, TestOutcome};
-use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, SourceConfig, Tx, inbox_handler};
+use inbox_runtime::{
+    Envelope, Inbox, InboxBuilder, Outcome, Place, SourceConfig, Tx, inbox_handler,
+};
 use sqlx::{PgPool, Postgres};
 
 const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/porting.md");
@@ -127,13 +129,13 @@ async fn imported_ids_are_duplicates() {
             .build()
             .await
             .unwrap();
-        for id in ["1", "2"] {
+        for (id, outcome) in [("1", Outcome::Duplicate), ("2", Outcome::Processed)] {
             let event = Envelope::new(format!(r#"{{"courier":7,"job":{id}}}"#))
                 .header("ce-specversion", "1.0")
                 .header("ce-source", "/caf\u{e9}")
                 .header("ce-id", id)
                 .header("x-tenant", "acme");
-            inbox.process(event).await.unwrap();
+            assert_eq!(inbox.process(event).await.unwrap(), outcome, "{expression}");
         }
         let jobs = sandbox.texts("SELECT id::text FROM jobs").await;
         assert_eq!(jobs, ["2"], "{expression}");
