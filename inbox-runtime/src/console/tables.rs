@@ -400,12 +400,12 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
     use DeadLetterReason as R;
     match entry.reason {
         R::InvalidId => {
-            "If the message has an id in another place, fix the handler's `id` option and replay it. Otherwise, \
+            "If the message has an id in another place, pass that to `SourceConfig::id` and replay it. Otherwise, \
              resend the message with an id and discard this dead letter."
         }
         R::UnknownType if entry.message_type.is_none() => {
-            "The source found no message type. The guide's chapter on producers shows where to set it for each \
-             broker. Resend the message with a type, then discard this dead letter."
+            "If the message has a type in another place, pass that to `SourceConfig::message_type` and replay it. \
+             Otherwise, resend the message with a type and discard this dead letter."
         }
         R::UnknownType => "Deploy a handler for this message type, then replay the message.",
         R::Undecodable if entry.consumer.is_none() => {
