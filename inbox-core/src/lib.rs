@@ -56,8 +56,8 @@ pub mod adapter {
 
 /// Parameters and payload formats for handlers, and the errors of reading a message.
 ///
-/// Implement [`Message`](extract::Message) for a custom payload format, or [`FromDelivery`](extract::FromDelivery) for a
-/// custom extractor.
+/// Implement [`Message`](extract::Message) for a custom payload format, or [`FromDelivery`](extract::FromDelivery) for
+/// a custom extractor.
 pub mod extract {
     pub use crate::handler::batch::{Batched, FromBatch};
     #[cfg(feature = "prost")]

@@ -19,7 +19,8 @@ use crate::tables::{TableKind, Tables};
 /// The header that holds the id of the message whose handler published this one.
 pub const CAUSATION_ID: &str = "causation-id";
 
-/// The header that holds the [creation time](crate::outbox::Publishing#creation-times) of a published message, in RFC 3339.
+/// The header that holds the [creation time](crate::outbox::Publishing#creation-times) of a published message, in RFC
+/// 3339.
 ///
 /// A receiver reads it with `created_at = "header:created-at"`.
 pub const CREATED_AT: &str = "created-at";

@@ -29,7 +29,8 @@ impl<Db: Database> Tx<Db> {
     /// Publishes `message` as JSON if this transaction commits.
     ///
     /// Awaiting the returned [`Publishing`] writes the message to the outbox, and the relay sends it after the commit.
-    /// The format of `destination` depends on the relay's [`Publisher`](crate::adapter::Publisher), for example a Kafka topic.
+    /// The format of `destination` depends on the relay's [`Publisher`](crate::adapter::Publisher), for example a Kafka
+    /// topic.
     ///
     /// Published messages inherit the correlation id, `traceparent` and `tracestate` of the message being handled. If
     /// that message has no correlation id, its id is used instead. Its id also becomes the
@@ -286,7 +287,8 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     /// In a handler, this defaults to the tenant of the message being handled. Elsewhere, it defaults to no tenant.
     ///
     /// The tenant is the value of the header in which the handler's inbox reads tenants, or else of
-    /// [`tenant-id`](crate::outbox::TENANT_ID). If the receiver reads another [`header`](Self::header), add that one as well.
+    /// [`tenant-id`](crate::outbox::TENANT_ID). If the receiver reads another [`header`](Self::header), add that one as
+    /// well.
     ///
     /// # Examples
     ///

@@ -50,7 +50,8 @@
 //!   an idempotency key, and send messages with [`Tx::publish`].
 //! - The producer must give each message an id, and reuse that id when it resends the message.
 //! - Ids are remembered for 15 days by default. A later duplicate is processed again.
-//! - A failover can lose an acknowledged message, unless replication is synchronous or you set a [`Durability`](config::Durability).
+//! - A failover can lose an acknowledged message, unless replication is synchronous or you set a
+//!   [`Durability`](config::Durability).
 //!
 //! See [The guarantee](guide::guarantee) for details, and [Stability](guide::stability) for what an upgrade keeps.
 //!

@@ -216,7 +216,8 @@ impl Default for Capabilities {
     }
 }
 
-/// The limits of an inbox, which [`Source::inspect`](crate::adapter::Source::inspect) compares with the broker's settings.
+/// The limits of an inbox, which [`Source::inspect`](crate::adapter::Source::inspect) compares with the broker's
+/// settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerLimits {

@@ -4,9 +4,9 @@ use crate::message::Envelope;
 
 /// Messages that a source can no longer deliver, for example because the broker deleted them before they were read.
 ///
-/// Return it from [`Source::gap`](crate::adapter::Source::gap) or [`Source::skipped`](crate::adapter::Source::skipped). The inbox keeps
-/// consuming, and raises an alert until an operator clears it. Report only gaps that the broker's positions prove. A
-/// jump between two deliveries is no proof, because compaction and filters also cause one.
+/// Return it from [`Source::gap`](crate::adapter::Source::gap) or [`Source::skipped`](crate::adapter::Source::skipped).
+/// The inbox keeps consuming, and raises an alert until an operator clears it. Report only gaps that the broker's
+/// positions prove. A jump between two deliveries is no proof, because compaction and filters also cause one.
 ///
 /// # Examples
 ///

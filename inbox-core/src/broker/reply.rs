@@ -17,8 +17,8 @@ use crate::message::Response;
 ///
 /// An error reply is a nack with a [`Reply`] that gives the reason. Nothing is written to the database for it.
 ///
-/// A source whose peer is a `Sender` or `Client` supports an unlimited [delay](crate::adapter::Capabilities::max_delay) and does
-/// not count nacks.
+/// A source whose peer is a `Sender` or `Client` supports an unlimited [delay](crate::adapter::Capabilities::max_delay)
+/// and does not count nacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Peer {

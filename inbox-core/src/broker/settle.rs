@@ -63,8 +63,8 @@ pub trait Settle: Send + Sync {
 
     /// Returns `true` if this delivery is known to be revoked, even if its assignment is still active.
     ///
-    /// For example, its partition moved to another member of the group, or its [client](crate::adapter::Peer::Client) stopped
-    /// waiting. The inbox calls this before starting a delivery, and neither starts nor settles a revoked one.
+    /// For example, its partition moved to another member of the group, or its [client](crate::adapter::Peer::Client)
+    /// stopped waiting. The inbox calls this before starting a delivery, and neither starts nor settles a revoked one.
     fn is_revoked(&self, token: &SettleToken) -> bool {
         let _ = token;
         self.is_gone()

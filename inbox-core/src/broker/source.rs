@@ -26,10 +26,10 @@ use crate::message::Place;
 /// storing messages and all decisions about them to the inbox. The `inbox-conformance` crate tests an adapter against
 /// a real broker.
 ///
-/// **Never ack automatically.** Only [`Disposition::Ack`](crate::adapter::Disposition::Ack) may remove a message from the
-/// broker, so turn off automatic acks and offset commits. When an assignment is dropped, stopped or lost, its unsettled
-/// messages must be redelivered to the next one, at the latest when their [lease](Capabilities::lease) expires. This
-/// includes messages that the client library buffered but never yielded.
+/// **Never ack automatically.** Only [`Disposition::Ack`](crate::adapter::Disposition::Ack) may remove a message from
+/// the broker, so turn off automatic acks and offset commits. When an assignment is dropped, stopped or lost, its
+/// unsettled messages must be redelivered to the next one, at the latest when their [lease](Capabilities::lease)
+/// expires. This includes messages that the client library buffered but never yielded.
 ///
 /// **Expect explicit nacks.** Many brokers do not redeliver an unacknowledged message while the connection is open. The
 /// runtime therefore acks each delivery, nacks it, or retries it from memory. It nacks only if the broker supports a
@@ -50,8 +50,8 @@ use crate::message::Place;
 /// **Leave reconnecting to the inbox.** When the assignment is lost, [`Deliveries::next`] must return an error, even
 /// if the prefetch limit is reached, and yield nothing afterward. Turn off the client library's automatic recovery, or
 /// report the end of its session. From then on, [`Settle::settle`] returns
-/// [`SettleError::Gone`](crate::adapter::SettleError::Gone) and [`Settle::is_gone`] returns `true`, so that queued deliveries
-/// are not started.
+/// [`SettleError::Gone`](crate::adapter::SettleError::Gone) and [`Settle::is_gone`] returns `true`, so that queued
+/// deliveries are not started.
 ///
 /// **Respect the prefetch limit.** An assignment must never have more than `prefetch` unsettled deliveries, across all
 /// partitions. If the client library fetches more, hold them back. If the broker expects regular polling, keep polling
@@ -256,8 +256,8 @@ impl fmt::Display for Purpose {
 
 /// An open stream of deliveries and the handle that settles them, such as an AMQP channel or a set of partitions.
 ///
-/// Each delivery has a [`SettleToken`](crate::adapter::SettleToken), which the inbox uses to ack or nack it. When an assignment
-/// ends, its tokens are revoked. They cannot be used with another assignment.
+/// Each delivery has a [`SettleToken`](crate::adapter::SettleToken), which the inbox uses to ack or nack it. When an
+/// assignment ends, its tokens are revoked. They cannot be used with another assignment.
 #[non_exhaustive]
 pub struct Assignment {
     /// The stream of deliveries.

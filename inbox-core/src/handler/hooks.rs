@@ -17,9 +17,10 @@ use crate::tx::Tx;
 
 /// Code that runs in the transaction that dead-letters a message, for example to mark an order as failed.
 ///
-/// Write it as an `async fn`, and pass it to [`HandlerFn::dead_letter_hook`](crate::handler::HandlerFn::dead_letter_hook). It
-/// runs for a message that was rejected or ran out of attempts, with the handler's middleware, isolation level and
-/// timeout. It commits once per message, even if a replay fails again.
+/// Write it as an `async fn`, and pass it to
+/// [`HandlerFn::dead_letter_hook`](crate::handler::HandlerFn::dead_letter_hook). It runs for a message that was
+/// rejected or ran out of attempts, with the handler's middleware, isolation level and timeout. It commits once per
+/// message, even if a replay fails again.
 ///
 /// If the hook fails, its changes are rolled back and the dead letter is stored with both errors. An infrastructure
 /// failure, such as a conflict, a database outage or a missing table, is retried instead.
@@ -141,7 +142,8 @@ impl<'a> FailedMessage<'a> {
     }
 }
 
-/// The middleware and the dead-letter hook of one handler, as returned by [`Handler::hooks`](crate::__internal::Handler::hooks).
+/// The middleware and the dead-letter hook of one handler, as returned by
+/// [`Handler::hooks`](crate::__internal::Handler::hooks).
 ///
 /// # Examples
 ///

@@ -171,7 +171,8 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
         self.messages.iter().copied()
     }
 
-    /// Runs an extractor that applies to all messages, such as [`State`](crate::State) or [`Tenant`](crate::extract::Tenant).
+    /// Runs an extractor that applies to all messages, such as [`State`](crate::State) or
+    /// [`Tenant`](crate::extract::Tenant).
     ///
     /// # Errors
     ///
@@ -191,7 +192,8 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
         Ok(T::from_batch(self.messages).map_err(CallError::from)?)
     }
 
-    /// Returns `true` if this call runs the handler's [dead-letter hook](crate::handler::DeadLetterHook) instead of the handler.
+    /// Returns `true` if this call runs the handler's [dead-letter hook](crate::handler::DeadLetterHook) instead of the
+    /// handler.
     #[must_use]
     pub const fn is_dead_letter_hook(&self) -> bool {
         self.is_dead_letter_hook

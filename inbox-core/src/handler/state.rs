@@ -36,7 +36,8 @@ impl Requirements {
         });
     }
 
-    /// Requires the peer of the handler's sources to be a [client](crate::adapter::Peer::Client), which waits for a response.
+    /// Requires the peer of the handler's sources to be a [client](crate::adapter::Peer::Client), which waits for a
+    /// response.
     pub const fn client(&mut self) {
         self.needs_client = true;
     }

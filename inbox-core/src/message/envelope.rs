@@ -37,8 +37,8 @@ pub struct Envelope {
     /// The id by which a broker that deduplicates may drop copies. Without one, a publisher uses the message id.
     ///
     /// The relay derives it from the message's id, tenant, destination and type, and changes it for each resend by an
-    /// operator. Set it yourself if you call a [`Publisher`](crate::adapter::Publisher) with different messages that share an
-    /// id. The inbox neither reads nor stores it.
+    /// operator. Set it yourself if you call a [`Publisher`](crate::adapter::Publisher) with different messages that
+    /// share an id. The inbox neither reads nor stores it.
     pub deduplication_id: Option<String>,
     /// The broker's message type property, such as AMQP's `type`.
     pub message_type: Option<String>,

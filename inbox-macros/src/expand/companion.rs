@@ -40,8 +40,9 @@ pub(crate) fn constructor(name: &Ident) -> Ident {
 
 /// Generates the wrapper that runs one handler.
 ///
-/// It mentions neither the function nor its types. A wrong type is therefore not reported again here, and a handler that
-/// is never registered stays unused. An `allow(dead_code)` is not needed, because the tokens are marked as generated.
+/// It mentions neither the function nor its types. A wrong type is therefore not reported again here, and a handler
+/// that is never registered stays unused. An `allow(dead_code)` is not needed, because the tokens are marked as
+/// generated.
 pub(crate) fn wrapper(name: &Ident, root: &Root) -> TokenStream {
     let place = generated(name);
     let at = root.at(place);

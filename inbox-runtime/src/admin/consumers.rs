@@ -44,7 +44,8 @@ pub struct ConsumerRecord {
     /// The creation time from which messages are claimed in partitions, or `None` if the consumer is not partitioned.
     #[serde(with = "crate::serde_time")]
     pub partitioned_from: Option<SystemTime>,
-    /// A description of the [standbys](crate::config::Durability) that the consumer waits for, or `None` if it needs none.
+    /// A description of the [standbys](crate::config::Durability) that the consumer waits for, or `None` if it needs
+    /// none.
     pub standbys: Option<String>,
     /// When the consumer was paused, according to the database's clock, or `None` if it is not paused.
     #[serde(with = "crate::serde_time")]

@@ -37,7 +37,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
     /// admin.accept_lost_partitions("billing", None, "ada").await?;
     /// # Ok(()) }
     /// ```

@@ -354,9 +354,9 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Lets relays start that know the outbox's broker under another name, for example after its address changed.
     ///
-    /// `name` is the [broker name](inbox_core::adapter::Publisher::broker_name) from the error of `build()`. Earlier names stay
-    /// accepted, so you can roll back. **Any running relay may send any message**, so do not accept the broker of
-    /// another service. Returns `false` if the name was already accepted.
+    /// `name` is the [broker name](inbox_core::adapter::Publisher::broker_name) from the error of `build()`. Earlier
+    /// names stay accepted, so you can roll back. **Any running relay may send any message**, so do not accept the
+    /// broker of another service. Returns `false` if the name was already accepted.
     ///
     /// `by` is the operator's name for the audit log.
     ///

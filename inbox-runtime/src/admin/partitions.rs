@@ -23,7 +23,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
     /// for partition in admin.partitions().await? {
     ///     println!("{}: {} bytes", partition.name, partition.bytes);
     /// }
@@ -50,7 +51,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
     /// admin.create_partitions(std::time::Duration::from_hours(7 * 24), "cron").await?;
     /// # Ok(()) }
     /// ```
@@ -86,13 +88,14 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::NotPartitioned`] unless an inbox has run the consumer with
-    /// [`Retention::partitioned`](crate::config::Retention::partitioned). Also returns an error if the consumer does not
-    /// exist or a statement fails.
+    /// [`Retention::partitioned`](crate::config::Retention::partitioned). Also returns an error if the consumer does
+    /// not exist or a statement fails.
     ///
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
     /// let from = admin.start_partitioning("billing", "ada").await?;
     /// # Ok(()) }
     /// ```

@@ -112,8 +112,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Reads each message's [tenant](crate::guide::tenants) from `place`. By default, messages have no tenant.
     ///
     /// Message ids, ordering keys and idempotency keys then apply within a tenant, and no handler's transaction mixes
-    /// tenants. Handlers can take a [`Tenant`](crate::extract::Tenant), and published messages inherit it. A message without a
-    /// valid tenant is dead-lettered.
+    /// tenants. Handlers can take a [`Tenant`](crate::extract::Tenant), and published messages inherit it. A message
+    /// without a valid tenant is dead-lettered.
     ///
     /// The place is read after the source's transform. A source can [override it](crate::SourceConfig::tenant).
     ///
@@ -657,8 +657,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// Standby durability needs PostgreSQL without Citus, and a role with the privileges of `pg_read_all_stats`. The
     /// standbys are recorded, so the other processes of these consumers and all relays wait for them too, whatever their
-    /// own setting. To require fewer, deploy that and call [`reset_durability`](crate::admin::Admin::reset_durability). See
-    /// [Durability](crate::guide::databases#durability) in the guide.
+    /// own setting. To require fewer, deploy that and call [`reset_durability`](crate::admin::Admin::reset_durability).
+    /// See [Durability](crate::guide::databases#durability) in the guide.
     ///
     /// # Examples
     ///
@@ -825,9 +825,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Sets how much work may wait for a consumer before it is [behind](crate::monitor::AlertKind::Behind).
     ///
     /// The alert appears when the backlog divided by the throughput stays above this time for twelve [report
-    /// intervals](Self::report_interval). It does not affect this process's [health](crate::monitor::Monitor::health). If a
-    /// consumer's processes disagree, the lowest threshold applies. The count of due messages stops at 100,000, so a
-    /// consumer is also behind if that many are due for this long.
+    /// intervals](Self::report_interval). It does not affect this process's [health](crate::monitor::Monitor::health).
+    /// If a consumer's processes disagree, the lowest threshold applies. The count of due messages stops at 100,000, so
+    /// a consumer is also behind if that many are due for this long.
     ///
     /// Defaults to 5 minutes, and must be between 100 milliseconds and 7 days.
     ///
@@ -923,8 +923,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
     /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
     /// are logged as warnings. The database must accept a trial claim, which is rolled back. A valid configuration is
-    /// still rejected if it changes id rules that were used, until an operator [accepts](crate::admin::Admin::accept_ids) the
-    /// change.
+    /// still rejected if it changes id rules that were used, until an operator
+    /// [accepts](crate::admin::Admin::accept_ids) the change.
     ///
     /// # Cancel safety
     ///

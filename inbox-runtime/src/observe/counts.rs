@@ -38,8 +38,8 @@ const SOURCE_IS_OPEN: &str =
 
 /// Counts of message outcomes in this process since the inbox was built.
 ///
-/// Returned by [`Monitor::total`](crate::monitor::Monitor::total) and [`Monitor::consumer`](crate::monitor::Monitor::consumer). A message
-/// that is retried can appear in several counts.
+/// Returned by [`Monitor::total`](crate::monitor::Monitor::total) and
+/// [`Monitor::consumer`](crate::monitor::Monitor::consumer). A message that is retried can appear in several counts.
 ///
 /// # Examples
 ///

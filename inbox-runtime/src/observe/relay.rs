@@ -14,7 +14,8 @@ use crate::wording::count_of;
 /// An outbox lag this long raises an alert.
 const MAX_LAG: Duration = Duration::from_mins(1);
 
-/// The state of an inbox's [relay](crate::InboxBuilder::relay). Returned by [`Monitor::relay`](crate::monitor::Monitor::relay).
+/// The state of an inbox's [relay](crate::InboxBuilder::relay). Returned by
+/// [`Monitor::relay`](crate::monitor::Monitor::relay).
 ///
 /// # Examples
 ///

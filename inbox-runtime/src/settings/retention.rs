@@ -143,7 +143,8 @@ impl Retention {
     /// claims are not partitioned. The [processed](Self::processed) time may span up to 1,000 partitions.
     ///
     /// A new consumer is partitioned immediately, and one that has run before only after
-    /// [`Admin::start_partitioning`](crate::admin::Admin::start_partitioning). It stays partitioned if you remove this setting.
+    /// [`Admin::start_partitioning`](crate::admin::Admin::start_partitioning). It stays partitioned if you remove this
+    /// setting.
     ///
     /// # Examples
     ///

@@ -1,4 +1,5 @@
-//! The places that `id`, `created_at`, `order_by` and `not_before` read. They are written as the core's `Place` displays.
+//! The places that `id`, `created_at`, `order_by` and `not_before` read. They are written as the core's `Place`
+//! displays.
 
 use super::{literal, no_identity};
 use crate::diag::Diagnostic;

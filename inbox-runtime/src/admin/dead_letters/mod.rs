@@ -304,9 +304,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 
     /// Closes a dead letter without running its message, and deletes the payload, the headers and the attempt count.
     ///
-    /// A record with the payload's hash stays for [`Retention::processed`](crate::config::Retention::processed), and holds back
-    /// copies as the open dead letter did. An equal copy is acknowledged and counted as a duplicate. One with another
-    /// payload becomes a `blocked` dead letter. To let a producer send the message again, use [`forget`](Self::forget).
+    /// A record with the payload's hash stays for [`Retention::processed`](crate::config::Retention::processed), and
+    /// holds back copies as the open dead letter did. An equal copy is acknowledged and counted as a duplicate. One
+    /// with another payload becomes a `blocked` dead letter. To let a producer send the message again, use
+    /// [`forget`](Self::forget).
     ///
     /// A replay that is already queued still runs. If the message was blocking an ordering key, the key is unblocked.
     ///

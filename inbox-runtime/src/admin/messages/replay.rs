@@ -47,8 +47,8 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// - **The first run is not undone.** The handler must overwrite or correct its earlier writes. For example, a
     ///   handler that adds to a balance adds the amount again.
-    /// - **The [`IdempotencyKey`](crate::extract::IdempotencyKey) stays the same.** An external service ignores the repeated
-    ///   call only if it still remembers the key. To repeat a call deliberately, rename its step.
+    /// - **The [`IdempotencyKey`](crate::extract::IdempotencyKey) stays the same.** An external service ignores the
+    ///   repeated call only if it still remembers the key. To repeat a call deliberately, rename its step.
     /// - **Published messages get new ids,** so the next service processes them too. Ids that the handler sets itself
     ///   stay the same.
     /// - **Newer messages may already have run,** so a handler that overwrites data should compare versions. Within an

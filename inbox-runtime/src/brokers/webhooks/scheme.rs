@@ -76,8 +76,8 @@ pub trait Scheme: Send + Sync + 'static {
         false
     }
 
-    /// Returns the default for [`Webhook::max_body`](crate::brokers::webhooks::Webhook::max_body), which is 1 MiB unless
-    /// you override it. Return the sender's documented limit, if that is higher.
+    /// Returns the default for [`Webhook::max_body`](crate::brokers::webhooks::Webhook::max_body), which is 1 MiB
+    /// unless you override it. Return the sender's documented limit, if that is higher.
     fn max_body(&self) -> usize {
         MAX_BODY
     }

@@ -29,7 +29,8 @@ const SAMPLE: u64 = 10_000;
 /// # Examples
 ///
 /// ```
-/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
 /// let unfinished = admin.status().await?.unfinished;
 /// println!("{} dead letters, {} waiting", unfinished.dead_letters, unfinished.waiting);
 /// # Ok(())

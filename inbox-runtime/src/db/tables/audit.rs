@@ -15,7 +15,8 @@ const RETENTION: Duration = Duration::from_hours(90 * 24);
 /// # Examples
 ///
 /// ```
-/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
 /// for entry in admin.audit_log(20).await? {
 ///     println!("{}: {}", entry.by, entry.action);
 /// }

@@ -211,8 +211,9 @@ impl Filter {
     /// Selects the messages with one of these ids, in every tenant unless you also set [`tenant`](Self::tenant).
     ///
     /// You can omit an id's [scope](crate::SourceConfig::id_scope), as in `evt_1` for `stripe/evt_1`.
-    /// [`Admin::find`](crate::admin::Admin::find) then searches every scope. Other methods prefer a message with exactly that
-    /// id, and otherwise return [an error](crate::admin::AdminError::AmbiguousId) if the id exists in several scopes.
+    /// [`Admin::find`](crate::admin::Admin::find) then searches every scope. Other methods prefer a message with
+    /// exactly that id, and otherwise return [an error](crate::admin::AdminError::AmbiguousId) if the id exists in
+    /// several scopes.
     ///
     /// An empty list selects nothing. Up to 500 ids are looked up by index, and a database may reject more than 30,000.
     ///
@@ -282,14 +283,15 @@ impl Filter {
 
     /// Excludes messages that failed or were processed after `time`, by the database's clock.
     ///
-    /// Pass [`Admin::now`](crate::admin::Admin::now) before you show a count and ask for confirmation. The action then leaves
-    /// newer entries alone.
+    /// Pass [`Admin::now`](crate::admin::Admin::now) before you show a count and ask for confirmation. The action then
+    /// leaves newer entries alone.
     ///
     /// # Examples
     ///
     /// ```
     /// # use inbox_runtime::admin::Filter;
-    /// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
     /// let filter = Filter::new().consumer("billing").as_of(admin.now().await?);
     /// # Ok(())
     /// # }

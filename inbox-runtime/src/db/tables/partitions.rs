@@ -16,7 +16,8 @@ use super::consumers::ConsumerRow;
 use crate::db::driver::time::seconds;
 use crate::db::values::periods::Periods;
 
-/// A table with one consumer's claims for one period. Returned by [`Admin::partitions`](crate::admin::Admin::partitions).
+/// A table with one consumer's claims for one period. Returned by
+/// [`Admin::partitions`](crate::admin::Admin::partitions).
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct Partition {

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// A problem that needs attention, identified by its kind and subject.
 ///
-/// [`Health`](crate::monitor::Health) lists the alerts of one process. [`Admin::status`](crate::admin::Admin::status) lists
-/// those of all processes, and those that it finds in the tables. An alert displays as its processes, if it has any,
-/// followed by its detail.
+/// [`Health`](crate::monitor::Health) lists the alerts of one process. [`Admin::status`](crate::admin::Admin::status)
+/// lists those of all processes, and those that it finds in the tables. An alert displays as its processes, if it has
+/// any, followed by its detail.
 ///
 /// # Examples
 ///
@@ -94,7 +94,8 @@ pub enum AlertKind {
     SourceDown,
     /// An ordered source is [held](crate::SourceConfig::max_hold) by a message whose transform keeps failing.
     SourceHeld,
-    /// A source reported a [gap](crate::adapter::Gap), and no operator has [cleared](crate::admin::Admin::clear_missed) it.
+    /// A source reported a [gap](crate::adapter::Gap), and no operator has [cleared](crate::admin::Admin::clear_missed)
+    /// it.
     MessagesMissed,
     /// The [circuit breaker](crate::config::CircuitBreaker) of a handler or a source is open.
     BreakerOpen,

@@ -19,7 +19,8 @@ use crate::db::values::tenant::without_tenant;
 ///
 /// ```
 /// # use inbox_runtime::admin::{Filter, OutboxState};
-/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
 /// let page = admin.outbox().list(OutboxState::Dead, &Filter::new()).await?;
 /// for entry in page.entries {
 ///     println!("#{} to {}: {:?}", entry.id, entry.destination, entry.failure);

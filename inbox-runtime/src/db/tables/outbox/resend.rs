@@ -30,7 +30,8 @@ use crate::db::tables::filter::Filter;
 ///
 /// ```
 /// # use inbox_runtime::admin::Filter;
-/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
 /// let report = admin.outbox().count_sent(&Filter::new()).await?;
 /// println!("{} can be resent, {} were erased", report.messages, report.erased);
 /// # Ok(())

@@ -16,7 +16,8 @@ pub(in crate::db) const RELAY_LOCK: &str = "relay";
 ///
 /// ```
 /// # use inbox_runtime::admin::{Filter, OutboxState};
-/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
 /// let waiting = admin.outbox().list(OutboxState::Waiting, &Filter::new()).await?;
 /// # Ok(())
 /// # }

@@ -37,7 +37,8 @@ pub(crate) struct OutboxStatus {
 /// # Examples
 ///
 /// ```
-/// # async fn example(admin: inbox_runtime::admin::Admin<sqlx::Postgres>) -> Result<(), inbox_runtime::admin::AdminError> {
+/// # use inbox_runtime::admin::{Admin, AdminError};
+/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
 /// let size = admin.outbox().size().await?;
 /// println!("{} pending, {:?} behind", size.pending, size.lag);
 /// # Ok(())

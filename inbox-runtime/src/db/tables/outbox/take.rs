@@ -134,8 +134,8 @@ impl Round {
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// Reads the oldest pending messages and, if `with_due` is set, the scheduled and failed ones that are due. For each
-    /// ordering key, it returns the next messages in order. Resent messages come last.
+    /// Reads the oldest pending messages and, if `with_due` is set, the scheduled and failed ones that are due. For
+    /// each ordering key, it returns the next messages in order. Resent messages come last.
     ///
     /// Due messages for the `skipped` destinations are not read. New ones are, because they must block their keys.
     pub(crate) async fn take(

@@ -1,8 +1,8 @@
 //! Every later version must process the rows that version 0.1 left in its tables.
 //!
-//! The folder `v0.1` has those rows for each database, as [`record`] made the library write them. **Once 0.1 is released,
-//! those files and the results that this test expects must never change.** Until then, record them again after a change
-//! to the first migration or to a stored format:
+//! The folder `v0.1` has those rows for each database, as [`record`] made the library write them. **Once 0.1 is
+//! released, those files and the results that this test expects must never change.** Until then, record them again
+//! after a change to the first migration or to a stored format:
 //!
 //! ```sh
 //! INBOX_RECORD_ROWS=1 tests/run --test operations frozen::
