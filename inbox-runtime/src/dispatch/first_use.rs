@@ -61,10 +61,8 @@ impl<Db: InboxDatabase> FirstUse<Db> {
             }
             let change = self.write(cx).await?;
             self.is_recorded.store(change.is_none(), Release);
-            Ok(change)
+            Ok::<_, sqlx::Error>(change)
         };
-        let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
-        let recording = with_timeout(limit, "writing the consumer record", recording);
         let problem = match cx.unless_stopped(Box::pin(recording)).await {
             None => return false,
             Some(Ok(None)) => {
@@ -75,7 +73,6 @@ impl<Db: InboxDatabase> FirstUse<Db> {
                 format!("another version has replaced them, so stop this process; {change}")
             }
             Some(Err(error)) => match Db::classify(&error) {
-                ErrorClass::Transient => return false,
                 ErrorClass::Outage | ErrorClass::Connection => {
                     cx.monitor.database().record_down(&error);
                     return false;
@@ -94,19 +91,31 @@ impl<Db: InboxDatabase> FirstUse<Db> {
 
     /// Returns the change instead, if the rules were replaced.
     async fn write(&self, cx: &Context<Db>) -> sqlx::Result<Option<IdChange>> {
+        // Another process may have been first. Its handlers can hold shared locks on the record for a long time.
+        let records = cx.consumer_records().await?;
+        let is_done = |row: &ConsumerRow| {
+            row.name == self.consumer && !row.is_unused() && row.has_id_rules(&self.rules)
+        };
+        if records.iter().any(is_done) {
+            return Ok(None);
+        }
         let _turn = cx.write_permit().await;
         let mut session = cx.open_session().await?;
-        session.begin(&cx.begin).await?;
-        let mut row = session.consumers().locked(&self.consumer).await?;
-        let change = row.id_change(&self.rules);
-        if change.is_none() {
-            row.add_id_rules(&self.rules);
-            row.set_unused(false);
-            session.consumers().update(&row).await?;
-        }
-        session.commit().await?;
-        session.release().await;
-        Ok(change)
+        let writing = async {
+            session.begin(&cx.begin).await?;
+            let mut row = session.consumers().locked(&self.consumer).await?;
+            let change = row.id_change(&self.rules);
+            if change.is_none() {
+                row.add_id_rules(&self.rules);
+                row.set_unused(false);
+                session.consumers().update(&row).await?;
+            }
+            session.commit().await?;
+            session.release().await;
+            Ok(change)
+        };
+        let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
+        with_timeout(limit, "writing the consumer record", writing).await
     }
 
     fn held(&self) -> MutexGuard<'_, Vec<Job<Db>>> {
@@ -138,6 +147,10 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             return self.submit(job);
         }
         let mut held = first_use.held();
+        // The held jobs may have been released during the wait for the lock. Later jobs would overtake this one.
+        if first_use.is_open.load(Acquire) {
+            return self.submit(job);
+        }
         if held.is_empty() {
             // The prefetch bounds the jobs, and the shutdown waits for their slots.
             tokio::spawn(Arc::clone(self).release(lane));

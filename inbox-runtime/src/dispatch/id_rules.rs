@@ -93,6 +93,20 @@ impl ConsumerRow {
         self.routing_entries().is_some_and(|rules| rules.is_empty())
     }
 
+    /// Returns `true` if all of these rules have started.
+    pub(super) fn has_id_rules(&self, rules: &Rules) -> bool {
+        self.routing_entries()
+            .is_some_and(|recorded| recorded.is_superset(rules))
+    }
+
+    /// Returns `true` if the recorded rules are unused, and `configured` has all of their sources. A source that it
+    /// lacks may belong to another process of the consumer, which would be left unable to claim.
+    pub(crate) fn is_replaceable_by(&self, configured: &Rules) -> bool {
+        let has_source = |old: &RoutingEntry| configured.iter().any(|new| same_source(new, old));
+        let recorded = self.routing_entries().unwrap_or_default();
+        self.is_unused() && recorded.iter().all(has_source)
+    }
+
     /// Returns `true` if no process has identified a message for this consumer.
     pub(crate) fn is_unused(&self) -> bool {
         self.items().is_some_and(|items| items.contains(&unused()))
@@ -184,6 +198,13 @@ fn type_of(entry: &RoutingEntry) -> Option<&str> {
 }
 
 impl IdChange {
+    /// Returns `true` if every message keeps its id, and only the place of its creation time changes.
+    pub(crate) fn is_only_of_time(&self) -> bool {
+        let untimed =
+            |rules: &Rules| Rules::from_iter(rules.iter().map(RoutingEntry::without_time));
+        untimed(&self.recorded) == untimed(&self.configured)
+    }
+
     /// Names the settings that would keep the recorded ids, if they may have been defaults that nobody wrote down.
     fn remedies(&self) -> BTreeSet<String> {
         let mut remedies = BTreeSet::new();

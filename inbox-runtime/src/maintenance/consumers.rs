@@ -12,8 +12,8 @@ use super::{local, partitions};
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{
-    ConsumerRow, Destinations, InboxDatabase, Owner, RecordedRetention, ReportRows, Standbys,
-    period_start,
+    ConsumerRow, DeadLetterReason, Destinations, Filter, InboxDatabase, Owner, RecordedRetention,
+    ReportRows, Standbys, period_start,
 };
 use crate::dispatch::IdChange;
 use crate::observe::{AlertKind, Monitor, Subject};
@@ -151,7 +151,8 @@ impl ConsumerRecords {
         Ok(rows)
     }
 
-    /// Replaces the changed id rules, if all of them are unused and no running process has reported them.
+    /// Removes the changed id rules, if all of them are unused and no running process has reported them. The consumer
+    /// then starts like a new one.
     ///
     /// The reports only keep a deploy from stopping the version that is running. Safety does not depend on them,
     /// because a process checks its rules again before their first use.
@@ -165,7 +166,10 @@ impl ConsumerRecords {
             Some((row, declared, row.id_change(&declared.id_rules)?))
         });
         let mut changed = Vec::from_iter(changed);
-        if changed.iter().any(|(row, ..)| !row.is_unused()) {
+        let is_replaceable = |(row, declared, _): &(&ConsumerRow, &Declared, _)| {
+            row.is_replaceable_by(&declared.id_rules)
+        };
+        if !changed.iter().all(is_replaceable) {
             return Ok(());
         }
         let running = running_processes(cx).await?;
@@ -185,16 +189,21 @@ impl ConsumerRecords {
         let mut session = cx.open_session().await?;
         let replacing = async {
             session.begin(&cx.begin).await?;
-            let mut table = session.consumers();
             let mut replaced = Vec::new();
-            for (row, declared, _) in &changed {
-                let mut row = table.locked(&row.name).await?;
+            for (row, _, change) in &changed {
+                let mut row = session.consumers().locked(&row.name).await?;
                 // Claims can also be imported.
-                let has_claims =
-                    row.watermark.is_some() || table.newest_claim(&row.name).await?.is_some();
-                if row.is_unused() && !has_claims {
+                let has_claims = row.watermark.is_some()
+                    || session.consumers().newest_claim(&row.name).await?.is_some();
+                // A forced replay would claim such a dead letter under the id that the old rules gave it.
+                let untimed = Filter::new()
+                    .consumer(&row.name)
+                    .reason(DeadLetterReason::InvalidCreatedAt);
+                let has_old_ids =
+                    !change.is_only_of_time() && session.dead_letters().count(&untimed).await? > 0;
+                if row.is_unused() && !has_claims && !has_old_ids {
                     row.clear_id_rules();
-                    table.update(&declared.merged_into(&row)).await?;
+                    session.consumers().update(&row).await?;
                     replaced.push(row.name);
                 }
             }

@@ -7,6 +7,7 @@ use inbox_guarantees::{
     from_orders, on_each_database, order,
 };
 use inbox_runtime::admin::Filter;
+use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, SourceConfig, Tx,
     inbox_handler,
@@ -79,6 +80,48 @@ async fn an_unroutable_message_reports_all_its_problems_and_only_the_names_that_
         .causes(&Filter::new().all_consumers())
         .await;
     assert_eq!(causes.unwrap().len(), 1, "names are not part of a cause");
+}
+
+#[inbox_handler(consumer = "billing", created_at = "header:x-a")]
+async fn timed_by_a(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[inbox_handler(consumer = "billing", created_at = "header:x-b")]
+async fn timed_by_b(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+/// The first process has not reported yet, and an inbox that only serves `process` never does.
+#[tokio::test]
+async fn the_unused_rules_of_another_source_are_not_replaced() {
+    let sandbox = Sqlite::fresh(6).await;
+    let build = |source, id| {
+        let config = SourceConfig::without_broker().id(Place::header(id));
+        let builder = Inbox::builder(sandbox.pool.clone()).source(source, config);
+        builder.register(timed_by_a::handler()).build()
+    };
+    let _api = build("api", "x-id").await.unwrap();
+    let refused = build("queue", "x-other").await.unwrap_err().to_string();
+    assert!(refused.contains("accept-ids"), "{refused}");
+}
+
+/// A forced replay would claim the old id, and a redelivery the new one.
+#[tokio::test]
+async fn a_dead_letter_with_an_id_lets_only_the_creation_time_change() {
+    let sandbox = Sqlite::fresh(6).await;
+    let build = |id, handler: HandlerFn<Sqlite>| {
+        let config = SourceConfig::without_broker().id(Place::header(id));
+        let builder = Inbox::builder(sandbox.pool.clone()).source("orders", config);
+        builder.register(handler).build()
+    };
+    let first = build("x-id", timed_by_a::handler()).await.unwrap();
+    let outcome = first.process(from_orders(foreign("m-1"))).await;
+    assert!(matches!(outcome, Ok(Outcome::Unroutable(_))), "{outcome:?}");
+
+    let refused = build("x-other", timed_by_b::handler()).await.unwrap_err();
+    assert!(refused.to_string().contains("accept-ids"), "{refused}");
+    build("x-id", timed_by_b::handler()).await.unwrap();
 }
 
 on_each_database!(
