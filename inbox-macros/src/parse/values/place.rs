@@ -141,7 +141,7 @@ fn split(parts: &str) -> impl Iterator<Item = &str> {
 fn no_id(text: &LitStr, name: &str, why: &str) -> Diagnostic {
     let headline = format!("`{}` cannot identify a message: {why}", name.escape_debug());
     Diagnostic::new(text, headline)
-        .help(r#"use an id set by the producer, e.g. `id = "message_id"`"#)
+        .help(r#"use an id set by the producer, e.g. `id = "message_id"`; if it sets none, read about `Place::BrokerId`"#)
 }
 
 fn no_time(text: &LitStr, name: &str, why: &str) -> Diagnostic {
