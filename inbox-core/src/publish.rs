@@ -293,7 +293,8 @@ impl<'t, Db: Database> Publishing<'t, Db> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, tenant: inbox_core::extract::Tenant) -> sqlx::Result<()> {
+    /// # use inbox_core::{Tx, extract::Tenant};
+    /// # async fn example(tx: &mut Tx<sqlx::Postgres>, tenant: Tenant) -> sqlx::Result<()> {
     /// tx.publish("shipments", &1001).id("order-1001-shipped").tenant(&tenant).await?;
     /// # Ok(()) }
     /// ```

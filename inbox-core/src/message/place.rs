@@ -66,6 +66,9 @@ pub enum Place {
     /// | Redis Streams | `stream:entry-id` |
     /// | SQS | The `MessageId` |
     ///
+    /// Two brokers can give different messages the same identity, so each needs its own id scope. A recreated Redis
+    /// stream repeats identities if its producer chooses the entry ids.
+    ///
     /// `build()` rejects it for RabbitMQ, webhooks, schedules and local sources, which have no such identity.
     BrokerId,
     /// The `time` attribute of a CloudEvent, in binary or structured mode. It can only be a creation time.

@@ -214,7 +214,7 @@ impl Webhook {
     /// ```
     /// # use std::time::Duration;
     /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
-    /// let webhook = webhook.max_buffered(16 * 1024 * 1024);
+    /// let webhook = webhook.max_buffered(128 * 1024 * 1024);
     /// # }
     /// ```
     #[must_use]
