@@ -27,11 +27,14 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         dispatcher: &Arc<Dispatcher<Db>>,
         routes: impl Iterator<Item = &'r Route<Db>>,
     ) -> Self {
-        // A row can wait for any delay, and its nacks are not counted.
-        let capabilities = Capabilities::new()
-            .max_delay(Duration::MAX)
-            .counts_nacks(false);
-        let routes = routes.map(|route| Arc::new(route.with(capabilities.clone())));
+        let routes = routes.map(|route| {
+            // A row can wait for any delay, and its nacks are not counted. It keeps the ordering key of its source.
+            let capabilities = Capabilities::new()
+                .max_delay(Duration::MAX)
+                .counts_nacks(false)
+                .orders_by_key(route.capabilities.orders_by_key);
+            Arc::new(route.with(capabilities))
+        });
         Self {
             intakes: routes
                 .map(|route| (route.source.clone(), Intake::new(dispatcher, route)))

@@ -6,6 +6,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill, eventually,
     from_orders, on_each_database, order,
 };
+use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{
@@ -14,10 +15,10 @@ use inbox_runtime::{
 };
 use sqlx::Sqlite;
 
-fn foreign(id: &'static str) -> Envelope {
+fn foreign(id: &str) -> Envelope {
     Envelope::new(order("").payload)
         .header("x-event", "OrderPlaced")
-        .header("x-id", id)
+        .header("x-id", id.to_owned())
 }
 
 async fn until_replaced(running: &Running) {
@@ -180,6 +181,32 @@ on_each_database!(
         sandbox.run("DELETE FROM inbox_processed_messages").await;
         let refused = wrong().build().await.unwrap_err().to_string();
         assert!(refused.contains("accept-ids"), "{refused}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn replayed_dead_letters_keep_the_order_of_their_sources_key() {
+        let sandbox = Db::fresh(10).await;
+        let ids = Vec::from_iter((1..=30).map(|n| format!("m-{n}")));
+        let running = reading(&sandbox, Place::IdProperty).start().await;
+        for id in &ids {
+            sandbox.deliver(foreign(id).key("acc-1")).await;
+        }
+        running.stop().await;
+        let (letters, all) = (
+            sandbox.admin().await.dead_letters(),
+            Filter::new().all_consumers(),
+        );
+        letters.replay_all(&all, "ada", drop).await.unwrap();
+
+        let by_key = Capabilities::new().orders_by_key(true);
+        let source = SourceConfig::new(sandbox.broker.queue("orders").with_capabilities(by_key));
+        let source = source
+            .id(Place::header("x-id"))
+            .message_type(Place::header("x-event"));
+        let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source);
+        let _running = inbox.register(charge::handler()).fast_polls().start().await;
+        sandbox.until_count(30, "ledger").await;
+        assert_eq!(sandbox.ledger().await, ids);
     }
 
     #[tokio::test(flavor = "multi_thread")]
