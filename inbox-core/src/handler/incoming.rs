@@ -30,7 +30,7 @@ impl<'a> Incoming<'a> {
     /// # Examples
     ///
     /// ```
-    /// # use inbox_core::extract::{Attempt, Incoming};
+    /// # use inbox_core::extract::{Attempt, FromDelivery, Incoming};
     /// # use inbox_core::*;
     /// let (envelope, id) = (Envelope::new("{}"), MessageId::new("order-17")?);
     /// let incoming = Incoming::for_test(&envelope, &id);

@@ -356,7 +356,9 @@ impl fmt::Display for Location<'_> {
             Self::Header(name) => write!(f, "the header `{name}`"),
             Self::Payload(pointer) => write!(f, "`{pointer}` in the payload"),
             Self::PayloadHash => f.write_str("the hash of the payload"),
-            Self::BrokerId => f.write_str("`Envelope::broker_id`"),
+            Self::BrokerId => f.write_str(
+                "the broker id, which a test or your own loop sets with `Envelope::broker_id(..)`",
+            ),
         }
     }
 }

@@ -398,10 +398,8 @@ impl Source for KafkaSource {
     fn queue_name(&self) -> Option<String> {
         let cluster = self.cluster.locator.broker_name(self.system());
         let (_, group) = self.setting(&["group.id"])?;
-        Some(format!(
-            "the topics {:?} in the group `{group}` on {cluster}",
-            self.topics
-        ))
+        let topics = Vec::from_iter(self.topics.iter().map(String::as_str)).join("`, `");
+        Some(format!("`{topics}` in the group `{group}` on {cluster}"))
     }
 
     fn reservations(&self) -> Vec<Reservation> {
