@@ -443,7 +443,10 @@ impl Source for RabbitMqSource {
         }
         let connection = self.broker.connect().await?;
         let queue = self.read_settings(&connection).await?;
-        if let Some(declaration) = &self.declaration {
+        // Matching the declaration to a queue that cannot be used would not help.
+        if let Some(declaration) = &self.declaration
+            && queue.problem().is_none()
+        {
             let rejection = queue.rejection.as_ref();
             broker_info.problems = declaration
                 .conflicts(&connection, &self.queue, rejection)
