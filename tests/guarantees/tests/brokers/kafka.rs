@@ -1154,6 +1154,8 @@ async fn equal_records_without_an_id_take_effect_once_each_from_the_second_start
         .await
         .unwrap();
     sandbox.until_count(3, "ledger").await;
+    // A member that stops while it is joining stays in the group, whose offsets can then not be reset.
+    topic.until_members(1).await;
     running.stop().await;
 
     topic.set_back().await;
