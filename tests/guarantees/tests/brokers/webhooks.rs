@@ -100,6 +100,7 @@ impl Site {
 
     async fn on(pool: PgPool) -> Self {
         let eu = Webhook::new("/eu", GitHub::new(SECRET))
+            .max_body(1 << 20)
             .body_timeout(Duration::MAX)
             .deadline(Duration::from_mins(5));
         let us = Webhook::new("/us", GitHub::new(SECRET)).deadline(Duration::from_secs(1));
