@@ -501,9 +501,13 @@ impl Service {
     }
 
     fn rewind(&mut self, first: usize) {
+        let always_finds_row = self.is_stored(self.queue.version) || self.has_hook;
         for number in first..self.messages.len() {
             let message = &self.messages[number];
-            if self.queue.carries(message.topic) && self.is_covered(message) {
+            // These copies share transactions. One that runs again alone finds its waiting original, while one that
+            // runs only once overtakes it. Either result is correct, so only `Duplicate` sends such a copy.
+            let is_certain = always_finds_row || !message.state.is_waiting();
+            if self.queue.carries(message.topic) && self.is_covered(message) && is_certain {
                 self.events.rewound.push(number);
                 self.receive(number, false);
             }
