@@ -461,8 +461,8 @@ impl Service {
             self.events
                 .ordered_effects
                 .extend(is_ordered.then_some(number));
-            // A stored row ends with the commit, and a parked row with the ack.
-            let is_parked = !is_ordered && !self.is_stored(self.running[0]);
+            // A stored row ends with the commit, and a parked row with the ack. A rerun makes any row a stored one.
+            let is_parked = !is_ordered && !is_rerunning && !self.is_stored(self.running[0]);
             (self.crashes(number, FailPoint::AfterCommit) && is_parked).then_some(Row::Leased)
         } else {
             Some(Row::Leased)
