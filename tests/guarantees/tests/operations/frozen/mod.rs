@@ -27,7 +27,7 @@ use sha2::{Digest as _, Sha256};
 use self::service::{Api, Handlers, Release, messages, queue};
 
 /// Everything that the new release must do, once each. The ids and the key were computed without the library.
-const LEDGER: [&str; 15] = [
+const LEDGER: [&str; 20] = [
     "billing delayed-1",                         // parked
     "billing eu/rejected-1 of acme",             // a dead letter with a scope and a tenant
     "billing unknown-1",                         // a dead letter without a consumer
@@ -36,11 +36,16 @@ const LEDGER: [&str; 15] = [
     "books delayed-2",                           // stored, and waiting for a retry
     "books local/local-1",                       // in the outbox, for a local destination
     "books rejected-2",                          // a stored dead letter
+    "customs leased-1",                          // leased, and so is its step
     "imports wrapped/wrapped:0:7",               // parked with only the id of its broker
     "sent 571cf25a-e322-832d-93f6-19b321b2819e", // in the outbox
     "sent 64b437d8-4cc2-836b-b886-a1d739b49031", // derived from delayed-1
     "sent 228de683-6810-87a2-95ef-0eaa591593b0", // derived from eu/rejected-1
     "sent 58c4f0c4-d678-8f4e-a74f-66d31d192904", // derived from the rerun
+    "sent a7dc33d7-1580-8c0d-82fd-ecc7903c09ed", // in a resend
+    "sent behind-1",                             // behind a dead letter in the outbox
+    "sent invalid-1",                            // a dead letter in the outbox
+    "sent unroutable-1",                         // in the outbox, and waiting for a retry
     "sent published-1",                          // in the outbox, with a delay
     "shipping with the Old label and the key 30ed5ed9e3bbd50d2a34cdb9d712e13fb073bac327ed972f77cf4f6dbb1203af",
 ];
@@ -116,8 +121,8 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
     assert_eq!(status.alerts.subjects(AlertKind::Paused), ["books"]);
     assert!(!status.processes.is_empty());
     admin.history("billing", Period::Day).await.unwrap();
-    assert_eq!(admin.consumers().await.unwrap().len(), 6);
-    assert_eq!(admin.audit_log(100).await.unwrap().len(), 5);
+    assert_eq!(admin.consumers().await.unwrap().len(), 7);
+    assert_eq!(admin.audit_log(100).await.unwrap().len(), 6);
 
     let (all, stored) = (Filter::new(), admin.messages());
     let letters = admin.dead_letters();
@@ -144,7 +149,13 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
     let envelope = stored.get(parked.id).await.unwrap().envelope;
     assert_eq!(envelope, service::with_every_property("delayed-1"));
 
-    for (state, count) in [(OutboxState::Pending, 2), (OutboxState::Scheduled, 1)] {
+    for (state, count) in [
+        (OutboxState::Pending, 2),
+        (OutboxState::Scheduled, 1),
+        (OutboxState::Waiting, 2),
+        (OutboxState::Dead, 1),
+        (OutboxState::Resending, 1),
+    ] {
         let unsent = admin.outbox().list(state, &all).await.unwrap();
         assert_eq!(unsent.entries.len(), count, "{state:?}");
     }
@@ -170,6 +181,7 @@ async fn upgrade_and_process<Db: Handlers>() {
     let all = Filter::new().all_consumers();
     admin.resume("books", "bob").await.unwrap();
     admin.messages().retry_now(&all, "bob", drop).await.unwrap();
+    admin.outbox().retry_all("bob").await.unwrap();
     let letters = admin.dead_letters();
     for entry in letters.list(&all).await.unwrap().entries {
         match &*entry.reason.to_string() {
@@ -211,7 +223,7 @@ on_each_database_tiered!(
     async fn the_rows_of_version_0_1_are_processed_after_an_upgrade() {
         if std::env::var_os("INBOX_RECORD_ROWS").is_some() {
             let (sandbox, now) = (Db::fresh(10).await, service::seconds_since_1970());
-            record::run_old_release(&sandbox, now).await;
+            let _hanging = record::run_old_release(&sandbox, now).await;
             Fixture::of::<Db>().write(now, &dump::dump(&sandbox).await);
         }
         upgrade_and_process::<Db>().await;

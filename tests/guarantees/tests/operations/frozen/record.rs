@@ -3,12 +3,13 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use inbox_guarantees::{BuilderExt as _, Sandbox, from_orders, order};
+use inbox_guarantees::{BuilderExt as _, Running, Sandbox, from_orders, order};
 use inbox_runtime::adapter::{Assignment, Capabilities, Gap, Source, SourceError};
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::brokers::memory::MemorySource;
+use inbox_runtime::config::Retention;
 use inbox_runtime::outbox::Publish as _;
-use inbox_runtime::{Outcome, Place, SourceConfig};
+use inbox_runtime::{Inbox, Outcome, Place, SourceConfig};
 
 use super::service::{self, Api, Handlers, Release, messages, queue};
 
@@ -38,7 +39,8 @@ impl Source for WithGap {
     }
 }
 
-pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u64) {
+/// Returns a process that hangs in an external call. While it runs, its rows are those that a crash would leave.
+pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u64) -> Running {
     // Every recording then has the same derived ids.
     sandbox
         .run("UPDATE inbox_namespace SET namespace = 'frozen'")
@@ -57,6 +59,12 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     for (queue, message) in messages(now) {
         sandbox.broker.publish(queue, message);
     }
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    for (id, key) in [("invalid-1", "f"), ("behind-1", "f"), ("unroutable-1", "g")] {
+        let message = tx.publish_bytes("charges", order("").payload);
+        message.id(id).key(key).await.unwrap();
+    }
+    tx.commit().await.unwrap();
     for (count, rows) in [
         (5, "inbox_dead_letters"),
         (
@@ -64,6 +72,8 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
             "inbox_messages WHERE status = 'pending' AND last_error IS NOT NULL",
         ),
         (3, "inbox_outbox WHERE status = 'sent'"),
+        (1, "inbox_outbox WHERE status = 'dead'"),
+        (2, "inbox_outbox WHERE status = 'waiting'"),
         (1, "inbox_messages WHERE status = 'waiting'"),
         (1, "ledger WHERE msg_id LIKE 'archive%'"),
         (3, "inbox_reports WHERE kind = 'gap'"),
@@ -99,4 +109,18 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     let booked = Filter::new().consumer("books").message_ids(["booked-1"]);
     stored.replay(&booked, rerun, drop).await.unwrap();
     admin.pause("books", "ada").await.unwrap();
+    let of_acme = Filter::new().tenant("acme");
+    admin.outbox().resend(&of_acme, "ada", drop).await.unwrap();
+
+    let builder = Inbox::builder(sandbox.pool.clone())
+        .source("orders", queue(sandbox, "orders"))
+        .retention(Retention::from(Duration::from_hours(48)).purge(None))
+        .state(Release::Old)
+        .report_interval(None);
+    let hanging = Db::register_hanging(builder).start().await;
+    sandbox.publish(order("leased-1").message_type("Exported"));
+    sandbox
+        .until_count(1, "inbox_steps WHERE result IS NULL")
+        .await;
+    hanging
 }

@@ -7,8 +7,9 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::brokers::memory::MemorySource;
+use inbox_runtime::brokers::memory::{MemoryBroker, MemorySource};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::handler::Response;
 use inbox_runtime::{
@@ -88,6 +89,24 @@ pub(super) fn queue<Db: TestDatabase>(sandbox: &Sandbox<Db>, name: &str) -> Memo
     source.with_capabilities(Capabilities::new().has_broker_ids(true))
 }
 
+/// A broker that rejects some of the old release's messages.
+struct Rejecting(MemoryBroker, Release);
+
+#[async_trait::async_trait]
+impl Publisher for Rejecting {
+    async fn publish(&self, to: &str, envelope: &Envelope) -> Result<(), PublishError> {
+        let (destination, reason) = (to.to_owned(), "too large".to_owned());
+        match (self.1, envelope.id.as_deref()) {
+            (Release::Old, Some("invalid-1")) => Err(PublishError::Invalid {
+                destination,
+                reason,
+            }),
+            (Release::Old, Some("unroutable-1")) => Err(PublishError::Unroutable { destination }),
+            _ => Publisher::publish(&self.0, to, envelope).await,
+        }
+    }
+}
+
 /// An idempotent endpoint, and its client.
 pub(super) struct Api {
     endpoint: Webhook,
@@ -141,7 +160,7 @@ pub(super) fn builder<Db: TestDatabase>(
         .source("wrapped", wrapped.id_scope("wrapped"))
         .source("local", SourceConfig::local().id_scope("local"))
         .source("api", api.endpoint.clone())
-        .relay(sandbox.broker.clone())
+        .relay(Rejecting(sandbox.broker.clone(), release))
         .broker_name("main")
         .dead_letter_collisions()
         .retention(retention)
@@ -165,6 +184,9 @@ async fn book<Db: TestDatabase>(
 
 pub(super) trait Handlers: TestDatabase {
     fn register(builder: InboxBuilder<Self>, release: Release) -> InboxBuilder<Self>;
+
+    /// Registers the handler whose external call never returns in the old release.
+    fn register_hanging(builder: InboxBuilder<Self>) -> InboxBuilder<Self>;
 }
 
 on_each_database!(
@@ -222,6 +244,23 @@ on_each_database!(
         Ok(Db::bill(&mut *steps.begin().await, &order, &entry).await?)
     }
 
+    #[inbox_handler(consumer = "customs", on = "Exported", from = "orders", mode = "stored")]
+    async fn declare(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        State(release): State<Release>,
+    ) -> Result<(), HandlerError> {
+        let call = |_| async move {
+            if release == Release::Old {
+                std::future::pending::<()>().await;
+            }
+            Ok::<_, HandlerError>(())
+        };
+        steps.run("declaration", call).await?;
+        book("customs", &order, &mut *steps.begin().await, &id, release).await
+    }
+
     #[inbox_handler(
         consumer = "archive",
         on = "Archived",
@@ -266,10 +305,14 @@ on_each_database!(
                 .register(pay::handler());
             match release {
                 Release::Old => builder,
-                Release::New => builder
+                Release::New => Self::register_hanging(builder)
                     .register(refund::handler())
                     .register(receive::handler()),
             }
+        }
+
+        fn register_hanging(builder: InboxBuilder<Self>) -> InboxBuilder<Self> {
+            builder.register(declare::handler())
         }
     }
 );
